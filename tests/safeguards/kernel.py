@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 from coterie.calls.services import Replies
-from coterie.kernel import Journal, StoreLease
+from coterie.kernel import Journal, StoreLease, claims
+from coterie.kernel.claims import LeasedClaim
 from coterie.kernel.executions import Ask, Execution, Intent, steps
 from coterie.kernel.executions.pages import Pages
 from coterie.kernel.executions.replay import END, Replay
-from coterie.kernel.node_lease import NodeLease
 from coterie.kernel.partitions.groups import Ownership
 from coterie.ports.background import cancel_and_wait
-from coterie.ports.store import Commit
+from coterie.ports.store import Commit, Put
 from coterie.work.actors.activation import Activation
 from coterie.work.schedules import runner
 
@@ -139,32 +139,26 @@ def leave_commits_in_doubt(patch: pytest.MonkeyPatch) -> None:
 @safeguard("release after a failure")
 def keep_failed_claims(patch: pytest.MonkeyPatch) -> None:
     """A call that has failed keeps its key for as long as its node has other work."""
-    patch.setattr(Replies, "_end", _nothing)
-    patch.setattr(Replies, "_end_later", lambda *_: None)
+    patch.setattr(LeasedClaim, "abandon", lambda _: None)
 
 
 @safeguard("takeover")
 def never_take_over(patch: pytest.MonkeyPatch) -> None:
     """The calls and the ticks of a dead node stay its own."""
     decide = runner.decide
-    claim = Replies._claim_under
-
-    def without_a_lease(replies: Replies, lease: NodeLease, *rest: Any) -> Any:
-        lease.id = 0
-        return claim(replies, lease, *rest)
 
     def as_if_alive(plan: Any, policy: Any, record: Any, _alive: Any, **others: Any) -> Any:
         running = {run.tick for run in (record.runs if record else ()) if run.status == "running"}
         return decide(plan, policy, record, running, **others)
 
-    patch.setattr(Replies, "_claim_under", without_a_lease)
+    patch.setattr(claims, "Put", lambda key, value, _lease: Put(key, value))
     patch.setattr(runner, "decide", as_if_alive)
 
 
 @safeguard("ticks: one node decides")
 def decide_ticks_unchecked(patch: pytest.MonkeyPatch) -> None:
     """A node writes the record of a schedule whatever it has become, so several nodes run one tick."""
-    patch.setattr(runner, "Commit", lambda puts, deletes, _checks: Commit(puts, deletes))
+    patch.setattr(runner, "Commit", lambda puts, deletes, _checks=(): Commit(puts, deletes))
 
 
 @safeguard("outliving the caller")

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from coterie.kernel.claims import Claim
 from coterie.ports.store import ABSENT, Check, Commit
 from coterie.work.workflows import Runner, ownership, payloads, runner, workload
 from coterie.work.workflows.keys import Keys
@@ -25,7 +26,7 @@ Mailbox = tuple[list[tuple[str, bytes]], Check]
 @safeguard("workflows: fence")
 def write_without_a_fence(patch: pytest.MonkeyPatch) -> None:
     """A node that was replaced, or whose run was cancelled, may still write."""
-    patch.setattr(OwnedRun, "checks", ())
+    patch.setattr(ownership, "Claim", type("Unfenced", (Claim,), {"checks": ()}))
 
 
 @safeguard("workflows: asking who owns a run")

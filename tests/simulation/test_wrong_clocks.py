@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from datetime import datetime
 from typing import Any
 
 import pytest
 from safeguards import fails_without
 from virtual import FaultyCluster, until, virtual
 
-from coterie import Actor, App, DeadlineExceeded, Transaction, sleep, step, wait_for
+from coterie import Actor, App, DeadlineExceeded, Transaction, now, sleep, step, wait_for
 from coterie.kernel.clock import ClusterClock
 from coterie.node import Node
 from simulation.topics.numbers_topic import DAY_S, WrongClock
@@ -122,14 +123,13 @@ async def test_one_of_two_clocks_that_jumps_moves_no_timer(wrong_s: float) -> No
         await cluster.check()
 
 
+@pytest.mark.parametrize("wrong_s", [DAY_S, -DAY_S])
 @virtual
-async def test_a_caller_whose_clock_is_wrong_sets_timers_by_that_of_the_node() -> None:
-    async with (
-        Timers(1, 0) as cluster,
-        cluster.caller(clock=WrongClock(-DAY_S), wire=cluster.network.wire("caller")),
-    ):
-        for kind in KINDS:
-            await cluster.setters[kind](kind)
+async def test_a_caller_whose_clock_is_wrong_sets_timers_by_that_of_the_node(wrong_s: float) -> None:
+    async with Timers(1, 0) as cluster:
+        for kind in KINDS:  # Each timer is the first one of its process.
+            async with cluster.caller(clock=WrongClock(wrong_s), wire=cluster.network.wire(kind)):
+                await cluster.setters[kind](kind)
         await asyncio.sleep(DELAY_S - 1)
         assert not cluster.fired
         await until(lambda: len(cluster.fired) == len(KINDS), 10)
@@ -153,7 +153,7 @@ async def test_a_node_that_starts_with_a_wrong_clock_runs_no_tick_early() -> Non
 
 
 @virtual
-async def test_nodes_without_timers_ask_nobody_for_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nodes_without_timers_or_runs_ask_nobody_for_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[object] = []
 
     async def note(_: ClusterClock, member: object) -> None:
@@ -161,7 +161,20 @@ async def test_nodes_without_timers_ask_nobody_for_the_time(monkeypatch: pytest.
 
     monkeypatch.setattr(ClusterClock, "_offset", note)
     async with Timers(2, 0) as cluster:
-        await cluster.setters["sleep"]("at once")
         await cluster.events.publish("now", id="now")
         await asyncio.sleep(70)
-        assert (sorted(cluster.fired), asked) == (["at once", "now"], [])
+        assert (sorted(cluster.fired), asked) == (["now"], [])
+
+
+@virtual
+async def test_the_first_run_on_a_node_with_a_wrong_clock_sees_the_time_of_the_cluster() -> None:
+    cluster = Timers(3, DAY_S)
+
+    @cluster.app.workflow
+    async def tell() -> datetime:
+        return now()
+
+    async with cluster:
+        await asyncio.sleep(5)
+        with cluster.on(cluster.nodes[0]):
+            assert abs((await tell()).timestamp() - WrongClock().time()) < 5

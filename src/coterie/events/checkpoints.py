@@ -240,7 +240,7 @@ class Checkpoint:
     async def resolve(self, events: Sequence[Stored], error: BaseException) -> bool:
         """Return whether an attempt at `events` has committed in spite of its `error`.
 
-        If it has not, it never will. This waits for as long as the Store is away, and may raise `Replaced`.
+        If it has not, it never will. This waits for as long as the Store is away, and may raise `Lost`.
         """
         key = _key(self.journal, events)
 

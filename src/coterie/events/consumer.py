@@ -379,6 +379,8 @@ class _Dispatcher:
         await patiently(execution.load, self._random)
         if scope.batch and not self._subscription.batches:
             raise Diverged("this event stands for a batch, and the handler takes single events now")
+        if self._commits and execution.pages.have_effects:
+            raise Diverged("an earlier attempt has had effects, and the handler takes a transaction now")
         deaths = SUSPECT if is_suspect else int(lane.died or execution.pages.tries.deaths > 0)
         async with self._supervisor.admit(
             execution, self._subscription.retry, after=lane.after, deaths=deaths

@@ -16,12 +16,14 @@ __all__ = [
     "JOURNAL",
     "NUMBER",
     "ONLY",
+    "TIME",
     "Event",
     "encode",
     "event_of",
     "journal_of",
     "number_of",
     "read_outgoing",
+    "time_of",
 ]
 
 E = TypeVar("E")
@@ -39,9 +41,11 @@ OMITTED = "coterie-omitted"
 """The header of a dead letter that only says where its event is, because that is too large to copy."""
 SEEN = "coterie-seen"
 """The header with the causal context of the publisher."""
+TIME = "coterie-time"
+"""The header of a dead letter, and of its replay, that says when its event was published."""
 RESERVED = frozenset({JOURNAL, NUMBER, ONLY})
 """The headers that steer consumers. A program's own headers with these names are `escaped`."""
-_HIDDEN = RESERVED | {TOMBSTONE[0], SEEN}
+_HIDDEN = RESERVED | {TOMBSTONE[0], SEEN, TIME}
 _LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 """Kafka's producers can set any timestamp, even one that `datetime` cannot hold."""
 
@@ -80,6 +84,12 @@ def journal_of(event: Stored) -> int:
     """
     _, at, offset = header(event.record, ONLY).partition("@")
     return int(offset) if at and offset.isdigit() else event.offset
+
+
+def time_of(event: Stored) -> float:
+    """Return when an event was published for the first time, in seconds since 1970."""
+    micros = header(event.record, TIME)
+    return int(micros) / 1e6 if micros.isdecimal() and len(micros) < 20 else event.time
 
 
 read_outgoing: Callable[[bytes], Record] = record_decoder(Record, "an event in the outbox")
@@ -123,9 +133,9 @@ def event_of(value: E, topic: str, partition: int, stored: Stored, attempt: int 
         value=value,
         key=record.key,
         id=header(record, ID) or f"{topic}/{partition}/{stored.offset}",
-        time=datetime.fromtimestamp(min(max(stored.time, 0), _LAST_TIME), UTC),
+        time=datetime.fromtimestamp(min(max(time_of(stored), 0), _LAST_TIME), UTC),
         partition=partition,
-        offset=stored.offset,
+        offset=journal_of(stored),
         attempt=attempt,
         headers=dict(headers),
         raw_headers=tuple([(name, as_bytes(text)) for name, text in headers]),

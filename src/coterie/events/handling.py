@@ -24,7 +24,7 @@ from ..ports.context import CURRENT, Call, Metadata, Principal
 from ..ports.log import Record, Stored
 from ..ports.store import Put
 from .checkpoints import EventExecution
-from .events import JOURNAL, OMITTED, RESERVED, SEEN, encode, event_of, header
+from .events import JOURNAL, OMITTED, RESERVED, SEEN, TIME, encode, event_of, header, time_of
 from .topic import Subscription
 from .tracing import processing
 
@@ -166,7 +166,8 @@ class Handler:
         }
         if journal is not None:
             facts[JOURNAL] = str(journal)
-        kept = [each for each in record.headers if each[0] not in RESERVED]
+        kept = [each for each in record.headers if each[0] not in {*RESERVED, TIME}]
+        kept.append((TIME, str(round(time_of(event) * 1e6))))
         assert subscription.dead_letter is not None  # noqa: S101 - the consumer has looked
         publisher = subscription.dead_letter.binding()
         letter = Record(record.value, record.key, (*kept, *facts.items()))

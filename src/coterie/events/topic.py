@@ -166,10 +166,12 @@ class Topic(TopicDefinition[E]):
         # Even in a shared topic, a tenant must not suppress another's event by using its id first.
         id_ = tenant_prefix(self) + id if id and (who := current().principal) and who.tenant else id
         if (span := producing("send", self.name)) is None:
-            await publisher.sender.publish(outgoing, id_, after_s, (event, key))
+            await publisher.sender.publish(outgoing, id_, after_s, (event, key, headers))
         else:
             with span:
-                await publisher.sender.publish(with_context(span, outgoing), id_, after_s, (event, key))
+                await publisher.sender.publish(
+                    with_context(span, outgoing), id_, after_s, (event, key, headers)
+                )
 
     async def publish_many(self, events: Iterable[E]) -> None:
         """Publish `events`, as fast as the engine takes them. If this fails, some may be published."""

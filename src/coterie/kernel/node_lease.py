@@ -12,7 +12,7 @@ renewal and deletes it, since it would hold up a lock that nobody uses.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
 from typing import TypeVar
 
@@ -23,7 +23,7 @@ from ..ports.background import Background, wait_at_most
 from ..ports.clock import Clock
 from ..ports.entropy import Entropy
 from ..ports.store import Check, Commit, Put, Store, version_of
-from .commits import fitting
+from .commits import erase, fitting
 from .leases import StoreLease
 
 __all__ = ["NodeLease", "NodeLeases"]
@@ -36,7 +36,7 @@ _IDLE_RENEWALS = 10
 
 class _Member(msgspec.Struct, frozen=True):
     on_lost: Callable[[str], None]
-    version: int | None
+    check: Check | None
     """Of the entry, if each renewal is to look whether somebody has deleted it."""
 
 
@@ -52,8 +52,9 @@ class NodeLease:
         """How many entries were held or awaited when the lease ended."""
         self._store = store
         self._lease = lease
-        self._members: dict[str, _Member] = {}
-        self._deleting: set[str] = set()
+        self._members: dict[Hashable, _Member] = {}
+        self._deleting: dict[str, int | None] = {}
+        """By key, the version to delete. None for a key that nobody writes again."""
         self._unconfirmed: list[Put] = []
         """Writes of commits without an answer. Their entries may appear for as long as the lease lives."""
         self._wake = asyncio.Event()
@@ -81,12 +82,12 @@ class NodeLease:
                 self._wake.set()
             raise
 
-    def attach(self, key: str, on_lost: Callable[[str], None], version: int | None = None) -> None:
-        """Call `on_lost(reason)` if the lease is lost or, given its `version`, if the entry is deleted."""
+    def attach(self, name: Hashable, on_lost: Callable[[str], None], check: Check | None = None) -> None:
+        """Keep the lease for the entry `name`. Call `on_lost(reason)` if it is lost, or `check` fails."""
         if self.ended:
             on_lost("its lease was lost")
         else:
-            self._members[key] = _Member(on_lost, version)
+            self._members[name] = _Member(on_lost, check)
 
     async def guard(self, key: str, wait: Awaitable[T]) -> T:
         """Return the result of `wait` for the entry `key`; raise `LeaseLost` as soon as the lease is lost."""
@@ -102,16 +103,20 @@ class NodeLease:
         finally:
             self.detach(key)
 
-    def detach(self, key: str) -> None:
+    def holds(self, name: Hashable) -> bool:
+        """Return whether the entry `name` is attached."""
+        return name in self._members
+
+    def detach(self, name: Hashable) -> None:
         """Undo `attach`."""
-        self._members.pop(key, None)
+        self._members.pop(name, None)
         if not self.usable and not self._members:
             self._wake.set()
 
-    def delete(self, key: str) -> None:
-        """Detach the entry and delete it as soon as the Store answers."""
+    def delete(self, key: str, version: int | None = None) -> None:
+        """Detach the entry, and delete it as soon as the Store answers, if it still has `version`."""
         self.detach(key)
-        self._deleting.add(key)
+        self._deleting[key] = version
         self._wake.set()
 
     def lose(self, reason: str) -> None:
@@ -163,39 +168,41 @@ class NodeLease:
 
     async def _look_for_deleted(self) -> None:
         """Tell the holders of entries that somebody has deleted by force."""
-        checks = [
-            Check(key, member.version) for key, member in self._members.items() if member.version is not None
-        ]
-        size = fitting(self._store)
+        names = {member.check: name for name, member in self._members.items() if member.check is not None}
+        checks, size = tuple(names), fitting(self._store)
         for first in range(0, len(checks), size):
-            part = tuple(checks[first : first + size])
             try:
-                await self._store.commit(Commit(checks=part))
+                await self._store.commit(Commit(checks=checks[first : first + size]))
             except Conflict:
-                for key, version in ((check.key, check.version) for check in part):
-                    deleted = version_of(await self._store.get(key)) != version
-                    member = self._members.get(key)
-                    if deleted and member is not None and member.version == version:
-                        self.detach(key)
+                for check in checks[first : first + size]:
+                    deleted = version_of(await self._store.get(check.key)) != check.version
+                    member = self._members.get(names[check])
+                    if deleted and member is not None and member.check == check:
+                        self.detach(names[check])
                         member.on_lost("somebody released it by force")
 
     async def _delete(self) -> None:
-        while keys := sorted(self._deleting)[: fitting(self._store)]:
-            await self._store.commit(Commit((), tuple(keys)))
-            self._deleting.difference_update(keys)
         for put in tuple(self._unconfirmed):
             entry = await self._store.get(put.key)
             # An entry with another value or lease is that of another attempt.
             if entry is not None and (entry.value, entry.lease) == (put.value, self.id):
+                self._deleting[put.key] = entry.version
+        deleting = sorted(self._deleting.items())
+        await erase(self._store, [key for key, version in deleting if version is None])
+        for key, version in deleting:
+            if version is not None:
                 with suppress(Conflict):
-                    await self._store.commit(Commit((), (put.key,), (Check(put.key, entry.version),)))
+                    await erase(self._store, [key], (Check(key, version),))
+            if self._deleting[key] == version:
+                del self._deleting[key]
 
 
 class NodeLeases:
     """The lease for new entries, and older ones for as long as something is held under them."""
 
     def __init__(self, store: Store, clock: Clock, entropy: Entropy, lease_s: float) -> None:
-        self._store = store
+        self.store: Store = store
+        self.random: Callable[[], float] = entropy.random
         self._clock = clock
         self._lease_s = lease_s
         self._background = Background(entropy.random)
@@ -217,12 +224,12 @@ class NodeLeases:
                 return self._all[-1]
             self._lost = self.lost
             self._all = [node_lease for node_lease in self._all if not node_lease.ended]
-            lease = await StoreLease.grant(self._store, self._clock, self._lease_s)
+            lease = await StoreLease.grant(self.store, self._clock, self._lease_s)
             if self._closed:
                 with suppress(CoterieError):  # Then it expires.
                     await lease.revoke()
             self._check_open()
-            node_lease = NodeLease(self._store, lease)
+            node_lease = NodeLease(self.store, lease)
             self._all.append(node_lease)
             self._background.run("the lease of what this node holds", node_lease.keep)
             return node_lease

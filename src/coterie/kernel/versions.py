@@ -7,7 +7,12 @@ from msgspec.structs import replace
 from ..errors import Conflict
 from ..ports.store import ABSENT, Check, Commit
 
-__all__ = ["rebased"]
+__all__ = ["move_key", "rebased"]
+
+
+def move_key(app: str) -> str:
+    """Return the key of the record of an app's last import, which is written after all that it imports."""
+    return f"{app}/moved"
 
 
 def rebased(commit: Commit, base: int, why_stale: str) -> Commit:

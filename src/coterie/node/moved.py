@@ -8,11 +8,11 @@ from typing import Any, TypeAlias
 import msgspec
 
 from ..errors import Conflict, Fenced, Outcome, Unavailable
-from ..kernel.versions import rebased
+from ..kernel.versions import move_key, rebased
 from ..ports.codec import record_decoder
 from ..ports.store import Batch, Commit, Entry, Page, Put, Store, StoreGuarantees, Watch
 
-__all__ = ["Ends", "Move", "MovedStore", "move_key", "read_move", "serve_moved", "stays_behind", "write_move"]
+__all__ = ["Ends", "Move", "MovedStore", "read_move", "serve_moved", "stays_behind", "write_move"]
 
 
 Ends: TypeAlias = dict[str, list[tuple[int, int]]]
@@ -36,11 +36,6 @@ _decode = record_decoder(Move, "an import")
 def stays_behind(app: str, key: str) -> bool:
     """Return whether an entry describes this engine or its nodes, so that an export leaves it out."""
     return key == move_key(app) or key.startswith(f"{app}/replica/")
-
-
-def move_key(app: str) -> str:
-    """Return the key of the record."""
-    return f"{app}/moved"
 
 
 async def read_move(store: Store, app: str) -> Move | None:

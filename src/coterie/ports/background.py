@@ -85,7 +85,7 @@ class Background:
                 if task.cancelling() > requests:
                     raise
                 failure: BaseException = error
-            except Exception as error:  # noqa: BLE001 - logged, and run again
+            except (Exception, SystemExit) as error:  # noqa: BLE001 - the program's own code may run here
                 failure = error
             else:
                 return

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from threading import get_ident
 from typing import TypeAlias, TypeVar, cast
 
-from ..errors import NotRunning
+from ..errors import InvalidArgument, NotRunning
 
 __all__ = ["Bindings", "Key"]
 
@@ -18,11 +19,12 @@ Key: TypeAlias = type[T] | tuple[type[T], object]
 class Bindings:
     """Blocks put in what handles, and other blocks, look up. A key names the type of what it finds."""
 
-    __slots__ = ("_entries", "_refusals")
+    __slots__ = ("_entries", "_refusals", "_thread")
 
     def __init__(self, entries: Mapping[object, object] | None = None) -> None:
         self._entries = dict(entries or {})
         self._refusals: dict[object, Callable[[], Exception]] = {}
+        self._thread = get_ident()
 
     def __setitem__(self, key: Key[T], value: T) -> None:
         self._entries[key] = value
@@ -45,6 +47,15 @@ class Bindings:
         if found is None and (error := self._refusals.get(key[1] if isinstance(key, tuple) else key)):
             raise error()
         return cast("T | None", found)
+
+    def check_loop(self) -> None:
+        """Raise `InvalidArgument` unless the running code is in the thread of the node's event loop."""
+        if get_ident() != self._thread:
+            raise InvalidArgument(
+                "this handle was used in another thread than that of its node",
+                hint="in a function that asyncio.to_thread runs, write "
+                "asyncio.run_coroutine_threadsafe(coroutine, loop).result() with the node's loop",
+            )
 
     def copy(self) -> Bindings:
         """Return bindings with the same entries."""

@@ -8,12 +8,13 @@ simulation.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from contextvars import ContextVar, Token
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from ..errors import CoterieError, NotRunning, Outcome
+from ..errors import NotRunning, Outcome, outcome_of
 from .bindings import Bindings
 from .store import Check, Fence
 
@@ -24,12 +25,12 @@ __all__ = [
     "Metadata",
     "Principal",
     "Scope",
+    "acting",
     "bound",
     "current",
     "enter",
     "leave",
     "load_session",
-    "note_failure",
     "save_session",
     "trace_ids",
 ]
@@ -184,7 +185,8 @@ def current() -> Call:
     except LookupError:
         raise NotRunning(
             "this handle was used outside of a running node",
-            hint="call it from a service, or inside `async with app.connect():`",
+            hint="call it from a service, or inside `async with app.connect():`. "
+            "A thread finds the node only if asyncio.to_thread has started it",
         ) from None
 
 
@@ -230,7 +232,13 @@ def trace_ids(call: Call | None = None) -> TraceIds | None:
     return TraceIds(parent[3:35], parent[36:52], False, request_id or parent[3:35])
 
 
-def note_failure(error: BaseException) -> None:
-    """Note that the running code has acted, unless `error` says that what failed certainly did nothing."""
-    if not isinstance(error, CoterieError) or error.outcome is not Outcome.NOT_APPLIED:
-        current().acted = True
+async def acting(change: Awaitable[T]) -> T:
+    """Await a change, and note that the running code has acted, unless it has certainly done nothing."""
+    try:
+        result = await change
+    except BaseException as error:
+        if outcome_of(error) is not Outcome.NOT_APPLIED:
+            current().acted = True
+        raise
+    current().acted = True
+    return result

@@ -11,13 +11,14 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from virtual import Fault, FaultyCluster, virtual
+from virtual import Fault, FaultyCluster, deploy, entries, virtual
 
 from coterie import (
     Actor,
     App,
     Conflict,
     CoterieError,
+    DeadlineExceeded,
     EncryptionKeys,
     InvalidArgument,
     Overloaded,
@@ -29,6 +30,7 @@ from coterie import (
     Unavailable,
     Workflow,
     as_tenant,
+    deadline,
     fallback,
     first,
     idempotency_key,
@@ -39,6 +41,7 @@ from coterie import (
     wait_for,
 )
 from coterie.kernel import read_all
+from coterie.ports.store import Commit, Put
 from coterie.testing import Cluster
 
 Code = Callable[[], Awaitable[None]]
@@ -559,7 +562,14 @@ async def test_a_step_returns_the_type_of_its_method_or_is_refused() -> None:
             await untyped()
 
 
-@pytest.mark.parametrize("how", ["actor", "map", "lambda"])
+def putting(maps: dict[str, StrongMap[int]], name: str) -> Callable[[str, int], Awaitable[None]]:
+    async def put(key: str, count: int) -> None:
+        await maps[name].put(key, count)
+
+    return put
+
+
+@pytest.mark.parametrize("how", ["actor", "map", "lambda", "closure", "factory"])
 @virtual
 async def test_a_body_that_now_steps_to_another_target_is_parked(how: str) -> None:
     app = App("targets")
@@ -572,10 +582,16 @@ async def test_a_body_that_now_steps_to_another_target_is_parked(how: str) -> No
     @app.workflow
     async def work() -> None:
         name = names[0]
+
+        async def put(key: str, count: int) -> None:
+            await maps[name].put(key, count)
+
         functions: dict[str, Any] = {
             "actor": app.client(Cart).for_key(name).add,
             "map": maps[name].put,
             "lambda": lambda key, count: maps[name].put(key, count),  # noqa: PLW0108
+            "closure": put,
+            "factory": putting(maps, name),
         }
         await step(functions[how], "key", 1)
         await sleep(400)
@@ -586,3 +602,126 @@ async def test_a_body_that_now_steps_to_another_target_is_parked(how: str) -> No
         names[0] = "b"
         with pytest.raises(Parked, match="had other arguments"):
             await run.result()
+
+
+@virtual
+async def test_a_step_that_is_declared_beside_its_workflow_may_capture_other_settings() -> None:
+    def program(url: str) -> tuple[App, Workflow[[], str]]:
+        app = App("settings")
+
+        async def fetch() -> str:
+            return url
+
+        @app.workflow
+        async def work() -> str:
+            before = await step(fetch)
+            await sleep(400)
+            return f"{before} {await step(fetch)}"
+
+        return app, work
+
+    (old, work), (new, continued) = program("old"), program("new")
+    async with Cluster(old, nodes=1) as cluster:
+        await work.start(id="a")
+        await asyncio.sleep(200)
+        await deploy(cluster, new)
+        assert await continued.handle("a").result() == "old new"
+
+
+@every_kind
+@virtual
+async def test_code_may_stop_waiting_for_a_run_and_go_on(kind: str) -> None:
+    app = App("impatient")
+    seen = app.map("seen", str)
+
+    @app.workflow
+    async def slow() -> None:
+        await sleep(500)
+
+    async def code() -> None:
+        run = await slow.start()
+        try:
+            with deadline(0.5):
+                await run.result()
+        except DeadlineExceeded:
+            await seen.put("run", "still running")
+
+    run = hosted(app, kind, code)
+    async with Cluster(app, nodes=1):
+        await run()
+        assert await contents(seen) == {"run": "still running"}
+
+
+@virtual
+async def test_no_fallback_hides_the_write_of_an_earlier_attempt_at_repeatable_code() -> None:
+    app = App("shop")
+    calls = itertools.count()
+
+    @app.service
+    class Shop:
+        async def buy(self) -> str:
+            if 0 < next(calls) < 20:
+                raise Overloaded("the bank is busy")
+            return "charged"
+
+    @fallback(app.client(Shop, policy=Policy(retry=None)).buy)
+    async def buy() -> str:
+        return "nothing was charged"
+
+    answers: list[str] = []
+
+    async def order() -> None:
+        answers.append(await buy())
+        if len(answers) == 1:
+            raise ConnectionError
+
+    @app.workflow
+    async def work() -> None:
+        await step(order, repeatable=True)
+
+    async with Cluster(app, nodes=1):
+        await work()
+        assert answers == ["charged", "charged"]
+
+
+@virtual
+async def test_a_step_whose_journal_is_damaged_is_parked() -> None:
+    app = App("damaged")
+    counts = app.counter("counts")
+
+    async def count() -> None:
+        await counts.add("times")
+        for entry in await entries(cluster.store, app):
+            if "/workflow/log/" in entry.key:
+                await cluster.store.commit(Commit((Put(entry.key, b"damaged"),)))
+        raise ConnectionError
+
+    @app.workflow
+    async def work() -> None:
+        await step(count)
+
+    async with FaultyCluster(app) as cluster:
+        with pytest.raises(Parked, match="cannot be read"):
+            await work()
+        assert await counts.get("times") == 1
+
+
+@virtual
+async def test_an_event_whose_journal_is_damaged_holds_up_no_other() -> None:
+    app = App("damaged")
+    counts, topic = app.counter("counts"), app.topic("events", int, partitions=1)
+
+    @topic.subscribe(group="group")
+    async def handle(event: int) -> None:
+        await counts.add(str(event))
+        if event == 1:
+            for entry in await entries(cluster.store, app):
+                if entry.key.endswith("/000000001"):
+                    await cluster.store.commit(Commit((Put(entry.key, b"damaged"),)))
+            raise ConnectionError
+
+    async with FaultyCluster(app) as cluster:
+        await topic.publish(1, key="a")
+        await topic.publish(2, key="a")
+        await asyncio.sleep(120)
+        assert [await counts.get("1"), await counts.get("2")] == [1, 1]

@@ -33,7 +33,7 @@ def test_a_lock_with_a_safeguard_taken_away_is_found(program: str, sentence: str
     ("program", "promise", "sentence"),
     [
         ("unchecked_numbers", "sequences", " were both given the number "),
-        ("unchecked_ticks", "schedules", " both ran "),
+        ("unchecked_ticks", "schedules", " ran '"),  # Both ran a tick, or one ran it when it was over.
     ],
 )
 def test_what_is_decided_without_a_check_is_found(program: str, promise: str, sentence: str) -> None:

@@ -15,11 +15,11 @@ from virtual import Fault, FaultyCluster, entries, simulate, until, virtual
 
 from coterie import Actor, Retry, Transaction, Unavailable
 from coterie.engines.memory.engine import MemoryEngine
-from coterie.errors import CorruptData
 from coterie.gateway.admin.doctor import doctor
 from coterie.gateway.admin.topics import dead_letters, drop_dead_letters, replay_dead_letters
 from coterie.node import NodeConfig
 from coterie.node.data import EngineData, import_data
+from coterie.ports.codec.encryption import MissingKey
 from coterie.ports.context import current
 from coterie.ports.system import SystemClock
 
@@ -255,7 +255,7 @@ async def test_a_batch_whose_journal_cannot_be_read_is_not_split(monkeypatch: py
 
         async def unreadable(prefix: str, **options: Any) -> Any:
             if prefix.endswith(f"/{1:016}/"):
-                raise CorruptData("its key is missing")
+                raise MissingKey("its key is missing")
             return await scan(prefix, **options)
 
         with monkeypatch.context() as patch:

@@ -88,6 +88,7 @@ class ServiceBlock(Block):
         self._listener: Listener | None = None
         self._cutoff: asyncio.TimerHandle | None = None
         self._instances = AsyncExitStack()
+        runtime.bindings[NodeConfig] = runtime.config
         runtime.bindings[Fallbacks] = Fallbacks(runtime.ports.clock, runtime.operations.event)
         BREAKERS.answer(runtime, lambda _: self._tripped())
 

@@ -24,7 +24,6 @@ from ...ports.ranges import DAY_S, Range
 from .binding import ServiceBinding
 from .client import ClientMethod, client_method, describe_with, send_call
 from .recording import Standby, call_in_scope
-from .spec import MethodSpec
 
 __all__ = ["Fallbacks", "fallback", "last_good"]
 
@@ -82,7 +81,7 @@ def last_good(
     """
     declared = _declared(method)
     Range(above=0, most=366 * DAY_S, unit="seconds").number("max_age_s", max_age_s)
-    if not _is_harmless(spec := declared.target.spec):
+    if not (spec := declared.target.spec).is_harmless:
         raise InvalidConfiguration(
             f"{spec.target} may change something, and an old answer would say that it has",
             hint="if it only reads, declare it with @idempotent(by_nature=True)",
@@ -174,7 +173,7 @@ class _Declared(msgspec.Struct, frozen=True, eq=False):
             return None
 
     def _standby(self, error: CoterieError, last: bytes | None) -> Standby | None:
-        is_safe = error.outcome is Outcome.NOT_APPLIED or _is_harmless(self.target.spec)
+        is_safe = error.outcome is Outcome.NOT_APPLIED or self.target.spec.is_harmless
         return Standby(last, error) if is_safe and (last is not None or self.function is not None) else None
 
 
@@ -184,10 +183,6 @@ describe_with(_Declared.call, lambda declared: declared.target)
 def _declared(method: object) -> _Declared:
     owner = getattr(method, "__self__", None)
     return owner if isinstance(owner, _Declared) else _Declared(client_method(method))
-
-
-def _is_harmless(spec: MethodSpec) -> bool:
-    return spec.is_by_nature or spec.is_reentrant
 
 
 async def _given(value: bytes) -> bytes:

@@ -14,6 +14,8 @@ import msgspec
 from msgspec.structs import replace
 
 from ...errors import CoterieError, Diverged, Outcome, Parked
+from ...kernel import NodeConfig
+from ...kernel.clock import ClusterClock
 from ...kernel.executions import (
     Ask,
     Execution,
@@ -24,9 +26,10 @@ from ...kernel.executions import (
     digest_of,
     diverged,
     is_outage,
+    recorded,
     recording,
 )
-from ...ports.context import Call, Caller, Metadata
+from ...ports.context import Call, Caller, Metadata, current
 from ...ports.wire import Failure
 from .binding import ServiceBinding
 from .spec import MethodSpec
@@ -72,19 +75,45 @@ async def call_in_scope(
         if binding.is_foreign and not method.is_by_nature:
             raise scope.refusal()
         return await send(_with_caller(binding, here, Caller()))
-    if not isinstance(scope, Execution) or scope.repeatable:
+    if not isinstance(scope, Execution):
         return await send(here)
+    if scope.repeatable:
+        result = await send(here)
+        scope.has_written |= not isinstance(result, Standby) and not method.is_reentrant
+        if isinstance(result, Standby) and result.error is not None and not method.is_harmless:
+            raise result.error  # Nothing says whether an earlier attempt has made the call.
+        return result
+    return await _call_recorded(scope, binding, method, arguments, here, send=send, by_quorum=by_quorum)
+
+
+async def _call_recorded(
+    scope: Execution,
+    binding: ServiceBinding,
+    method: MethodSpec,
+    arguments: object,
+    here: Call,
+    *,
+    send: Callable[[Call], Awaitable[Any]],
+    by_quorum: bool,
+) -> Any:
     key = here.key if method.keeps_replies or binding.deduplicates else None
-    ask = Ask(f"call {method.target}", digest_of((arguments, key)), method.encrypt)
+    ask = Ask(
+        f"call {method.target}", digest_of((arguments, key)), method.encrypt or scope.pages.journal.encrypt
+    )
     # What another app has done cannot be seen from here. A kept reply may stand for an effect outside.
     is_effect = binding.is_foreign or key is not None or (method.keeps_replies and not binding.deduplicates)
     only_reads = method.is_reentrant or (by_quorum and not is_effect)
+    # Such a callee knows the call only by its key, and forgets that.
+    is_forgetful = (key is not None or binding.is_foreign) and not method.is_harmless
+    began = await recorded(f"the time of a call of {method.target}", _now, float) if is_forgetful else None
     async with RecordedStep(scope, ask) if only_reads else Intent(scope, ask, is_effect=is_effect) as step:
         if step.record is not None:
             result = _replayed(binding, method, _decode(step.answer))
             if isinstance(result, Standby) and isinstance(step, Intent):
                 step.withdraw()
             return result
+        if isinstance(step, Intent) and step.resent and began is not None:
+            await _check_remembered(method, began)
         if isinstance(step, Intent) and key is None:
             here = replace(_with_caller(binding, here, step.caller), key=step.key)
         elif by_quorum:
@@ -101,6 +130,20 @@ async def call_in_scope(
         return result
 
 
+async def _now() -> float:
+    return await current().bindings[ClusterClock].now()
+
+
+async def _check_remembered(method: MethodSpec, began: float) -> None:
+    """Raise `Diverged` if the callee may have forgotten a call that an earlier attempt has sent."""
+    if await _now() - began > (kept_s := current().bindings[NodeConfig].replies_s):
+        raise Diverged(
+            f"an earlier attempt has called {method.target} more than {kept_s:g} s ago, and got no final "
+            "reply. Its idempotency key has expired since, so the call could take effect twice",
+            hint="look at what it has done, and restart or end the work; or raise the setting replies_s",
+        )
+
+
 async def stream_in_scope(
     binding: ServiceBinding,
     method: MethodSpec,
@@ -115,7 +158,8 @@ async def stream_in_scope(
     execution = recording()
     if execution is not None or isinstance(current_scope(), NoEffects):
         here = _with_caller(binding, here, Caller())
-    ask, replayed = Ask(f"an item of {method.target}", digest_of(arguments)), deque[bytes]()
+    keys = method.encrypt or (None if execution is None else execution.pages.journal.encrypt)
+    ask, replayed = Ask(f"an item of {method.target}", digest_of(arguments), keys), deque[bytes]()
     async with aclosing(stream(here)) as items:
         while execution is not None and recording() is execution:
             async with RecordedStep(execution, ask) as step:

@@ -23,8 +23,7 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Callable, Coroutine, Sequence
-from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -40,16 +39,17 @@ from ...errors import (
     Unavailable,
 )
 from ...kernel import Execution, Journal, Retention
+from ...kernel.claims import Claim, LeasedClaim
 from ...kernel.commits import fitting
 from ...kernel.executions import Payloads
-from ...kernel.node_lease import NodeLease, NodeLeases
+from ...kernel.node_lease import NodeLeases
 from ...kernel.telemetry import Counter
-from ...ports.background import Background, cancel_and_wait
+from ...ports.background import cancel_and_wait
 from ...ports.clock import Clock
 from ...ports.codec import UNREADABLE
 from ...ports.context import CURRENT, Caller, current, load_session, save_session
 from ...ports.entropy import Entropy
-from ...ports.store import ABSENT, Check, Commit, Fence, Put, Store
+from ...ports.store import Commit, Put, Store
 from ...ports.wire import Failure
 from ..resilience.keys import check_key
 from .registry import ErrorRegistry
@@ -98,20 +98,6 @@ def is_retained(name: str, value: bytes) -> bool:
         return True  # Of another version. A reply that is lost could cost an effect twice.
 
 
-class _Claim(NamedTuple):
-    """The right to run a method, for as long as the entry under `stored` has this version."""
-
-    stored: str
-    record: _KeyRecord
-    version: int
-    lease: NodeLease
-    fences: tuple[Fence, ...] = ()
-
-    @property
-    def checks(self) -> tuple[Check, ...]:
-        return (Check(self.stored, self.version),)
-
-
 class Replies:
     """The replies of an app's idempotent methods, on one node.
 
@@ -138,7 +124,6 @@ class Replies:
         self._retention = Retention(store, retention_s)
         self._leases = NodeLeases(store, clock, entropy, claim_s)
         self._running: set[asyncio.Task[bytes]] = set()
-        self._background = Background(entropy.random)
         self.events: Counter = Counter(
             "coterie_idempotent_calls_total",
             "Calls with an idempotency key: run, replayed, waited for another, refused for other arguments.",
@@ -166,12 +151,11 @@ class Replies:
         stored = self._prefix + name
         digest = method.digest(arguments)
         while True:
-            claim = await self._claim(stored, _KeyRecord(digest, self._entropy.identifier()))
-            if claim is not None:
+            taken = _KeyRecord(digest, self._entropy.identifier())
+            if (claim := await self._claim(stored, taken)) is not None:
                 self.events.add((method.target, "run"))
-                running = asyncio.create_task(
-                    self._run(claim, self._execution(method, name, claim, caller), work)
-                )
+                execution = self._execution(method, name, claim, caller)
+                running = asyncio.create_task(self._run(claim, taken, execution, work))
                 self._running.add(running)
                 running.add_done_callback(self._ended)
                 return await asyncio.shield(running)
@@ -187,7 +171,7 @@ class Replies:
         """
         return Execution.called_by(caller, self._store, self.results)
 
-    def _execution(self, method: MethodSpec, name: str, claim: _Claim, caller: Caller | None) -> Execution:
+    def _execution(self, method: MethodSpec, name: str, claim: Claim, caller: Caller | None) -> Execution:
         if caller is not None and not method.repeatable:
             return self.execution_for(replace(caller, checks=(*caller.checks, *claim.checks), resent=True))
         prefix, lease = f"{self._prefix}~{name}/", self._retention.lease
@@ -199,57 +183,48 @@ class Replies:
         undone = isinstance(error, CoterieError) and error.outcome is Outcome.NOT_APPLIED
         return not undone and self._errors.find(error) is not None
 
-    async def _claim(self, stored: str, record: _KeyRecord) -> _Claim | None:
+    async def _claim(self, stored: str, record: _KeyRecord) -> LeasedClaim | None:
         """Claim a key, or return None if there is a record already."""
-        while True:
-            try:
-                with suppress(LeaseLost):
-                    return await self._claim_under(await self._leases.current(), stored, record)
-            except Conflict:
-                return None
-            except Unavailable as error:
-                error.outcome = Outcome.NOT_APPLIED  # The method did not run.
-                raise
-
-    async def _claim_under(self, lease: NodeLease, stored: str, record: _KeyRecord) -> _Claim:
-        lease.attach(record.claim, _note_lost)  # From now on the lease is renewed.
-        commit = Commit((Put(stored, _encode(record), lease.id),), (), (Check(stored, ABSENT),), relaxed=True)
         try:
-            return _Claim(stored, record, await lease.commit(stored, commit), lease)
-        except BaseException:
-            lease.detach(record.claim)
+            claim = await LeasedClaim.take(self._leases, stored, _encode(record), Commit(relaxed=True))
+        except Conflict:
+            return None
+        except Unavailable as error:
+            error.outcome = Outcome.NOT_APPLIED  # The method did not run.
             raise
+        claim.when_lost(_note_lost)
+        return claim
 
     async def _run(
-        self, claim: _Claim, execution: Execution, work: Callable[[Execution], Coroutine[Any, Any, bytes]]
+        self,
+        claim: LeasedClaim,
+        taken: _KeyRecord,
+        execution: Execution,
+        work: Callable[[Execution], Coroutine[Any, Any, bytes]],
     ) -> bytes:
         try:
             async with asyncio.timeout_at(current().deadline):
                 reply = await work(execution)
         except Exception as error:
-            failure = self._failed(claim.record, error)
-            if not await self._end(claim, failure) and failure is not None:
-                raise self._not_kept(claim.stored) from error
             if isinstance(error, LeaseLost):  # Of a lock, or of the journal. Neither is the caller's fault.
                 self._retention.forget()
+            if self.is_kept(error):
+                await self._keep(claim, self._failed(taken, error))
             raise
-        except BaseException:  # The task was cancelled, so it cannot wait for the Store.
-            self._end_later(claim, None)
-            raise
-        final = replace(claim.record, reply=reply, seen=save_session())
-        own = execution.pages.prefix.startswith(f"{self._prefix}~{claim.stored[len(self._prefix) :]}/")
-        if not await self._end(claim, final, sorted(execution.pages.keys) if own else ()):
-            raise self._not_kept(claim.stored)
-        return reply
+        else:
+            own = execution.pages.prefix.startswith(f"{self._prefix}~{claim.key[len(self._prefix) :]}/")
+            final = replace(taken, reply=reply, seen=save_session())
+            await self._keep(claim, final, sorted(execution.pages.keys) if own else ())
+            return reply
+        finally:
+            claim.abandon()
 
     def _ended(self, running: asyncio.Task[bytes]) -> None:
         self._running.discard(running)
         if not running.cancelled():
             running.exception()  # The caller may have left, and the loop logs errors that nobody reads.
 
-    def _failed(self, claim: _KeyRecord, error: BaseException) -> _KeyRecord | None:
-        if not self.is_kept(error):
-            return None
+    def _failed(self, claim: _KeyRecord, error: BaseException) -> _KeyRecord:
         sent = self._errors.to_failure(error)
         failure = (sent.code, sent.message, sent.hint, sent.outcome.value, sent.detail)
         return _KeyRecord(claim.digest, claim.claim, None, failure, save_session())
@@ -278,14 +253,6 @@ class Replies:
                     self.events.add((method.target, "waited"))
         return None
 
-    def _not_kept(self, stored: str) -> Unavailable:
-        target = stored.removeprefix(self._prefix).partition("/")[0]
-        return Unavailable(
-            f"{target} has run, but the store did not take its reply",
-            outcome=Outcome.UNKNOWN,
-            hint="call it again with the same key: you get the first reply, or the method runs again",
-        )
-
     def _replayed(self, record: _KeyRecord) -> bytes:
         load_session(record.seen)
         if record.failure is not None:
@@ -296,48 +263,30 @@ class Replies:
         assert record.reply is not None  # noqa: S101 - it is kept
         return record.reply
 
-    # The end of claims.
-
-    async def _end(self, claim: _Claim, final: _KeyRecord | None, journal: Sequence[str] = ()) -> bool:
-        """Replace a claim by `final` or delete it, now or later; return whether that is certainly done."""
-        try:
-            return await self._try_to_end(claim, final, journal)
-        except CoterieError as error:
-            _log.warning("the reply of %s is not kept yet: %s", claim.stored, error)
-        self._end_later(claim, final, journal)
-        return False
-
-    def _end_later(self, claim: _Claim, final: _KeyRecord | None, journal: Sequence[str] = ()) -> None:
-        async def end() -> None:
-            if not claim.lease.ended:  # Otherwise the claim ends with it.
-                await self._try_to_end(claim, final, journal)
-
-        self._background.run("ending an idempotent call", end)
-
-    async def _try_to_end(self, claim: _Claim, final: _KeyRecord | None, journal: Sequence[str]) -> bool:
-        """End a claim; return False if it is not in the Store any more. Safe to repeat."""
-        ended = False
-        with suppress(Conflict):  # Then it has ended already, or its lease has expired.
-            if final is None:
-                await self._store.commit(Commit((), (claim.stored,), claim.checks, relaxed=True))
-            else:
-                try:
-                    await self._keep(claim, final, journal)
-                except TooLarge as error:
-                    await self._keep(claim, _without_reply(final, error), journal)
-            ended = True
-        claim.lease.detach(claim.record.claim)
-        return ended
-
-    async def _keep(self, claim: _Claim, final: _KeyRecord, journal: Sequence[str]) -> None:
-        put = Put(claim.stored, _encode(final), await self._retention.lease())
+    async def _keep(self, claim: LeasedClaim, final: _KeyRecord, journal: Sequence[str] = ()) -> None:
+        """Replace a claim by `final`, and delete its journal. Raises `Unavailable` if the claim is gone."""
         steps = tuple(journal[: fitting(self._store, reserve=2)])  # The others vanish with their lease.
-        try:
+
+        async def last() -> Commit:
             # If the reply is lost with the power of the machine, the steps in the journal make it again.
-            await self._store.commit(Commit((put,), steps, claim.checks, relaxed=bool(steps)))
-        except LeaseLost:
-            self._retention.forget()
-            raise
+            put = Put(claim.key, _encode(final), await self._retention.lease())
+            return Commit((put,), steps, relaxed=bool(steps))
+
+        while True:
+            try:
+                if await claim.release(last):
+                    return
+                break
+            except LeaseLost:
+                self._retention.forget()
+            except TooLarge as error:
+                final = _without_reply(final, error)
+        target = claim.key.removeprefix(self._prefix).partition("/")[0]
+        raise Unavailable(
+            f"{target} has run, but the store did not take its reply",
+            outcome=Outcome.UNKNOWN,
+            hint="call it again with the same key: you get the first reply, or the method runs again",
+        )
 
     async def release(self) -> None:
         """Give up all claims, so that duplicates on other nodes need not wait for the lease to expire."""
@@ -352,7 +301,6 @@ class Replies:
         """Cancel what is running, without telling the Store. Idempotent."""
         await self._leases.close()
         await cancel_and_wait(tuple(self._running))
-        await self._background.stop()
 
 
 def _note_lost(reason: str) -> None:

@@ -21,7 +21,7 @@ from ...ports.codec import (
     Buffer,
     Codec,
     Find,
-    canonical,
+    canonical_digest,
     codec_for,
     field_finder,
     fields_of,
@@ -245,9 +245,14 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         pairs = zip(self.parameters, arguments, strict=True)
         return {each.name: value for each, value in pairs if each.required or value != each.default}
 
+    @property
+    def is_harmless(self) -> bool:
+        """Whether it does not matter if a call was made or not, so that something else may answer for it."""
+        return self.is_by_nature or self.is_reentrant
+
     def digest(self, arguments: tuple[Any, ...]) -> bytes:
         """Return a digest that is the same for equal arguments, also in a version with more parameters."""
-        return hashlib.blake2b(canonical(self.given(arguments)), digest_size=_DIGEST_BYTES).digest()
+        return canonical_digest(self.given(arguments), _DIGEST_BYTES)
 
     def decode_result(self, body: Buffer) -> Any:
         """Return the result, or the item of a stream, in `body`; raise `RemoteError` if its type is wrong."""

@@ -198,7 +198,7 @@ async def run_job(runtime: Runtime, name: str) -> None:
     json=lambda given: {"job": given.name, "tick": given.tick, "how": given.how},
 )
 async def unpark_tick(runtime: Runtime, name: str, tick: float, *, how: Unparking = "resume") -> None:
-    """Resume, restart or end a parked tick. TICK is its time in seconds since 1970, as `coterie jobs` says.
+    """Resume, restart or end a parked tick. TICK is its time in seconds since 1970: see `jobs --json`.
 
     Options:
         --how: Continue where it has stopped, run from the top with an empty journal, or stay half done.

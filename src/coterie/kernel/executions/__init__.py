@@ -23,7 +23,7 @@ from .journal import GlobalTransactions, Journal, Owner, Payloads, SelfRecording
 from .once import captured_by, once
 from .outages import MANY_OUTAGES, OUTAGES, is_cancelled, is_outage, is_panic, outage_pause_s, patiently
 from .pages import EFFECT, TRIES, Tries
-from .records import Ask, RecordKind, digest_of
+from .records import Ask, RecordKind, classes_in, digest_of
 from .replay import diverged
 from .steps import (
     PLAIN,
@@ -35,6 +35,7 @@ from .steps import (
     begin_step,
     called_without_effects,
     current_scope,
+    make_final,
     recorded,
     recorded_scan,
     recording,
@@ -75,6 +76,7 @@ __all__ = [
     "begin_step",
     "called_without_effects",
     "captured_by",
+    "classes_in",
     "current_scope",
     "digest_of",
     "diverged",
@@ -82,6 +84,7 @@ __all__ = [
     "is_cancelled",
     "is_outage",
     "is_panic",
+    "make_final",
     "once",
     "outage_pause_s",
     "ownership_lost",

@@ -71,6 +71,11 @@ class Branches:
             self.root.task = ref(task)
         return self._of_task.get(task, self.root)
 
+    @property
+    def in_task(self) -> bool:
+        """Whether the running code is in a task that the execution has created."""
+        return self.current().parent is not None
+
     def interrupt(self) -> None:
         """Raise `CancelledError` where the root waits, without asking its task to end."""
         if isinstance(task := self.root.task and self.root.task(), asyncio.Task) and task.cancel():
@@ -153,20 +158,33 @@ class _TaskFactory:
     """Creates tasks as the factory before it did, and tells the execution of their creator."""
 
     def __init__(self, before: Callable[..., asyncio.Future[Any]] | None) -> None:
-        self._before = before
+        self._create = before or _plain_task
 
     def __call__(
         self, loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Any], **options: Any
     ) -> asyncio.Future[Any]:
-        if self._before is None:
-            task: asyncio.Future[Any] = asyncio.Task(coroutine, loop=loop, **options)
-        else:
-            task = self._before(loop, coroutine, **options)
         context = options.get("context")
         here = CURRENT.get(None) if context is None else context.get(CURRENT)
-        if here is not None and here.execution is not None:
-            here.execution.forked(task)
+        if here is None or here.execution is None:
+            return self._create(loop, coroutine, **options)
+        task = self._create(loop, _without_exit(coroutine), **options)
+        task.add_done_callback(lambda _: coroutine.close())  # It may be cancelled before it has begun.
+        here.execution.forked(task)
         return task
+
+
+def _plain_task(
+    loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Any], **options: Any
+) -> asyncio.Future[Any]:
+    return asyncio.Task(coroutine, loop=loop, **options)
+
+
+async def _without_exit(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Await the coroutine of a task. asyncio would let its `SystemExit` end the node."""
+    try:
+        return await coroutine
+    except SystemExit as error:
+        raise RuntimeError(f"a task has raised {error!r}") from error
 
 
 def follow_branches() -> None:

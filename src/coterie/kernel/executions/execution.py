@@ -17,7 +17,18 @@ from typing import Any, NamedTuple, Self, TypeVar
 
 from msgspec.structs import replace
 
-from ...errors import Conflict, CoterieError, Diverged, Fenced, LeaseLost, Outcome, Unavailable, outcome_of
+from ...errors import (
+    Conflict,
+    CorruptData,
+    CoterieError,
+    Diverged,
+    Fenced,
+    LeaseLost,
+    Outcome,
+    Unavailable,
+    outcome_of,
+)
+from ...ports.codec.encryption import MissingKey
 from ...ports.context import CURRENT, Caller, current
 from ...ports.store import Commit, Store
 from .branches import Branch, Branches
@@ -88,9 +99,9 @@ class Execution:
         self.effects: int = 0
         """How many effects and calls the code has had so far, replayed or live."""
         self.has_written: bool = False
-        """Whether this attempt has sent a commit."""
+        """Whether this attempt has sent a commit; or, if it is repeatable, a call."""
         self.has_called: bool = False
-        """Whether it has come to an intent."""
+        """Whether it has come to an intent, or to a reply."""
         self.in_doubt: bool = False
         """Whether the Store may have pages that it does not know of."""
         self.is_loaded: bool = new
@@ -128,7 +139,15 @@ class Execution:
 
     async def reload(self) -> None:
         """Read the journal."""
-        await self.pages.load()
+        try:
+            await self.pages.load()
+        except MissingKey:  # It may be on its way to this node.
+            raise
+        except CorruptData as error:
+            raise Diverged(
+                f"the record of what earlier attempts have done cannot be read: {error.message}",
+                hint=error.hint or "look at the data, and restart or end the work",
+            ) from error
         self.is_loaded = True
 
     async def run(
@@ -227,6 +246,11 @@ class Execution:
         """Whether any attempt may have had an effect. Ask after `end` or `trim`."""
         return self.in_doubt or not self.is_loaded or self.pages.have_effects
 
+    @property
+    def may_have_acted(self) -> bool:
+        """The same, but it includes what repeatable code has done in this attempt."""
+        return self.has_effects or (self.repeatable and self.has_written)
+
     # For steps.
 
     @property
@@ -275,7 +299,7 @@ class Execution:
             if self._seen_bytes <= _MAX_SEEN_BYTES:
                 self.pages.records.append(record)
         if record.kind is not RecordKind.READ and not self._will_store:
-            self._will_store = True
+            self._will_store = self.has_called = True
             asyncio.get_running_loop().call_later(_UNSTORED_S, self._store_replies_soon)
 
     def _store_replies_soon(self) -> None:
@@ -381,7 +405,10 @@ class Execution:
     def _check_sections(self, ask: Ask) -> None:
         branch = f"{self.branches.current().name}."
         for section in self._broken:
-            if branch.startswith(f"{section.branch.name}."):
+            holder = section.branch
+            while holder.parent is not None and holder.name not in self.branches.running:
+                holder = holder.parent  # The task has taken the lock for its creator.
+            if branch.startswith(f"{holder.name}."):
                 error = Diverged(
                     f"the code was interrupted while it held {section.lock}, and another has held it since. "
                     f"{ask.name!r} could undo the other's work",

@@ -8,26 +8,29 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
-from functools import partial
-from types import FunctionType, MethodType
-from typing import Any, TypeVar, overload
+from functools import lru_cache, partial
+from itertools import dropwhile, takewhile
+from traceback import walk_stack
+from types import CodeType, FrameType, FunctionType, MethodType
+from typing import Any, NoReturn, TypeVar, overload
 from uuid import UUID
 
 import msgspec
 
-from ...errors import CoterieError, InvalidArgument
+from ...errors import CoterieError, Diverged, InvalidArgument, Outcome
 from ...ports.codec import UNENCODABLE, Codec, codec_for, result_codec
 from ...ports.codec.immutable import is_immutable
 from ...ports.store import Commit
-from .records import Ask, RecordKind, digest_of
+from .execution import Execution
+from .records import Ask, RecordKind, classes_in, digest_of
 from .replay import diverged
-from .steps import OUTLIVED, RecordedStep, current_scope, recording, within_scope
+from .steps import OUTLIVED, RecordedStep, current_scope, make_final, recording, within_scope
 
 __all__ = ["captured_by", "once"]
 
 T = TypeVar("T")
 
-_PLAIN = (str, bytes, int, float, bool, type(None))
+_MAX_TEXT = 4000
 _KNOWN = {each.__name__: each for each in (date, datetime, Decimal, UUID)}
 """The types that need no annotation although MessagePack does not know them: `once(uuid4)` has none."""
 
@@ -56,18 +59,14 @@ async def once(function: Callable[[], Any], /) -> Any:
     plain = getattr(function, "func", function)
     name = f"once {getattr(plain, '__name__', type(plain).__name__)}"
     commit, keys = execution.pages.journal.store.commit, execution.pages.journal.encrypt
-    digest = digest_of(captured_by(function, in_branch=execution.branches.current().parent is not None))
-    # What the function is given may come from earlier reads, so those are final before it runs.
-    async with RecordedStep(execution, Ask(name, digest, keys)) as step:
-        if step.record is None and not execution.pages.is_final:
-            await step.commit(Commit(), commit)
-        elif step.record is None:
-            await step.saw(b"")
+    uses = sorted(plain.__code__.co_names) if name == "once <lambda>" else []  # In place of a name.
+    digest = digest_of((uses, captured_by(function, in_task=execution.branches.in_task)))
+    await make_final(execution, Ask(name, digest, keys))  # What the function is given may come from reads.
     async with RecordedStep(execution, Ask(f"the value of {name}", digest, keys)) as step:
         if step.record is not None and step.record.kind is RecordKind.EFFECT:
             return _decoded(function, step.answer)
     if step.record is not None:
-        raise _revived(step.answer)
+        raise _revived(step.answer, execution)
     try:
         with within_scope(None):
             encoded = _encoded(function, await _called(function))
@@ -79,51 +78,107 @@ async def once(function: Callable[[], Any], /) -> Any:
     return _decoded(function, encoded)
 
 
-def captured_by(function: object, *, in_branch: bool) -> list[bytes]:
-    """Return digests of what a function has captured, so that no item of a loop gets the value of another.
+def captured_by(function: object, *, in_task: bool = False) -> list[bytes]:
+    """Return digests of what a function has captured, so that no item of a loop is taken for another.
 
-    What can change may be state that the function keeps, and not an item. Records and dicts count all the
-    same `in_branch`, since tasks may come in another order each time.
+    What can change counts if it was given as an argument, or is a variable of the running code. Anything else
+    may be state that outlives an attempt. `in_task`, records and dicts count all the same: they may be
+    variables of its creator.
     """
-    values: list[object] = []
+    items: list[object] = []
+    others: list[object] = []
     if isinstance(function, partial):
-        values, function = [*function.args, *function.keywords.values()], function.func
+        items, function = [*function.args, *function.keywords.values()], function.func
     if isinstance(function, MethodType):
-        values, function = [*values, function.__self__], function.__func__
+        others, function = [function.__self__], function.__func__
     if isinstance(function, FunctionType):
-        values += function.__defaults__ or ()
-        changed = {each.argval for each in dis.get_instructions(function) if each.opname == "STORE_DEREF"}
+        items += function.__defaults__ or ()
+        changed, own = _assigned_by(function.__code__), _own_variables()
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-            with suppress(ValueError):  # The variable has no value yet.
-                values += [] if name in changed else [cell.cell_contents]
-    return [
-        digest_of(each)
-        for each in values
-        if not isinstance(each, bool | list | set | None) and (in_branch or _is_fixed(each))
+            if name not in changed:
+                with suppress(ValueError):  # The variable has no value yet.
+                    (items if name in own else others).append(cell.cell_contents)
+    items += [
+        each
+        for each in others
+        if not isinstance(each, bool | list | set | None) and (in_task or _is_fixed(each))
     ]
+    return [digest_of((classes_in(each), each)) or digest_of(_fields_of(each)) for each in items]
+
+
+def _fields_of(value: object) -> dict[str, object]:
+    """Return what tells an object that cannot be encoded from others of its kind, such as a row of an ORM."""
+    fields = {} if callable(value) or inspect.ismodule(value) else getattr(value, "__dict__", {})
+    return {name: each for name, each in fields.items() if not name.startswith("_") and _is_fixed(each)}
+
+
+def _own_variables() -> set[str]:
+    """Return the names of the variables that the running code shares with its inner functions."""
+    frames = dropwhile(_is_ours, (frame for frame, _ in walk_stack(inspect.currentframe())))
+    codes = (frame.f_code for frame in takewhile(lambda frame: not _is_ours(frame), frames))
+    return {name for code in codes if code.co_flags & inspect.CO_COROUTINE for name in code.co_cellvars}
+
+
+def _is_ours(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).startswith("coterie.")
+
+
+@lru_cache(maxsize=1024)
+def _assigned_by(code: CodeType) -> set[str]:
+    return {each.argval for each in dis.get_instructions(code) if each.opname == "STORE_DEREF"}
 
 
 def _is_fixed(value: Any) -> bool:
     return all(map(_is_fixed, value)) if isinstance(value, tuple | frozenset) else is_immutable(type(value))
 
 
+class _NotKept:
+    """Stands for a part of a replayed error that could not be stored. To use it is to diverge."""
+
+    def __init__(self, text: str, execution: Execution) -> None:
+        self._text = text
+        self._execution = execution
+
+    def __repr__(self) -> str:
+        return self._text
+
+    def _diverge(self, *_: object) -> NoReturn:
+        error = Diverged(
+            f"the code uses {self._text:.60}, a part of an error from `once` that could not be stored",
+            hint="catch the error inside of the function, and return a value",
+        )
+        self._execution.stop(error)
+        raise error
+
+    __getattr__ = __getitem__ = __iter__ = __len__ = __eq__ = __hash__ = _diverge
+
+
 def _preserved(error: Exception) -> bytes:
-    """Return the class of an error, its arguments and its attributes, as far as they are plain values."""
-    arguments = [each if isinstance(each, _PLAIN) else str(each) for each in error.args]
-    attributes = {name: each for name, each in vars(error).items() if type(each) in _PLAIN}
-    return msgspec.msgpack.encode((_name_of(type(error)), arguments, attributes))
+    """Return the class of an error, its arguments and its attributes. Each part says whether it is whole."""
+
+    def part(value: object) -> tuple[bool, object]:
+        with suppress(*UNENCODABLE):
+            if repr(msgspec.msgpack.decode(msgspec.msgpack.encode(value))) == repr(value):
+                return True, value
+        return False, str(value)[:_MAX_TEXT]
+
+    attributes = {name: part(each) for name, each in vars(error).items()}
+    return msgspec.msgpack.encode((_name_of(type(error)), [*map(part, error.args)], attributes))
 
 
-def _revived(preserved: bytes) -> Exception:
-    name, arguments, attributes = msgspec.msgpack.decode(preserved)
+def _revived(preserved: bytes, execution: Execution) -> Exception:
+    def value(part: tuple[bool, Any]) -> Any:
+        return part[1] if part[0] else _NotKept(part[1], execution)
+
+    name, parts, attributes = msgspec.msgpack.decode(preserved)
     kinds: list[type[Exception]] = [Exception]
     while kinds:
         if _name_of(kind := kinds.pop()) == name:
-            error = kind.__new__(kind, *arguments)  # Its `__init__` may take anything.
+            error = kind.__new__(kind, *(each for _, each in parts))  # Its `__init__` may take anything.
+            error.args = tuple(map(value, parts))
+            vars(error).update({name: value(each) for name, each in attributes.items()})
             if isinstance(error, CoterieError):
-                CoterieError.__init__(error)
-            error.args = tuple(arguments)
-            vars(error).update(attributes)
+                error.outcome = Outcome(str(error.outcome))
             return error
         kinds += kind.__subclasses__()
     return diverged(f"a function has raised {name} in an earlier attempt, and there is no such error now")
@@ -143,8 +198,9 @@ async def _called(function: Callable[[], Any]) -> Any:
 
 
 def _codec(function: Callable[[], Any], type_name: str) -> Codec[Any]:
-    if "return" in getattr(function, "__annotations__", ()):
-        return result_codec(function)
+    plain = function.func if isinstance(function, partial) else function
+    if "return" in getattr(plain, "__annotations__", ()):
+        return result_codec(plain)
     return codec_for(_KNOWN.get(type_name, Any))
 
 
@@ -157,7 +213,8 @@ def _encoded(function: Callable[[], Any], value: object) -> bytes:
             return msgspec.msgpack.encode((type_name, encoded))
     raise InvalidArgument(
         f"once cannot store the {type_name} that {function!r} has returned, and return it again",
-        hint="annotate the function's result, with a type that a map could hold",
+        hint="annotate the function's result, with a type that a map could hold. "
+        "In place of a lambda, write functools.partial(function, ...)",
     )
 
 

@@ -22,6 +22,7 @@ from ...ports.context import Caller, load_session, save_session
 from ...ports.store import ABSENT, Check, Commit, Entry, Put, version_of
 from ..commits import erase, joined
 from ..reading import read_all
+from ..versions import move_key
 from .journal import Journal, StepRecord, read_record
 from .records import Record, RecordKind, up_to_last_effect
 
@@ -124,6 +125,14 @@ class Pages:
                 self._note_stored(int(name), entry.version)
                 load_session(seen)
                 self._lease = entry.lease  # Pages expire together, or a replay would find only some.
+
+    async def is_older(self, version: int) -> bool:
+        """Return whether an entry with this version was certainly written before the first page."""
+        first = self.records[0].version
+        if not 0 < version < first:
+            return False
+        moved = await self.journal.store.get(move_key(self.prefix.partition("/")[0]))
+        return version_of(moved) < first  # An import writes in the order of the keys.
 
     async def survey(self) -> list[Entry]:
         """Return all entries below the prefix, also those of callees."""

@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 import enum
-import hashlib
 from collections.abc import Collection, Sequence
 
 import msgspec
 
-from ...ports.codec import UNENCODABLE, canonical
+from ...ports.codec import UNENCODABLE, canonical_digest
 from ...ports.codec.encryption import EncryptionKeys
 from ...ports.context import CURRENT
 
-__all__ = ["REPLY_TO", "Ask", "Record", "RecordKind", "digest_of", "running_tenant", "up_to_last_effect"]
+__all__ = [
+    "REPLY_TO",
+    "Ask",
+    "Record",
+    "RecordKind",
+    "classes_in",
+    "digest_of",
+    "running_tenant",
+    "up_to_last_effect",
+]
 
 REPLY_TO = "the reply to "
 """With the key of an intent, the name of the record of its reply."""
@@ -44,6 +52,8 @@ class Record(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     """Whether the answer is an error."""
     global_id: str = ""
     """As in `StepRecord`."""
+    in_handler: bool = False
+    """Whether the code was in an `except`, or in a `finally` after an error."""
     page: int = 0
     version: int = 0
     """The number and the version of its page, once it is stored."""
@@ -55,13 +65,14 @@ class Ask(msgspec.Struct, eq=False, gc=False):
     name: str
     """What it does, and to what: `put stock/tea`."""
     digest: bytes = b""
-    """Of its arguments, and of the tenant."""
+    """Of its arguments, and of the principal that it is made for."""
     keys: EncryptionKeys | None = None
     """Those of the data that it is about. They protect its digest and its answer in the journal."""
 
     def __post_init__(self) -> None:
-        if tenant := running_tenant():  # The same call or event is another one for another tenant.
-            self.digest = digest_of((self.digest, tenant))
+        here = CURRENT.get(None)
+        if here is not None and here.principal is not None:  # For somebody else, it is another operation.
+            self.digest = digest_of((self.digest, here.principal.identity))
 
     def matches(self, record: Record) -> bool:
         """Return whether `record` is of an equal operation."""
@@ -81,9 +92,14 @@ def running_tenant() -> str:
 def digest_of(arguments: object) -> bytes:
     """Return a digest that is the same for equal arguments, in any process. Empty if they have none."""
     try:
-        return hashlib.blake2b(canonical(arguments), digest_size=8).digest()
+        return canonical_digest(arguments)
     except UNENCODABLE:
         return b""
+
+
+def classes_in(value: object) -> list[str]:
+    """Return the name of the class of a value, or those of its items. Its digest says nothing about them."""
+    return [type(each).__name__ for each in (value if isinstance(value, list | tuple) else (value,))]
 
 
 def up_to_last_effect(records: Sequence[Record], changed: Collection[str]) -> int:

@@ -148,13 +148,20 @@ class Replay:
 
     def _divergence(self) -> Diverged:
         record = self.unmatched[0]
+        if record.in_handler:
+            return Diverged(
+                f"an earlier attempt has done {record.name!r} in an `except` or `finally` after an error, "
+                "and this one does not get that error there",
+                hint="what follows a passing error is final once it has an effect. Let the error leave the "
+                "code first; to clean up after a step, give it an `undo`",
+            )
         asks = [each.ask for each in self._waiters.values()]
         own = [each.ask for each in self._waiters.values() if each.branch.name == record.branch]
         ask = next((each for each in asks if each.name == record.name), (own or asks or [END])[0])
         if ask is END:
             return diverged(f"the code ends without {record.name!r}, which an earlier attempt has done")
-        if ask.name == record.name:
-            return diverged(f"the code repeats {record.name!r} of an earlier attempt, but with other values")
+        if record.name in {ask.name, f"the value of {ask.name}"}:
+            return diverged(f"the code repeats {ask.name!r} of an earlier attempt, but with other values")
         return diverged(f"the code asks for {ask.name!r}, where an earlier attempt has done {record.name!r}")
 
 

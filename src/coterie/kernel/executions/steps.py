@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from contextlib import aclosing, contextmanager
+from contextlib import contextmanager
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -29,7 +30,7 @@ from .execution import Execution, ownership_lost
 from .journal import Journal, StepRecord
 from .outages import is_outage
 from .pages import Send
-from .records import REPLY_TO, Ask, Record, RecordKind, digest_of
+from .records import REPLY_TO, Ask, Record, RecordKind, digest_of, running_tenant
 
 __all__ = [
     "OUTLIVED",
@@ -42,6 +43,7 @@ __all__ = [
     "begin_step",
     "called_without_effects",
     "current_scope",
+    "make_final",
     "recorded",
     "recorded_scan",
     "recording",
@@ -93,7 +95,10 @@ PLAIN = Step()
 def current_scope() -> object:
     """Return what `Scope.scope` says for the running code."""
     here = CURRENT.get(None)
-    found = None if here is None or here.execution is None else here.execution.scope()
+    if here is None or here.execution is None:
+        return None
+    here.bindings.check_loop()
+    found = here.execution.scope()
     if not isinstance(found, Execution) or not (found.is_over or (found.has_left and found.is_stopped)):
         return found
     if not found.repeatable:
@@ -131,6 +136,7 @@ class RecordedStep(Step):
         self.ask: Ask = ask
         self._answers = answers
         self._branch = execution.branches.current()
+        self._in_handler = sys.exception() is not None
         self._open = True
 
     async def __aenter__(self) -> Self:
@@ -172,7 +178,9 @@ class RecordedStep(Step):
         """Return a record of this step, or of a further part of it that is known as `ask`."""
         name, digest, keys = msgspec.structs.astuple(ask or self.ask)
         marked = keys.mark(digest) if keys is not None and digest else digest
-        return Record(kind, name, marked, sealed(answer, keys), self._branch.name)
+        return Record(
+            kind, name, marked, sealed(answer, keys), self._branch.name, in_handler=self._in_handler
+        )
 
     def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> Awaitable[int]:
         record = self.new_record(RecordKind.EFFECT, answer)
@@ -198,7 +206,7 @@ def sealed(answer: bytes, keys: EncryptionKeys | None) -> bytes:
     """Return an answer as a journal keeps it: what comes from encrypted data stays encrypted."""
     if keys is None or not answer:
         return answer
-    return keys.encrypt(answer, _SCOPE, "", current().bindings[Entropy].secret)
+    return keys.encrypt(answer, _SCOPE, "", current().bindings[Entropy].secret, running_tenant())
 
 
 def unsealed(kept: bytes, keys: EncryptionKeys | None) -> bytes:
@@ -326,65 +334,83 @@ async def recorded(
     *arguments: object,
     keys: EncryptionKeys | None = None,
     version_of: Callable[[T], int] | None = None,
+    answers: tuple[type[CoterieError], ...] = (),
+    is_final: Callable[[T], bool] | None = None,
 ) -> T:
     """Return what `read` returns, which is a `tp`; in a replay, what it has returned before.
 
     With `version_of`, a replay may add the read if the data has not changed since the first effect. A process
-    that had the data in a cache never asked for it.
+    that had the data in a cache never asked for it. `answers` is as for `RecordedStep`.
+
+    Once the code has had an effect, a value that `is_final` is kept even if none follows: it may vanish.
     """
     if (execution := recording()) is None:
         return await read()
     ask = Ask(name, digest_of(arguments) if arguments else b"", keys)
     if version_of is not None and execution.may_add(ask):
         try:
-            found = await read()
+            if await execution.pages.is_older(version_of(found := await read())):
+                return found
         except CoterieError as error:  # Unless that is an outage, it is like any other read.
             if is_outage(error):
                 execution.stop(error)
                 raise
-        else:
-            if 0 < version_of(found) < execution.pages.records[0].version:
-                return found
-    async with RecordedStep(execution, ask) as step:
+    async with RecordedStep(execution, ask, answers) as step:
         if step.record is not None:
             answer: T = msgspec.msgpack.decode(step.answer, type=tp)
             return answer
         found = await read()
-        await step.saw(_encode(found))
+        is_kept = is_final is not None and execution.effects and is_final(found)
+        await step.saw(_encode(found), RecordKind.EFFECT if is_kept else RecordKind.READ)
         return found
+
+
+async def make_final(execution: Execution, ask: Ask) -> None:
+    """Store what the code has seen, before it does something that the journal does not count as an effect."""
+    async with RecordedStep(execution, ask) as step:
+        if step.record is None and not execution.pages.is_final:
+            await step.commit(Commit(), execution.pages.journal.store.commit)
+        elif step.record is None:
+            await step.saw(b"")
 
 
 async def recorded_scan(
     name: str,
-    scan: Callable[[], AsyncGenerator[tuple[str, T], None]],
+    scan: Callable[[str], AsyncGenerator[tuple[str, str, T], None]],
     tp: Any,
     *arguments: object,
     limit: int | None = None,
     keys: EncryptionKeys | None = None,
 ) -> AsyncGenerator[tuple[str, T], None]:
-    """Yield up to `limit` keys and values of `scan()`, and record them in parts. Each value is a `tp`.
+    """Yield up to `limit` keys and values of a scan, and record them in parts. Each value is a `tp`.
 
-    After the parts that were replayed, the scan begins again and leaves out the keys that the code has had.
+    `scan(after)` yields a place, a key and a value for all places above `after`, in their order. It continues
+    where the replayed parts end, so it does not find what the code has written behind it.
     """
-    replayed: set[str] = set()
-    left, is_live = math.inf if limit is None else limit, False
-    async with aclosing(scan()) as items:
+    replayed, after = set[str](), ""
+    left = math.inf if limit is None else limit
+    items: AsyncGenerator[tuple[str, str, T], None] | None = None
 
-        async def read() -> list[tuple[str, T]]:
-            nonlocal is_live
-            is_live, part = True, list[tuple[str, T]]()
-            while len(part) < size and (item := await anext(items, None)) is not None:
-                if item[0] not in replayed:
-                    part.append(item)
-            return part
+    async def read() -> list[tuple[str, str, T]]:
+        nonlocal items
+        items, part = items or scan(after), list[tuple[str, str, T]]()
+        while len(part) < size and (item := await anext(items, None)) is not None:
+            if item[1] not in replayed:  # A key may have moved ahead.
+                part.append(item)
+        return part
 
+    try:
         while (size := min(left, 1 if recording() is None else _SCAN_ITEMS)) > 0:
-            part = await recorded(name, read, list[tuple[str, tp]], *arguments, limit, keys=keys)
-            if not is_live:
-                replayed.update(key for key, _ in part)
-            for item in part:
-                yield item
+            part = await recorded(name, read, list[tuple[str, str, tp]], *arguments, limit, keys=keys)
+            if items is None and part:
+                replayed.update(key for _, key, _ in part)
+                after = part[-1][0]
+            for _, key, value in part:
+                yield key, value
             left = left - size if len(part) == size else 0
+    finally:
+        if items is not None:
+            await items.aclose()
 
 
 class Intent(RecordedStep):

@@ -125,7 +125,11 @@ class Supervisor:
     async def _admit(
         self, execution: Execution, policy: RetryPolicy, after: Again | None, deaths: int
     ) -> AsyncGenerator[Again | Failed | None, None]:
-        await patiently(execution.load, self._random)
+        try:
+            await patiently(execution.load, self._random)
+        except Diverged as unreadable:
+            yield Failed(Tries(1), unreadable)
+            return
         tries = execution.pages.tries
         left_s = min(tries.due - self._clock.time(), policy.longest_s)
         if after is None and left_s > _TICK_S:

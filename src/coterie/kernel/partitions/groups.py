@@ -21,14 +21,15 @@ import msgspec
 from ...errors import Conflict, LeaseLost
 from ...ports.background import Background, cancel_and_wait, wait_at_most
 from ...ports.codec import record_decoder
-from ...ports.store import ABSENT, Batch, Change, Check, Commit, Fence, Put, Store, version_of
+from ...ports.store import ABSENT, Batch, Change, Check, Commit, Put, Store, version_of
 from .. import Runtime, StoreLease, follow
+from ..claims import Claim, Lost
 from ..membership import Member, MembershipBlock, MemberState
 from .failover import Failover
 from .keys import GroupKeys
 from .planning import plans
 
-__all__ = ["Groups", "Ownership", "Replaced", "Unit", "Worker"]
+__all__ = ["Groups", "Ownership", "Unit", "Worker"]
 
 _log = logging.getLogger("coterie.sharding")
 _SETTLE_S = 0.02
@@ -42,15 +43,11 @@ _encode = msgspec.msgpack.Encoder().encode
 read_plan: Callable[[bytes], tuple[str, ...]] = record_decoder(tuple[str, ...], "a plan of a group")
 
 
-class Replaced(Exception):
-    """Another node works on the partition now, or nobody does."""
-
-
 class Worker(Protocol):
     """Works on one partition, for as long as this node owns it."""
 
     async def run(self) -> None:
-        """Work until cancelled. It is called again after an error, unless that is `Replaced`."""
+        """Work until cancelled. It is called again after an error, unless that is `Lost`."""
         ...
 
     async def finish(self, within_s: float) -> None:
@@ -73,88 +70,19 @@ class Unit(msgspec.Struct, frozen=True, eq=False):
     """If false, there is no plan, and `Groups.assign` says which partitions this node takes."""
 
 
-class Ownership:
-    """The right of this node to work on a partition."""
+class Ownership(Claim):
+    """The claim of this node to a partition. It ends with the `lease` of its membership."""
 
     def __init__(self, groups: Groups, unit: Unit, partition: int, version: int, lease: StoreLease) -> None:
+        put = Put(groups.keys.owner(unit.name, partition), groups.runtime.id.encode(), lease.id)
+        super().__init__(groups.store, put, version, groups.runtime.ports.entropy.random)
         self.groups: Groups = groups
         self.unit: str = unit.name
         self.partition: int = partition
-        self.version: int = version
-        """The generation."""
         self.lease: StoreLease = lease
-        self.in_doubt: bool = False
-        """Whether a commit of this generation got no answer, and so may still arrive."""
-        self.ended: bool = False
-        self.key: str = groups.keys.owner(unit.name, partition)
-        self._store = groups.store
-        self._put = Put(self.key, groups.runtime.id.encode(), lease.id)
-        self._renewing = asyncio.Lock()
         self.worker: Worker = unit.work(self)
         self.leaving: bool = False
         """Whether this node is giving it up."""
-
-    @property
-    def checks(self) -> tuple[Check, ...]:
-        """The check that succeeds only in this generation."""
-        return (Check(self.key, self.version),)
-
-    @property
-    def fences(self) -> tuple[Fence, ...]:
-        """None: the check is enough."""
-        return ()
-
-    async def commit(self, commit: Commit) -> int:
-        """Make a commit and return its revision; raise `Replaced` if this node no longer owns the partition.
-
-        An earlier one whose outcome is unknown cannot take effect after this one.
-        """
-        while True:
-            await self.settle()
-            generation = self.version
-            try:
-                return await self._store.commit(
-                    msgspec.structs.replace(commit, checks=commit.checks + self.checks)
-                )
-            except Conflict:
-                await self.verify()
-                if self.version == generation:  # One of the caller's own checks has failed.
-                    raise
-            except BaseException:
-                self.in_doubt = True
-                raise
-
-    def doubt(self) -> None:
-        """Note that a commit which was made with `checks`, and not through `commit`, got no answer."""
-        self.in_doubt = True
-
-    async def settle(self) -> None:
-        """Make sure that each failed `commit` has either happened or never will. Call it before reading."""
-        if self.in_doubt:
-            await self.renew()
-
-    async def verify(self) -> None:
-        """Raise `Replaced` unless this node is the owner."""
-        generation = self.version
-        if version_of(await self._store.get(self.key)) != generation == self.version:
-            await self.renew()
-
-    async def renew(self) -> None:
-        """Begin a new generation, so that the Store refuses all commits that are still on their way."""
-        generation = self.version
-        async with self._renewing:
-            while self.version == generation:
-                entry = await self._store.get(self.key)
-                if self.ended or entry is None or entry.value != self._put.value:
-                    raise Replaced
-                try:
-                    check = Check(self.key, entry.version)
-                    self.version = await self._store.commit(Commit((self._put,), (), (check,)))
-                except LeaseLost as error:
-                    raise Replaced from error
-                except Conflict:
-                    continue
-                self.in_doubt = False
 
 
 class Groups:
@@ -375,7 +303,7 @@ class Groups:
         async def work() -> None:
             try:
                 await ownership.worker.run()
-            except Replaced:
+            except Lost:
                 _log.info("partition %d of %s has another owner", ownership.partition, ownership.unit)
 
         return work
@@ -397,7 +325,7 @@ class Groups:
         if ownership.ended:
             return
         task = self._tasks[ownership.key]
-        with suppress(Replaced):
+        with suppress(Lost):
             await ownership.worker.finish(within_s)
             await ownership.commit(Commit((), (ownership.key,)))
         await cancel_and_wait([task])

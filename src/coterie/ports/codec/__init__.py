@@ -19,7 +19,7 @@ from .values import (
     result_codec,
     type_name,
 )
-from .versions import UnknownFields, canonical, fields_with_defaults
+from .versions import UnknownFields, canonical, canonical_digest, fields_with_defaults
 
 __all__ = [
     "ENCODER",
@@ -32,6 +32,7 @@ __all__ = [
     "Portable",
     "UnknownFields",
     "canonical",
+    "canonical_digest",
     "codec_for",
     "encode_hook",
     "field_finder",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import hashlib
 import inspect
 from bisect import bisect_left
 from collections import defaultdict
@@ -18,7 +19,7 @@ from .descriptions import is_model, parts
 from .unknown import Find, field_finder, field_place
 from .values import ENCODER, UNENCODABLE, UNREADABLE, Codec, encode_hook
 
-__all__ = ["UnknownFields", "canonical", "fields_with_defaults"]
+__all__ = ["UnknownFields", "canonical", "canonical_digest", "fields_with_defaults"]
 
 _NEAR = 8
 """Among how many neighbours the former state of a changed element of a list is looked for."""
@@ -178,6 +179,11 @@ def canonical(value: Any) -> bytes:
     It leaves out what is equal to the default of a field.
     """
     return _canonical(_without_defaults(value))
+
+
+def canonical_digest(value: Any, size: int = 8) -> bytes:
+    """Return a digest of `size` bytes that is the same wherever `canonical` is."""
+    return hashlib.blake2b(canonical(value), digest_size=size).digest()
 
 
 def _without_defaults(value: Any) -> Any:

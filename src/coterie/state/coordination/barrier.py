@@ -21,7 +21,7 @@ from ...errors import (
 from ...kernel.commits import fitting
 from ...kernel.names import quoted
 from ...ports.codec import record_decoder
-from ...ports.context import current, note_failure
+from ...ports.context import acting
 from ...ports.store import Batch, Check, Commit, Put, version_of
 from .coordination import DEFAULT_WAIT_S, Coordination, bound, wait_until
 from .names import checked_name, scoped
@@ -73,12 +73,7 @@ class Barrier:
         node_lease = await here.queues.node_leases.current()
         prefix = f"{here.app}/{kind}/{quoted(name)}/"
         key = f"{prefix}at/{here.entropy.identifier()}"
-        try:
-            version = await node_lease.commit(key, Commit((Put(key, _encode(_ARRIVED), node_lease.id),)))
-        except BaseException as error:
-            note_failure(error)
-            raise
-        current().acted = True
+        version = await acting(node_lease.commit(key, Commit((Put(key, _encode(_ARRIVED), node_lease.id),))))
         try:
             return await within(node_lease.guard(key, self._wait(here, prefix, key)), until, self._late)
         except DeadlineExceeded:

@@ -95,13 +95,19 @@ class Coordination:
             taken.append(lease)
             return lease
 
+        async def take_marked(mark: bytes, again: bool) -> Lease:
+            if not spec.reads:
+                return await take(None if mark and again else mark)
+            await self.queues.bookmark(spec, lease := await take(), mark, again=again)
+            return lease
+
         taken: list[Lease] = []
         if (execution := recording()) is None:
             lease = await take()
         else:
-            mark = self.entropy.identifier().encode() if spec.fenced else b""
+            mark = self.entropy.identifier().encode() if spec.places == 1 else b""
             try:
-                lease = await begin_section(execution, str(spec), mark, take)
+                lease = await begin_section(execution, str(spec), mark, take_marked)
             except BaseException:
                 for each in taken:
                     await self.queues.release(spec, each)

@@ -35,6 +35,8 @@ class Lease:
         """Whether the lease was given back."""
         self.mark: bytes = b""
         """What an execution has written to the tail of the queue. The tail stays while this is not empty."""
+        self.bookmark: str = ""
+        """The key that has the mark of a reader, in place of the tail."""
         self.section: tuple[Execution, Section] | None = None
         self._node_lease = node_lease
         self._key = key

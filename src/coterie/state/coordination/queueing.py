@@ -16,8 +16,11 @@ import msgspec
 
 from ...calls.resilience.stepping import within
 from ...errors import Conflict, DeadlineExceeded, InvalidArgument, LeaseLost, Outcome, Overloaded, Unavailable
+from ...kernel.commits import erase
+from ...kernel.executions import Execution, current_scope, digest_of
 from ...kernel.names import quoted
 from ...kernel.node_lease import NodeLease, NodeLeases
+from ...kernel.reading import read_all
 from ...kernel.telemetry.tracing import Span
 from ...ports.background import backoff_s
 from ...ports.clock import Clock
@@ -65,6 +68,11 @@ class QueueSpec(msgspec.Struct, frozen=True):
         """Whether a later holder ends the right of an earlier one."""
         return self.places == 1 and self.mode is Mode.EXCLUSIVE
 
+    @property
+    def reads(self) -> bool:
+        """Whether the request is that of a reader."""
+        return self.mode is Mode.SHARED
+
     def __str__(self) -> str:
         return f"the {self.kind} {self.name!r}"
 
@@ -94,6 +102,8 @@ class Queues:
         self._clock = clock
         self._entropy = entropy
         self._node = node
+        self._behind_own: set[str] = set()
+        """The tasks that have found a request of an earlier attempt at their own work in a queue."""
         self._busy: Counter[str] = Counter()
         """By queue, how many requests this node has in it: a lock that the node itself wants is not free."""
 
@@ -108,7 +118,15 @@ class Queues:
         self._busy[spec.path] += 1
         try:
             return await within(self._acquire(spec, owner, mark), until, lambda: _not_free(spec))
+        except DeadlineExceeded as error:
+            if owner not in self._behind_own:
+                raise
+            # Code may take "not free" to mean that somebody else does its work.
+            raise Unavailable(
+                f"an earlier attempt still holds {spec}", outcome=Outcome.NOT_APPLIED
+            ) from error
         finally:
+            self._behind_own.discard(owner)
             self._busy[spec.path] -= 1
             if not self._busy[spec.path]:
                 del self._busy[spec.path]
@@ -123,6 +141,8 @@ class Queues:
         if lost or node_lease.ended:
             return  # The entry is gone, or vanishes with the node's lease.
         try:
+            if lease.bookmark and not lease.mark:
+                await self.store.commit(Commit((), (lease.bookmark,), relaxed=True))
             if lease.behind or lease.mark or not await self._leave_empty(spec, lease):
                 await self.store.commit(Commit((), (key,)))
         except Unavailable:
@@ -130,6 +150,16 @@ class Queues:
         except asyncio.CancelledError:
             node_lease.delete(key)
             raise
+
+    async def bookmark(self, spec: QueueSpec, lease: Lease, mark: bytes, *, again: bool) -> None:
+        """Leave a reader's `mark` where only a writer removes it; or, `again`, look whether it is there."""
+        key = lease.bookmark = self._bookmarks(spec) + mark.decode()
+        if not again:
+            try:
+                await self.store.commit(Commit((Put(key, b""),), (), lease.checks, relaxed=True))
+            except Conflict:
+                raise _lost(spec, lease) from None
+        lease.mark = b"" if again and await self.store.get(key) is None else mark
 
     async def _leave_empty(self, spec: QueueSpec, lease: Lease) -> bool:
         """Delete the entry and the tail, if nobody is behind."""
@@ -172,7 +202,13 @@ class Queues:
         except (Conflict, LeaseLost):
             return None
         try:
-            granted = Granted(0) if free else await node_lease.guard(key, self._wait_granted(spec, id_))
+            granted = (
+                Granted(0) if free else await node_lease.guard(key, self._wait_granted(spec, id_, node_lease))
+            )
+            if spec.mixed and spec.fenced:  # A writer: no interrupted reader may go on after it.
+                await erase(
+                    self.store, [each.key for each in await read_all(self.store, self._bookmarks(spec))]
+                )
         except BaseException as error:
             node_lease.delete(key)
             if isinstance(error, LeaseLost) and not node_lease.valid:
@@ -184,7 +220,7 @@ class Queues:
         fence = self.prefix + spec.path if spec.fenced else None
         lease = Lease(spec.name, node_lease, key, version, fence=fence, behind=granted.behind)
         lease.mark = mark
-        node_lease.attach(key, lease.lose, version)
+        node_lease.attach(key, lease.lose, Check(key, version))
         return lease
 
     async def _enter(
@@ -198,7 +234,7 @@ class Queues:
         unchanged: tuple[Check, ...],
     ) -> tuple[int, bool]:
         """Write the entry; return its version, and whether the queue was certainly empty."""
-        task = asyncio.current_task()
+        task, scope = asyncio.current_task(), current_scope()
         request = Request(
             mode=spec.mode,
             places=spec.places,
@@ -207,6 +243,7 @@ class Queues:
             task="" if task is None else task.get_name(),
             since=self._clock.time(),
             traceparent=span.context.traceparent if (span := _sampled_span()) else "",
+            work=digest_of(scope.pages.prefix) if isinstance(scope, Execution) else b"",
         )
         tail = self._tail(spec)
         puts = (Put(key, _encode(request), node_lease.id), Put(tail, mark))
@@ -217,7 +254,7 @@ class Queues:
                 pass
         return await send_request(Commit(puts, (), unchanged), partial(node_lease.commit, key)), False
 
-    async def _wait_granted(self, spec: QueueSpec, id_: str) -> Granted:
+    async def _wait_granted(self, spec: QueueSpec, id_: str, node_lease: NodeLease) -> Granted:
         """Return when the request holds the lock; raise `LeaseLost` if it is not in the queue any more."""
         failures = 0
         while True:
@@ -228,6 +265,10 @@ class Queues:
                     return state
                 if isinstance(state, Removed):
                     raise LeaseLost(f"the place in the queue of {spec} was released by force")
+                own = next(each.request for each in queue if each.id == id_)
+                same_work = (each.id for each in queue if own.work and each.request.work == own.work)
+                if not all(node_lease.holds(self.entries(spec) + each) for each in same_work):
+                    self._behind_own.add(own.owner)
                 if not spec.waits:
                     raise _not_free(spec)
                 if span := _sampled_span():
@@ -281,6 +322,9 @@ class Queues:
     def entries(self, spec: QueueSpec) -> str:
         """Return what the keys of a queue's entries begin with."""
         return f"{self.prefix}{spec.path}/q/"
+
+    def _bookmarks(self, spec: QueueSpec) -> str:
+        return f"{self.prefix}{spec.path}/read/"
 
     def _tail(self, spec: QueueSpec) -> str:
         return f"{self.prefix}{spec.path}/tail"

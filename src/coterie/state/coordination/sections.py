@@ -2,6 +2,7 @@
 
 If it was interrupted while it held one, it may only go on if nobody has held that lock since. The tail of the
 queue tells: everybody who asks for the lock overwrites it, and an interrupted holder leaves its own there.
+Readers do not disturb each other, so each leaves its mark in a key of its own, and a writer deletes them all.
 """
 
 from __future__ import annotations
@@ -20,24 +21,22 @@ __all__ = ["begin_section", "break_section", "end_section", "send_request"]
 
 
 async def begin_section(
-    execution: Execution, lock: str, mark: bytes, acquire: Callable[[bytes | None], Awaitable[Lease]]
+    execution: Execution, lock: str, mark: bytes, acquire: Callable[[bytes, bool], Awaitable[Lease]]
 ) -> Lease:
     """Take a lock as a step.
 
-    `acquire` writes what it is given to the tail; given None, it keeps the tail's value.
-    `mark` is new, or empty for a lock that several may hold, which protects no writes.
+    `acquire(mark, again)` leaves the mark behind; or, `again`, gives its lease the mark that it finds.
+    `mark` is new, or empty for a semaphore with several places, which protects no data.
     """
     # That a lock is not free is an answer, which code may act upon.
     async with RecordedStep(execution, Ask(f"take {lock}"), (DeadlineExceeded,)) as step:
         if step.record is None:
-            lease = await acquire(mark)
+            lease = await acquire(mark, False)
         else:
             token, mark = msgspec.msgpack.decode(step.answer, type=tuple[int, bytes])
-            lease = await acquire(None if mark else b"")
-            if execution.will_replay(
-                f"release {lock}"
-            ):  # The section is over, and may have written its token.
-                lease.token = token
+            lease = await acquire(mark, True)
+            if execution.will_replay(f"release {lock}"):
+                lease.token = token  # The section is over, and may have written it.
         lease.section = execution, execution.enter(lock, intact=lease.mark == mark)
         if step.record is None:
             await step.saw(msgspec.msgpack.encode((lease.token, mark)))

@@ -21,7 +21,7 @@ from ...kernel import Attempts, follow
 from ...kernel.executions import RecordedStep, begin_step, recorded
 from ...kernel.names import quoted
 from ...ports.codec import Codec, UnknownFields, codec_for, type_name
-from ...ports.context import current, note_failure
+from ...ports.context import acting, current
 from ...ports.ranges import Range
 from ...ports.store import Batch, Check, Commit, Entry, Page, Put, Store, version_of
 from .coordination import Coordination, bound
@@ -262,13 +262,9 @@ class Settings(Generic[M]):
                 async with begin_step(f"set the configuration {self.name}", value, note) as step:
                     if isinstance(step, RecordedStep) and step.record is not None:
                         return self.read(step.answer)
-                    await step.commit(Commit(puts, deletes, (check,)), here.store.commit, data)
+                    await acting(step.commit(Commit(puts, deletes, (check,)), here.store.commit, data))
             except Conflict:
                 continue
-            except BaseException as error:
-                note_failure(error)
-                raise
-            current().acted = True
             version = SettingsVersion(record.number, value, record.node, record.at, note)
             self._feed().accept(data)  # `current` has it at once on the node that set it.
             return version

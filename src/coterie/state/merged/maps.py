@@ -15,7 +15,17 @@ from ...errors import (
     Unavailable,
     outcome_of,
 )
-from ...kernel.executions import NoEffects, current_scope, digest_of, recorded, recorded_scan, recording
+from ...kernel.executions import (
+    Ask,
+    NoEffects,
+    captured_by,
+    current_scope,
+    digest_of,
+    make_final,
+    recorded,
+    recorded_scan,
+    recording,
+)
 from ...kernel.tenancy import Budgets, tenant_of, tenant_prefix
 from ...ports.background import backoff_s
 from ...ports.context import bound, current
@@ -95,12 +105,13 @@ class MergedMap(MapSpec[M]):
         await self._write(access, stored, None, write)
 
     def _digest(self, edit: Callable[[M], object] | None) -> bytes:
-        """Return what an execution knows a change by: what it would do to an empty value."""
+        """Return what an execution knows a change by: what it does to an empty value, and has captured."""
         try:
             delta = None if edit is None else self.kind.update(Entries(), edit, _NO_DOT, 0.0)[0]
         except Exception:  # noqa: BLE001 - the program's own function, which may need a value
             delta = None
-        return digest_of((edit is None, delta and delta.changes))
+        in_task = (execution := recording()) is not None and execution.branches.in_task
+        return digest_of((edit is None, delta and delta.changes, captured_by(edit, in_task=in_task)))
 
     async def _write(
         self,
@@ -116,6 +127,8 @@ class MergedMap(MapSpec[M]):
         if isinstance(current_scope(), NoEffects):
             raise self.no_transactions()
         as_step = call.bindings.get(Once) if once and recording() else None
+        if not once and (execution := recording()) is not None:
+            await make_final(execution, Ask(f"update {self.name} with once=False"))
 
         def noted(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
             nonlocal changed
@@ -150,11 +163,11 @@ class MergedMap(MapSpec[M]):
         """Yield the keys that start with `prefix` and have a value, in order. `version` is always 0."""
         access, base = self._locate_prefix(prefix)
 
-        async def present() -> AsyncGenerator[tuple[str, bytes], None]:
+        async def present(after: str) -> AsyncGenerator[tuple[str, str, bytes], None]:
             async with aclosing(access.scan(self, base + prefix)) as rows:
                 async for stored, entries in rows:
-                    if not is_absent(entries):
-                        yield stored, entries.encode()
+                    if stored > after and not is_absent(entries):
+                        yield stored, stored, entries.encode()
 
         found = recorded_scan(
             f"scan {self.name}", present, bytes, base + prefix, limit=limit, keys=self.encrypt

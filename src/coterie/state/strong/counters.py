@@ -82,15 +82,16 @@ class StrongCounter:
             async for key, total in totals:
                 yield key, int(total)
 
-    async def _totals(self, prefix: str) -> AsyncGenerator[tuple[str, str], None]:
+    async def _totals(self, prefix: str, after: str) -> AsyncGenerator[tuple[str, str, str], None]:
         binding, last = binding_of(self.deltas), ""
         scope = binding.locate_prefix(prefix).removesuffix(prefix)
         async for page in pages(binding.store, scope + _escaped(prefix)):
             for delta in page:
                 head, slash, tail = delta.key[len(scope) :].rpartition("/#/")[0].partition("/")
                 key = head + slash + tail.replace("%23", "#").replace("%25", "%")
-                if key and key != last and key.startswith(prefix):
-                    yield (last := key), await self._total(binding, f"{scope}{_escaped(key)}/#/")
+                place = f"{scope}{_escaped(key)}/#/"
+                if key and key != last and key.startswith(prefix) and place > after:
+                    yield place, (last := key), await self._total(binding, place)
 
     async def delete(self, key: str, *, fence: Fencing | None = None) -> None:
         """Reset a counter to 0 and free its space. Concurrent additions may count as later ones."""

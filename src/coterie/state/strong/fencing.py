@@ -8,7 +8,7 @@ from typing import Protocol, TypeAlias, TypeVar
 import msgspec
 
 from ...errors import Conflict, Fenced, Outcome, Unavailable
-from ...ports.context import current, note_failure
+from ...ports.context import acting
 from ...ports.store import Check, Commit, Fence, Store, version_of
 
 __all__ = ["Fencing", "HeldLease", "all_of", "commit_fenced", "unapplied"]
@@ -60,14 +60,8 @@ def all_of(leases: Sequence[Fencing]) -> Fencing | None:
 
 async def commit_fenced(store: Store, commit: Commit, fence: Fencing | None) -> int:
     """Commit under `fence`; raise `Fenced` if that is why it is refused, `Conflict` for other checks."""
-    try:
-        version = await (store.commit(commit) if fence is None else _commit(store, commit, fence))
-    except BaseException as error:
-        note_failure(error)
-        raise
-    if commit.puts or commit.deletes:
-        current().acted = True
-    return version
+    committing = store.commit(commit) if fence is None else _commit(store, commit, fence)
+    return await (acting(committing) if commit.puts or commit.deletes else committing)
 
 
 async def _commit(store: Store, commit: Commit, fence: Fencing) -> int:

@@ -130,9 +130,12 @@ class IndexBinding:
     # Reading
 
     async def lookup(
-        self, scope: str, low: str, high: str | None, limit: int | None
-    ) -> AsyncGenerator[Item[Any], None]:
-        """Yield the entries in `scope` with the term `low`, or with one from `low` up to `high`."""
+        self, scope: str, low: str, high: str | None, limit: int | None, after: str = ""
+    ) -> AsyncGenerator[tuple[str, Item[Any]], None]:
+        """Yield the entries in `scope` with the term `low`, or with one from `low` up to `high`.
+
+        Each comes with the key of its record, which is above `after`.
+        """
 
         def matches(term: str) -> bool:
             return term == low if high is None else low <= term < high
@@ -151,10 +154,10 @@ class IndexBinding:
             found = self._scan(scope, first, last, matches, limit)
         seen: set[str] = set()
         async with aclosing(found):
-            async for entry, value in found:
-                if entry.key not in seen:
+            async for place, entry, value in found:
+                if place > after and entry.key not in seen:
                     seen.add(entry.key)
-                    yield Item(entry.key.removeprefix(scope), value, entry.version)
+                    yield place, Item(entry.key.removeprefix(scope), value, entry.version)
                     if len(seen) == limit:
                         return
 
@@ -196,7 +199,7 @@ class IndexBinding:
         last: str,
         matches: Callable[[str], bool],
         limit: int | None,
-    ) -> AsyncGenerator[tuple[Entry, Any], None]:
+    ) -> AsyncGenerator[tuple[str, Entry, Any], None]:
         """Yield matching entries whose records lie between `first` and `last`."""
         area = self._records.area("terms/", scope)
         common = commonprefix((first, last))  # noqa: RUF071 - these are not paths
@@ -215,7 +218,7 @@ class IndexBinding:
                 term = by_token.get(record.key[len(area) :].partition("/")[0])
                 if entry is not None and term is not None:
                     if matches(term):
-                        yield entry, value
+                        yield record.key, entry, value
                 elif entry is None or value is not None:  # A later version may read what this one cannot.
                     unchanged = Check(self._records.entry_key(record), version_of(entry))
                     with suppress(Conflict, Unavailable):
@@ -223,7 +226,7 @@ class IndexBinding:
 
     async def _scan_map(
         self, scope: str, matches: Callable[[str], bool]
-    ) -> AsyncGenerator[tuple[Entry, Any], None]:
+    ) -> AsyncGenerator[tuple[str, Entry, Any], None]:
         """Yield what `_scan` would, without using the records."""
         found, scanned = list[tuple[str, Entry, Any]](), 0
         self._upkeep.counts[self._mapping.name, "lookup_by_scan"] += 1
@@ -232,9 +235,11 @@ class IndexBinding:
                 raise self._not_ready()
             for entry in await self._expiry.all_unexpired(page):
                 value, terms = self._records.inspect(entry)
-                found += [(term, entry, value) for term in terms if matches(term)]
-        for _, entry, value in sorted(found, key=lambda each: each[0]):
-            yield entry, value
+                for term in filter(matches, terms):
+                    record = self._records.record(entry.key, await self._records.token(scope, term))
+                    found.append((record.key, entry, value))
+        for each in sorted(found, key=lambda each: each[0]):
+            yield each
 
     # The backfill
 

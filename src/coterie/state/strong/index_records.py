@@ -114,7 +114,8 @@ class IndexKeys:
             return self._prefix + kind
         return f"{self._prefix}{kind}{shortened(scope[len(self.entries) : -1].replace('|', '%7C'), 64)}/"
 
-    def _record(self, stored: str, token: str) -> Put:
+    def record(self, stored: str, token: str) -> Put:
+        """Return the write of the record that leads from a token to an entry."""
         return pointer(f"{self.area('terms/', self.scope(stored))}{token}/", stored[len(self.entries) :])
 
     def entry_key(self, record: Entry) -> str:
@@ -188,14 +189,14 @@ class IndexRecords(IndexKeys):
             except MissingKey:
                 before = set()
             for term in sorted(after - before):
-                record = self._record(stored, token := await self.token(scope, term))
+                record = self.record(stored, token := await self.token(scope, term))
                 draft.puts[record.key] = record.value
                 if self.definition.unique:
                     claim = Claim(stored, term, f"{self.area('terms/', scope)}{token}/")
                     if claims.setdefault(self.area("unique/", scope) + token, claim) is not claim:
                         raise self.taken(stored)
             for term in sorted(before - after)[: self._max_removed]:
-                draft.deletes.add(self._record(stored, token := await self.token(scope, term)).key)
+                draft.deletes.add(self.record(stored, token := await self.token(scope, term)).key)
                 if self.definition.unique:
                     draft.deletes.add(self.area("unique/", scope) + token)
         return claims
@@ -215,7 +216,7 @@ class IndexRecords(IndexKeys):
             try:
                 for term in sorted(self.inspect(entry)[1]):
                     token = await self.token(self.scope(entry.key), term)
-                    puts.append(self._record(entry.key, token))
+                    puts.append(self.record(entry.key, token))
             except CorruptData:
                 if not defer:
                     raise

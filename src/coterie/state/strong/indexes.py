@@ -79,17 +79,17 @@ class Index(IndexDefinition[V], Generic[K, V]):
             raise InvalidArgument(f"limit must be a whole number of 0 or more, not {limit!r}")
         mapping, binding = self.mapping, binding_of(self.mapping)
         scope = binding.locate_prefix("")
-        lookup = partial(current().bindings[Catalog].index(self).lookup, scope, low, high)
+        lookup = partial(current().bindings[Catalog].index(self).lookup, scope, low, high, limit)
         if recording() is None:
-            async with aclosing(lookup(limit)) as items:
-                async for item in items:
+            async with aclosing(lookup()) as items:
+                async for _, item in items:
                     yield item
             return
 
-        async def encoded() -> AsyncGenerator[tuple[str, tuple[bytes, int]], None]:
-            async with aclosing(lookup(limit)) as items:
-                async for item in items:
-                    yield item.key, (mapping.codec.encode(item.value), item.version)
+        async def encoded(after: str) -> AsyncGenerator[tuple[str, str, tuple[bytes, int]], None]:
+            async with aclosing(lookup(after)) as items:
+                async for place, item in items:
+                    yield place, item.key, (mapping.codec.encode(item.value), item.version)
 
         name = binding.named(f"find {self.name} in", scope)
         found = recorded_scan(name, encoded, tuple[bytes, int], low, high, limit=limit, keys=mapping.encrypt)

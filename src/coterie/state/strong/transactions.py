@@ -40,6 +40,7 @@ from ...kernel.executions import (
     RecordKind,
     Step,
     begin_step,
+    classes_in,
     digest_of,
     is_outage,
     recording,
@@ -241,7 +242,7 @@ class Transaction:
             self.draft.events.append(topic.staged(event, key, headers))
         else:
             self.draft.defer(object(), topic.delayed(event, after_s, key, headers))
-        self.draft.ask("publish", topic.name, event, after_s, key, keys=topic.encrypt)
+        self.draft.ask("publish", topic.name, event, after_s, key, headers, keys=topic.encrypt)
 
     def start(self, workflow: Startable[P, H], /, *args: P.args, **kwargs: P.kwargs) -> H:
         """Start a run if the transaction commits, and only then. Return its handle, for after the commit.
@@ -454,7 +455,8 @@ class Transactional(SelfRecording, Generic[P, R]):
             } | given
         else:
             given = {name: each for name, each in given.items() if not _is_same(each, defaults[name])}
-        return given, _captured(self.function)
+        # Nothing says which types they have, so `Deposit(5)` would be the same as `Withdraw(5)`.
+        return given, [*map(classes_in, given.values())], _captured(self.function)
 
     async def _replay(
         self, bound: TransactionBinding, step: Step, run: Callable[[Transaction], Awaitable[R]]

@@ -309,7 +309,7 @@ class Activation:
         if (writes or (effects and effects.timers)) and (refusal := turn.refusal) is not None:
             raise refusal.refusal()
         # A retry records even a read. Otherwise a delayed first attempt could still end differently.
-        if writes or (turn.replies and not turn.first):
+        if writes or (turn.replies and (not turn.first or turn.has_effects)):
             record = (
                 self.actor.seal(encode(Reply(turn.digest, reply, None, save_session())))
                 if turn.replies

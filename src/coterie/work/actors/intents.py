@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 
 from ...errors import Conflict, TooLarge, Unavailable
-from ...kernel.partitions.groups import Replaced
+from ...kernel.claims import Lost
 from ...ports.context import save_session
 from ...ports.store import ABSENT, Check, Commit, Put
 from .effects import Effects
@@ -81,6 +81,6 @@ async def commit_intent(actor: StoredActor, commit: Commit) -> None:
     """Make a commit that writes or deletes the record of an intent; raise `Interrupted` if it fails."""
     try:
         await actor.partition.owner.commit(commit)
-    except (Conflict, Replaced, Unavailable) as error:
+    except (Conflict, Lost, Unavailable) as error:
         why = str(error) or "it has moved"
         raise Interrupted(f"{actor.name} could not record its message: {why}") from error

@@ -16,8 +16,8 @@ from typing import NoReturn
 from msgspec.structs import replace
 
 from ...errors import Conflict, Unavailable
+from ...kernel.claims import Lost
 from ...kernel.executions import Again, Done
-from ...kernel.partitions.groups import Replaced
 from ...kernel.reading import pages
 from ...ports.background import wait_at_most
 from ...ports.store import Check, Commit, Entry, Put
@@ -110,7 +110,7 @@ class Reminders:
     async def _attempt(self, key: str) -> None:
         resources, again_s = self._resources, _OUTAGE_S
         try:
-            with resources.logging_failure(f"reading {key}"), suppress(Conflict, Replaced, Unavailable):
+            with resources.logging_failure(f"reading {key}"), suppress(Conflict, Lost, Unavailable):
                 await self._partition.owner.settle()
                 entry = await resources.store.get(key)
                 self.failing.discard(key)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 import msgspec
 
 from ...errors import CoterieError, InvalidArgument, LeaseLost, TooLarge
-from ...kernel.partitions.groups import Replaced
+from ...kernel.claims import Lost
 from ...ports.store import ABSENT, Check, Commit, Put, validate_key
 from .records import Interrupted
 from .stored import StoredActor
@@ -106,7 +106,7 @@ class Saver:
                 for waiter in batches.popleft().waiters:
                     if not waiter.done():
                         waiter.set_result(checked)
-        except (CoterieError, Replaced) as error:
+        except (CoterieError, Lost) as error:
             failure = error
             if isinstance(error, LeaseLost):
                 actor.resources.forget_leases()

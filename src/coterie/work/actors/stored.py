@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from ...errors import Outcome, Unavailable
-from ...kernel.partitions.groups import Ownership, Replaced
+from ...kernel.claims import Lost
+from ...kernel.partitions.groups import Ownership
 from ...ports import Clock
 from ...ports.store import ABSENT, Entry
 from .agenda import Agenda
@@ -81,7 +82,7 @@ class StoredActor:
             if self.partition.owner.in_doubt:
                 await self.partition.owner.settle()
             return await self.resources.store.get(key)
-        except (Replaced, Unavailable) as error:
+        except (Lost, Unavailable) as error:
             why = str(error) or "it has moved"
             raise Interrupted(f"{self.name} could not be read: {why}", outcome=Outcome.NOT_APPLIED) from error
 

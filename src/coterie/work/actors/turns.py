@@ -73,7 +73,7 @@ class Turn(msgspec.Struct, eq=False):
     @property
     def has_effects(self) -> bool:
         """Whether it may have changed something outside its actor."""
-        return self.execution is not None and self.execution.has_effects
+        return self.execution is not None and self.execution.may_have_acted
 
     @property
     def refusal(self) -> NoEffects | None:
@@ -91,6 +91,8 @@ class Turn(msgspec.Struct, eq=False):
 
         Deleting its own records does not count.
         """
+        if self.actor.resources.spec.repeatable and not self.first:
+            return True  # Nothing says what an earlier attempt has done.
         own, steps = (self.actor.unfinished_key, self._cleanup_key), self.actor.resources.spec.keys.steps
         return self.has_effects or any(key not in own and not key.startswith(steps) for key in writes)
 

@@ -12,14 +12,14 @@ import msgspec
 
 from ...errors import Conflict, InvalidArgument, InvalidConfiguration
 from ...kernel import Startable
+from ...kernel.claims import LeasedClaim
 from ...kernel.clock import ClusterClock
 from ...kernel.declarations import Started
 from ...kernel.executions import Step, begin_step, is_outage, recorded
 from ...kernel.names import quoted
-from ...kernel.node_lease import NodeLease
 from ...kernel.table import Table
 from ...ports.annotations import signature_of
-from ...ports.context import current, note_failure
+from ...ports.context import acting, current
 from ...ports.store import Commit
 from ...state.coordination.coordination import Coordination, bound
 from ...state.coordination.lease import Lease
@@ -37,10 +37,8 @@ _AT_ONCE = 100
 class Tick(Lease):
     """The lease of a run of a scheduled function: `put(..., fence=tick)` fails once another node runs it."""
 
-    def __init__(
-        self, name: str, node_lease: NodeLease, key: str, token: int, *, fence: str | None, run: Run
-    ) -> None:
-        super().__init__(name, node_lease, key, token, fence=fence)
+    def __init__(self, name: str, claim: LeasedClaim, *, fence: str | None, run: Run) -> None:
+        super().__init__(name, claim.lease, claim.key, claim.version, fence=fence)
         self.due: float = run.tick
         """When the tick was due, in seconds since 1970."""
         self.attempt: int = run.attempt
@@ -208,10 +206,4 @@ class Job:
 
 async def send_with(step: Step, commit: Commit) -> int:
     """Make a commit as the effect of `step`, and note that the running code has acted."""
-    try:
-        version = await step.commit(commit, bound().store.commit)
-    except BaseException as error:
-        note_failure(error)
-        raise
-    current().acted = True
-    return version
+    return await acting(step.commit(commit, bound().store.commit))

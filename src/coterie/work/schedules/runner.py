@@ -11,9 +11,10 @@ import msgspec
 
 from ...errors import Conflict, CoterieError, LeaseLost
 from ...kernel import follow, read_all
+from ...kernel.claims import LeasedClaim
 from ...kernel.clock import ClusterClock
 from ...kernel.commits import erase, fitting
-from ...kernel.executions import OUTAGES, Again, Done, Execution, Failed, Journal, RetryPolicy, Supervisor
+from ...kernel.executions import Again, Done, Execution, Failed, Journal, RetryPolicy, Supervisor
 from ...kernel.names import quoted
 from ...kernel.sessions.session import Sessions
 from ...kernel.telemetry.logs import redact, unexpected
@@ -155,20 +156,20 @@ class JobRunner:
 
     async def _begin(self, run: Run, record: Put, unchanged: Check) -> int:
         """Write the record together with a key for `run`, and start the function; return the version."""
-        node_lease = await self._here.queues.node_leases.current()
-        job, key = self._job, self._key(run)
-        commit = Commit((record, Put(key, b"", node_lease.id)), (), (unchanged, Check(key, ABSENT)))
-        version = await node_lease.commit(key, commit)
-        if version > self._view.version:  # Otherwise the watch has seen the key, and perhaps its end.
+        job, leases, deciding = self._job, self._here.queues.node_leases, Commit((record,), (), (unchanged,))
+        claim = await LeasedClaim.take(leases, self._key(run), b"%d" % run.attempt, deciding)
+        if (
+            version := claim.version
+        ) > self._view.version:  # Otherwise the watch has seen the key, and perhaps its end.
             self._view.alive[run.tick] = version
         # Runs that may overlap do not end each other's right to write. A workflow never sees its tick.
         fence = None if job.policy.overlap == "allow" or job.starts_runs else f"{self._prefix}run"
-        tick = Tick(job.name, node_lease, key, version, fence=fence, run=run)
-        running = asyncio.create_task(self._run(run, tick), name=f"coterie-schedule-{job.name}")
+        tick = Tick(job.name, claim, fence=fence, run=run)
+        running = asyncio.create_task(self._run(run, tick, claim), name=f"coterie-schedule-{job.name}")
         self._runs.append(running)
         running.add_done_callback(self._runs.remove)
         tick.when_lost(lambda: _cancel(running))
-        node_lease.attach(key, tick.lose, version)  # Calls `lose` at once if the lease was lost meanwhile.
+        claim.when_lost(tick.lose, look=True)  # Calls `lose` at once if the lease was lost meanwhile.
         return version
 
     def _decide(self, now: float) -> Wait | Decided:
@@ -204,7 +205,7 @@ class JobRunner:
             else None
         )
 
-    async def _run(self, run: Run, tick: Tick) -> None:
+    async def _run(self, run: Run, tick: Tick, claim: LeasedClaim) -> None:
         """Run the function until it succeeds or gives up, and write down how it ended."""
         here = self._here
         if (sessions := CURRENT.get().bindings.get(Sessions)) is not None:
@@ -214,15 +215,18 @@ class JobRunner:
             ended, keys = await self._attempts(run, tick, journal)
             CURRENT.set(Call(here.node, CURRENT.get().bindings))
             tick.end()
-            await self._finish(run, tick, ended, keys)
+            await claim.release(partial(self._ended, run, ended, keys))
         except asyncio.CancelledError:
             # The lease was lost, or the node leaves. Other nodes find a run that waits, or has no key.
-            if not tick.reason and not (
-                self._hands_over and not tick.over and await self._hand_over(run, tick)
-            ):
-                tick.node_lease.delete(tick.key)
-            tick.end()
+            if self._hands_over and not tick.reason and not tick.over:
+                waiting = msgspec.structs.replace(run, status=RunStatus.WAITING)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_HAND_OVER_S):
+                        await claim.release(partial(self._ended, run, waiting, ()))
             raise
+        finally:
+            tick.end()
+            claim.abandon()
 
     async def _attempts(self, run: Run, tick: Tick, journal: Journal) -> tuple[Run, tuple[str, ...]]:
         """Return how the run has ended, and the keys to delete in the commit that says so."""
@@ -267,34 +271,17 @@ class JobRunner:
             if is_parked:
                 return run, ()
         keys = execution.pages.journal.keys
-        if execution.in_doubt or len(keys) > fitting(self._here.store, reserve=3):
+        if execution.in_doubt or len(keys) > fitting(self._here.store, reserve=4):
             return msgspec.structs.replace(run, is_stale=True), ()
         return run, tuple(sorted(keys))
 
-    async def _hand_over(self, run: Run, tick: Tick) -> bool:
-        """Let a run wait for another node. Return whether the Store has answered in time."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_HAND_OVER_S):
-                await self._finish(run, tick, msgspec.structs.replace(run, status=RunStatus.WAITING), ())
-                return True
-        return False
-
-    async def _finish(self, run: Run, tick: Tick, ended: Run, journal: tuple[str, ...]) -> None:
-        """Put `ended` in the place of `run` and delete its keys, unless another node has taken it over."""
-        here, key = self._here, self._prefix + "record"
-        while not tick.node_lease.ended:
-            with suppress(Conflict, *OUTAGES):
-                entry = await here.store.get(key)
-                if entry is None:  # The schedule was removed.
-                    tick.node_lease.delete(tick.key)
-                elif run in (record := read_record(entry.value)).runs:
-                    put = Put(key, _encode(replaced(record, run, ended)))
-                    await here.store.commit(
-                        Commit((put,), (tick.key, *journal), (Check(key, entry.version),))
-                    )
-                break
-            await asyncio.sleep(0.05 + 0.2 * here.entropy.random())
-        tick.node_lease.detach(tick.key)
+    async def _ended(self, run: Run, ended: Run, journal: tuple[str, ...]) -> Commit:
+        """Return the commit that puts `ended` in the place of `run`, and deletes its keys."""
+        entry = await self._here.store.get(key := self._prefix + "record")
+        if entry is None or run not in (record := read_record(entry.value)).runs:  # The schedule was removed.
+            return Commit((), (self._key(run),))
+        put = Put(key, _encode(replaced(record, run, ended)))
+        return Commit((put,), (self._key(run), *journal), (Check(key, entry.version),))
 
 
 def _text(error: BaseException) -> str:

@@ -99,7 +99,7 @@ class WorkflowDeclarations(Declarations):
         """Declare a signal: a message of type `tp` that other code can send to a run.
 
         `validate` sees each value before anything is stored. To refuse one, it raises an error, which the
-        sender gets, or returns False.
+        sender gets, or returns something false. Only from a lambda does None count as false.
         """
         return self.declare("signal", Signal(name, tp, validate))
 

@@ -70,7 +70,8 @@ class WorkflowDefinition(Generic[P, R]):
         given = self.arguments.decode(arguments)
         coroutine = self._function(**{name: getattr(given, name) for name in self._signature.parameters})  # type: ignore[call-arg]
         patches = {name: name in head.patches for name in self.patches}
-        return PlayedBody(node, coroutine, Body(patches, head.began, set(), answers), copy_context())
+        calls = Body(self._function.__qualname__, patches, head.began, set(), answers)
+        return PlayedBody(node, coroutine, calls, copy_context())
 
     def check(self, arguments: bytes, patches: Collection[str] = ()) -> None:
         """Raise `InvalidArgument` if this version lacks one of the parameters, or a field inside of one."""

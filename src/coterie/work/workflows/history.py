@@ -12,13 +12,13 @@ import msgspec
 from ...calls.resilience.stepping import within
 from ...errors import Cancelled, Conflict, DeadlineExceeded, InvalidArgument
 from ...kernel import Attempts, StepRecord, read_all, read_record
+from ...kernel.claims import Lost
 from ...kernel.commits import erase, in_parts
 from ...kernel.reading import pages
 from ...ports.store import ABSENT, Check, Commit, Entry, Put
 from ...ports.wire import to_failure
 from .keys import path_in_index
 from .ownership import OwnedRun
-from .player import Lost
 from .records import (
     FOREVER_S,
     UNDO,

@@ -1,14 +1,12 @@
 """The head and the journal of a run, as its owner reads and writes them.
 
-Every write checks that the head is unchanged. So a node that was replaced, or whose run was cancelled, cannot
-write any more. A write whose answer is lost is sent again until its outcome is known.
+The head is the run's `Claim`. So a node that was replaced, or whose run was cancelled, cannot write any more.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import weakref
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -18,14 +16,14 @@ import msgspec
 
 from ...errors import Conflict, InvalidArgument, LeaseLost
 from ...kernel import Journal, StepRecord, read_record
+from ...kernel.claims import Claim, Lost
 from ...kernel.commits import erase, joined, size_of
-from ...kernel.executions import OUTAGES, is_cancelled, patiently
+from ...kernel.executions import patiently
 from ...kernel.sessions.session import Session
-from ...ports.store import ABSENT, Check, Commit, Fence, Put, Store, version_of
+from ...ports.store import ABSENT, Check, Commit, Put, Store, version_of
 from .body import Stuck
 from .keys import Keys
 from .payloads import MAX_BYTES, Payloads, pieces_of
-from .player import Lost
 from .records import SEEN, Head, Parent, encode, past_records, read_answers, read_signals
 from .runs import Runs
 from .steps import Recorded
@@ -45,8 +43,6 @@ _REPORT = "-report/"
 class OwnedRun:
     """A run, for the node that owns it. `adopted` says that another node may have worked on it before."""
 
-    fences: tuple[Fence, ...] = ()
-
     def __init__(self, runs: Runs, head: Head, version: int, *, adopted: bool) -> None:
         self.runs: Runs = runs
         self.path: str = head.path
@@ -54,12 +50,13 @@ class OwnedRun:
         self.payloads.has_pieces = adopted
         self.answers: dict[str, bytes] = {}
         """The run's answers to queries, by name."""
-        self._head_key = runs.keys.head(self.path)
+        put = Put(runs.keys.head(self.path), encode(head))
+        self.claim: Claim = Claim(runs.store, put, version, runs.entropy.random)
         self.deferred: tuple[str, StepRecord] | None = None
         """A record with its key that is not stored yet; see `defer`."""
         self._stored_answers: Mapping[str, bytes] = {}
         self._storing_answers = asyncio.Lock()
-        self._wrote(head, version)
+        self._wrote(head)
         self.journal: Journal = self._open_journal(new=not adopted)
         sessions = runs.runtime.sessions
         self.session: Session | None = sessions.start(head.seen) if sessions else None
@@ -74,20 +71,13 @@ class OwnedRun:
         """Return the key of a call's record."""
         return self.journal.prefix + call.position
 
-    def _wrote(self, head: Head, version: int) -> None:
+    def _wrote(self, head: Head) -> None:
         self.head: Head = head
-        self.version: int = version
-        self.payloads.checks = (Check(self._head_key, version),)
+        self.payloads.checks = self.claim.checks
 
     def _open_journal(self, *, new: bool) -> Journal:
         prefix = self.runs.keys.journal(self.path, self.head.turn)
-        owner = weakref.proxy(self)  # A cycle would leave every finished run to the garbage collector.
-        return Journal(self.runs.store, prefix, owner=owner, new=new, payloads=self.payloads)
-
-    @property
-    def checks(self) -> tuple[Check, ...]:
-        """The check that all writes of the run must pass: its head is unchanged."""
-        return self.payloads.checks
+        return Journal(self.runs.store, prefix, owner=self.claim, new=new, payloads=self.payloads)
 
     async def read(self) -> Mapping[str, tuple[StepRecord, int]]:
         """Return the records of the run with their versions, by key."""
@@ -113,7 +103,7 @@ class OwnedRun:
             Put(key, encode(record)) if self.payloads.is_plain(record.result) else await self.put(key, record)
         )
         journal.keys.add(key)
-        if await self.commit(Commit((put,), (), journal.conditions(key).checks)) is None:
+        if await self.claim.insist(Commit((put,), (), journal.conditions(key).checks)) is None:
             raise Lost
         journal.add(key, record)
         if len(journal.keys) == _MANY_RECORDS:
@@ -139,7 +129,10 @@ class OwnedRun:
         async with self._storing_answers:
             answers = dict(self.answers)
             if extra or answers != self._stored_answers:
-                if await self.commit(Commit((self._put_answers(), *extra), (), self.checks)) is None:
+                if (
+                    await self.claim.insist(Commit((self._put_answers(), *extra), (), self.claim.checks))
+                    is None
+                ):
                     raise Lost
                 self._stored_answers = answers
 
@@ -174,9 +167,11 @@ class OwnedRun:
     async def replace(self, head: Head, extra: Commit) -> bool:
         """Replace the head in one commit with `extra`; return False if a check fails."""
         await self.write_deferred()
-        version = await self.commit(joined(self.runs.keys.change(self.head, self.version, head), extra))
+        version = await self.claim.insist(
+            joined(self.runs.keys.change(self.head, self.claim.version, head), extra)
+        )
         if version is not None:
-            self._wrote(head, version)
+            self._wrote(head)
         return version is not None
 
     async def next_turn(self, **changes: Any) -> None:
@@ -214,7 +209,7 @@ class OwnedRun:
         try:
             after, puts = await self.answer(partial(self._retained, ended, past))
             pieces = await self._stale_pieces(after.arguments, after.result, puts[0].value)
-            ending = runs.keys.change(None, self.version, after, lease=puts[0].lease)
+            ending = runs.keys.change(None, self.claim.version, after, lease=puts[0].lease)
             stale = [key for key in others if key not in runs.keys.indexes(after)]
             stale += [mailbox.key] if mailbox.version != ABSENT else []
             ending = joined(ending, Commit(tuple(puts), tuple(stale), (mailbox,)))
@@ -225,14 +220,14 @@ class OwnedRun:
             # The index goes last: while it exists, another node would finish the deletion.
             deletes = (*sorted(self.journal.keys), *pieces, index)
             room = runs.store.guarantees.max_commit_keys - size_of(ending)
-            version = await self.commit(joined(ending, Commit((), deletes[:room])))
+            version = await self.claim.insist(joined(ending, Commit((), deletes[:room])))
         except LeaseLost:
             runs.retention.forget()
             return False
         except InvalidArgument as error:
             raise Stuck(f"the result of the run cannot be stored: {error}") from error
         if version is not None:
-            self._wrote(after, version)
+            self._wrote(after)
             await self.delete(deletes[room:])
         return version is not None
 
@@ -263,35 +258,13 @@ class OwnedRun:
     async def delete(self, keys: Sequence[str]) -> None:
         """Delete entries; raise `Lost` if this node is not the owner, since the next owner may need them."""
         try:
-            await self.answer(partial(erase, self.runs.store, keys, self.checks))
+            await self.answer(partial(erase, self.runs.store, keys, self.claim.checks))
         except Conflict:
             raise Lost from None
 
     async def check_owned(self) -> None:
         """Raise `Lost` if this node does not own the run any more."""
-        if version_of(await self.answer(partial(self.runs.store.get, self._head_key))) != self.version:
-            raise Lost
-
-    async def commit(self, commit: Commit) -> int | None:
-        """Make a commit, and return its revision, or None if its checks have failed."""
-        try:
-            return await self.runs.store.commit(commit)  # Almost always, that is all.
-        except (asyncio.CancelledError, Conflict, *OUTAGES):
-            if is_cancelled():
-                raise
-        return await self.answer(partial(self._commit_again, commit))
-
-    async def _commit_again(self, commit: Commit) -> int | None:
-        try:
-            return await self.runs.store.commit(commit)
-        except Conflict:  # Perhaps with an earlier attempt whose answer was lost.
-            put = commit.puts[0]
-            entry = await self.runs.store.get(put.key)
-            if entry is None or entry.value != put.value:
-                return None
-        if put.key != self._head_key:
-            await self.check_owned()
-        return entry.version
+        await self.answer(self.claim.verify)
 
     async def answer(self, ask: Callable[[], Awaitable[T]]) -> T:
         """Return what the Store answers to `ask`. While it does not answer, the run waits."""

@@ -7,6 +7,7 @@ from functools import partial
 from typing import NoReturn
 
 from ...kernel import StepRecord
+from ...kernel.claims import Lost
 from ...ports.background import cancel_and_wait
 from .body import Ended
 from .order import Order
@@ -14,11 +15,7 @@ from .playback import Playback
 from .records import read_detail
 from .steps import Coro, Recorded
 
-__all__ = ["Left", "Lost", "Player"]
-
-
-class Lost(Exception):
-    """Another node has the run, or somebody has cancelled it."""
+__all__ = ["Left", "Player"]
 
 
 class Left(Exception):

@@ -24,6 +24,7 @@ from ...errors import (
     outcome_of,
 )
 from ...kernel import GlobalTransactions, SelfRecording, StepRecord, read_all
+from ...kernel.claims import Lost
 from ...kernel.executions import Again, Done, Execution, Failed, RetryPolicy, is_outage
 from ...kernel.telemetry.logs import redact, unexpected
 from ...kernel.telemetry.tracing import UNTRACED, Span
@@ -37,7 +38,7 @@ from .order import NumberedStep
 from .ownership import OwnedRun
 from .payloads import INLINE_BYTES
 from .playback import Playback
-from .player import Left, Lost, Player
+from .player import Left, Player
 from .records import UNDO, Cause, Detail, Head, Status, clipped, encode, read_detail
 from .runs import Runs
 from .steps import (
@@ -443,7 +444,7 @@ class Run(OwnedRun, Player):
         if isinstance(call, StepCall) and call.pivot and not self.past_pivot:  # There is a way back again.
             written = await self.replace(msgspec.structs.replace(self.head, pivot=""), commit)
         else:
-            written = await self.commit(commit) is not None
+            written = await self.claim.insist(commit) is not None
         if written:
             self.journal.add(key, record)
             return record
@@ -533,7 +534,7 @@ def _with_lists(value: Any) -> Any:
 
 def _may_have_acted(execution: Execution, error: BaseException | None) -> bool:
     """Return whether a failed attempt may have had an effect, as far as it says itself."""
-    if error is None or execution.has_effects or (execution.repeatable and execution.has_written):
+    if error is None or execution.may_have_acted:
         return True
     return outcome_of(error) is Outcome.UNKNOWN
 

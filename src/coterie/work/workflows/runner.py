@@ -180,7 +180,7 @@ class Runner(Runs):
         if run.head.status is Status.RUNNING:
             with suppress(CoterieError):  # Then another node takes it over once this one has left.
                 await self.store.commit(
-                    self.keys.change(run.head, run.version, run.head.released(self.clock.time()))
+                    self.keys.change(run.head, run.claim.version, run.head.released(self.clock.time()))
                 )
 
     async def close(self) -> None:
@@ -229,7 +229,7 @@ class Runner(Runs):
             return False
         for path, head in zip(paths, heads, strict=True):
             if (other := self.runs.get(path)) is not None:  # Two claims overlapped: the later one wins.
-                if other.version > version:
+                if other.claim.version > version:
                     continue
                 other.stop()
             workflow = self.workflows[head.workflow]
@@ -447,7 +447,8 @@ class Runner(Runs):
         if head.has_ended:  # Its node has died while it deleted the journal.
             await self._finish(head, entry.version, index)
             return None
-        if head.can_time_out and head.deadline <= await self.clock.now():
+        now = await self.clock.now()  # Also so that the times in the run's records are the cluster's.
+        if head.can_time_out and head.deadline <= now:
             await self.time_out(path)  # Before it begins another step.
             return None
         return (head, entry.version) if self.keys.index(head) == index and await self._knows(head) else None

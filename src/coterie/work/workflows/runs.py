@@ -204,7 +204,7 @@ class Runs:
         elif found := await self._drafted(draft, path_of(start.workflow.name, start.id)):
             self._check_same(head := found, start)
         else:
-            now = self.clock.time() if options.at is None else await self.clock.now()
+            now = await self.clock.now()
             due = options.due(await self.clock.after(0) if options.after_s else now)
             head = await self._new(start, start.id, now, due)
             head = self._claimed_at_start(head) if claim else head
@@ -516,6 +516,11 @@ class Runs:
         def again(head: Head) -> Head | None:
             if not head.has_ended or head.status is Status.DONE:
                 return None
+            if head.error:
+                raise Conflict(
+                    f"the run {path} {head.error}, so a retry would repeat its effects",
+                    hint="fork it at the step where it has stopped, or start a run with a new id",
+                )
             # A new turn gives new keys to its steps: what was done under the old ones was undone.
             return msgspec.structs.replace(
                 head,

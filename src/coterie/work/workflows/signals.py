@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import inspect
 from collections.abc import Callable
 from typing import Generic, TypeVar
@@ -11,7 +10,7 @@ import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration, TooLarge
 from ...kernel import checked_name
-from ...ports.codec import UNENCODABLE, Codec, canonical, codec_for
+from ...ports.codec import UNENCODABLE, Codec, canonical_digest, codec_for
 from .payloads import INLINE_BYTES
 from .records import checked_id
 
@@ -64,7 +63,13 @@ class Signal(Generic[R]):
                 f"the signal {self.name!r} has {len(encoded)} bytes; the limit is {INLINE_BYTES}",
                 hint="put it into a map, and send its key",
             )
-        if self._validate is not None and self._validate(value) is False:
+        if self._validate is not None and _refuses(self._validate, value):
             raise InvalidArgument(f"the validator of {self.name!r} refuses this value")
-        digest = hashlib.blake2b(canonical(value), digest_size=8).digest()
+        digest = canonical_digest(value)
         return Message(self.name, encoded, digest, id_ if id_ == "" else checked_id("a signal", id_))
+
+
+def _refuses(validate: Callable[[R], object], value: R) -> bool:
+    """A function may raise or return nothing. But a lambda's None is a verdict, like that of `re.match`."""
+    verdict = validate(value)
+    return not verdict and (verdict is not None or getattr(validate, "__name__", "") == "<lambda>")

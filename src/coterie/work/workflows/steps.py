@@ -11,7 +11,7 @@ from contextlib import suppress
 from copy import deepcopy
 from datetime import UTC, datetime
 from itertools import islice
-from types import CoroutineType, coroutine
+from types import CoroutineType, FunctionType, coroutine
 from typing import (
     Any,
     Literal,
@@ -34,7 +34,7 @@ from ...errors import InvalidArgument, InvalidConfiguration, Outcome
 from ...kernel import SelfRecording
 from ...kernel.executions import captured_by
 from ...ports.annotations import signature_of
-from ...ports.codec import UNENCODABLE, Codec, canonical, result_codec
+from ...ports.codec import UNENCODABLE, Codec, canonical, canonical_digest, result_codec
 from ...ports.context import CURRENT
 from .records import FOREVER_S, UNDO, Cause, Head
 from .signals import Signal
@@ -93,8 +93,15 @@ class Body:
     """
 
     def __init__(
-        self, patches: Mapping[str, bool], now: float, names: set[str], answers: dict[str, bytes]
+        self,
+        function: str,
+        patches: Mapping[str, bool],
+        now: float,
+        names: set[str],
+        answers: dict[str, bytes],
     ) -> None:
+        self.function: str = function
+        """The qualified name of the workflow's function."""
         self.patches: Mapping[str, bool] = patches
         """Whether the run began with each patch of the workflow."""
         self.now: float = now
@@ -111,7 +118,7 @@ class Body:
 
     def branch(self, position: str, number: int) -> Body:
         """Return the context for one branch of the `gather` at `position`."""
-        branch = Body(self.patches, self.now, self.names, self.answers)
+        branch = Body(self.function, self.patches, self.now, self.names, self.answers)
         branch.prefix = f"{position}.{number:04}."
         return branch
 
@@ -361,8 +368,8 @@ def step(  # type: ignore[misc] # it takes them all
             f"the step {name!r} cannot be a pivot: it has an undo, or is inside gather or first",
             hint="after a pivot, nothing is undone: make it a step of its own",
         )
-    if default_name.endswith("<lambda>"):
-        bound_to = tuple(captured_by(fn, in_branch=False))
+    if _is_made_by(body, fn):
+        bound_to = tuple(captured_by(fn))
     known_by = given if given.keywords else given.positional
     recognized = digest(name, (bound_to, known_by) if bound_to else known_by)
     given = given.isolated() if body.prefix else given  # Another branch may change them before the step runs.
@@ -549,6 +556,23 @@ def _name_of(function: Any) -> str:
     return str(getattr(function, "__qualname__", "")).rpartition("<locals>.")[2]
 
 
+def _is_made_by(body: Body, function: Any) -> bool:
+    """Return whether the body has made a function, so that what it has captured counts as arguments.
+
+    One that is declared beside the workflow, or is a global of the code that calls `step`, may have captured
+    settings. Those may change.
+    """
+    if type(function) is not FunctionType:
+        return False
+    around, _, name = function.__qualname__.rpartition("<locals>.")
+    if name.endswith("<lambda>"):
+        return True
+    caller = sys._getframe(2)  # noqa: SLF001 - documented
+    return not body.function.startswith(around) and all(
+        each is not function for each in caller.f_globals.values()
+    )
+
+
 def _unwrapped(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Arguments]:
     """Return a function with all its arguments, including those of a `partial` if they are plain values."""
     if type(function) is functools.partial:
@@ -602,7 +626,7 @@ def _described(
 def digest(what: str, arguments: Any) -> bytes:
     """Return a digest of arguments; raise `InvalidArgument` if they cannot be encoded."""
     try:
-        return hashlib.blake2b(canonical(arguments), digest_size=8).digest()
+        return canonical_digest(arguments)
     except UNENCODABLE as error:
         raise InvalidArgument(
             f"an argument of {what} cannot be compared when the body is replayed: {error}",

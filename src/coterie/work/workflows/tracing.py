@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from ...kernel.claims import Lost
 from ...kernel.telemetry.spans import Attributes
 from ...kernel.telemetry.tracing import Span, Tracer, outgoing
 from ...ports.context import Call, Metadata
-from .player import Left, Lost
+from .player import Left
 from .records import Head
 
 __all__ = ["playing", "starting", "stepping"]

@@ -115,7 +115,7 @@ class Waits:
             record = StepRecord(call.name, value, encode(detail))
             checks = (*run.journal.conditions(key).checks, unchanged)
             recording = Commit((await run.put(key, record),), (), checks)
-            if await run.commit(joined(recording, taking)) is not None:
+            if await run.claim.insist(joined(recording, taking)) is not None:
                 run.journal.add(key, record)
                 return record
             await run.check_owned()  # Still ours, so another signal has arrived.

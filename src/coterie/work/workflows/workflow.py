@@ -11,9 +11,17 @@ from itertools import islice
 from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
-from ...errors import InvalidArgument, InvalidConfiguration, NotRunning, Parked, TimedOut, TooLarge
+from ...errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    InvalidConfiguration,
+    NotRunning,
+    Parked,
+    TimedOut,
+    TooLarge,
+)
 from ...kernel.executions import (
     OUTAGES,
     Ask,
@@ -28,7 +36,7 @@ from ...kernel.executions import (
 )
 from ...kernel.tenancy import tenant_prefix
 from ...ports import Entropy
-from ...ports.context import CURRENT, current, load_session, note_failure
+from ...ports.context import CURRENT, acting, current, load_session
 from ...state.strong.draft import Chore, Draft
 from .definition import WorkflowDefinition
 from .history import Filter, find_runs, fork, terminate
@@ -53,6 +61,8 @@ Ts = TypeVarTuple("Ts")
 _AT_ONCE = 100
 """How many runs `start_many` starts at the same time."""
 _MAX_FOUND = 10_000
+_WAITED = (DeadlineExceeded,)
+"""That a run has not ended in time is no outage: code may catch it, and go on."""
 _MAX_STAGED_BYTES = 32_000
 """Larger arguments may need commits of their own, which a transaction that fails would leave behind."""
 
@@ -92,7 +102,8 @@ class Handle(Generic[R]):
             head = await (await self._runs()).wait(self.path)
             return replace(head, arguments=b"", result=await runs.payloads(self.path).read(head.result))
 
-        head = await recorded(f"result of {self.path}", settled, Head, keys=self.workflow.encrypt)
+        name, keys = f"result of {self.path}", self.workflow.encrypt
+        head = await recorded(name, settled, Head, keys=keys, answers=_WAITED, is_final=_is_done)
         return self.workflow.result_of(head)
 
     async def status(self) -> RunStatus:
@@ -139,7 +150,7 @@ class Handle(Generic[R]):
         name = f"signal {signal.name} to {self.path}"
         async with begin_step(name, message.digest, id, keys=self.workflow.encrypt) as step:
             if step.record is None:
-                await _acting(runs.signal(self.path, message, step))
+                await acting(runs.signal(self.path, message, step))
 
     async def update(self, update: Update[A, B], value: A, *, id: str = "") -> B:  # noqa: A002
         """Send the run a value as `signal` does, and wait for its answer.
@@ -157,9 +168,10 @@ class Handle(Generic[R]):
                 id_ = step.answer.decode()
             else:
                 id_ = id_ or runs.entropy.identifier()
-                await _acting(runs.signal(self.path, update.message(replace(request, id=id_), id_), step))
+                await acting(runs.signal(self.path, update.message(replace(request, id=id_), id_), step))
         wait = partial(runs.answer_to, self.path, update.name, id_)
-        return update.answers.decode(await recorded(f"answer to {name}", wait, bytes, id_, keys=keys))
+        answer = await recorded(f"answer to {name}", wait, bytes, id_, keys=keys, answers=_WAITED)
+        return update.answers.decode(answer)
 
     def staged(self, draft: Draft, message: Message, /) -> None:
         """Implement `Transaction.signal`."""
@@ -189,7 +201,10 @@ class Handle(Generic[R]):
             yield query.codec.decode(shown)
 
     async def retry(self) -> None:
-        """Restart a failed or cancelled run from the beginning. Does nothing to other runs."""
+        """Restart a failed or cancelled run from the beginning. Does nothing to other runs.
+
+        Raises `Conflict` if it was terminated: its steps were not undone.
+        """
         await self._change("retry", Runs.retry)
 
     async def fork(self, step: str, *, id: str = "") -> Handle[R]:  # noqa: A002
@@ -211,7 +226,7 @@ class Handle(Generic[R]):
         runs = await self._runs()
         async with begin_step(f"{verb} {self.path}") as step:
             if step.record is None:
-                await _acting(change(runs, self.path, step))
+                await acting(change(runs, self.path, step))
 
 
 class Starter(Generic[P, R]):
@@ -247,14 +262,15 @@ class Starter(Generic[P, R]):
             if isinstance(step, RecordedStep) and step.record is not None:
                 id_ = step.answer.decode()
             else:
-                id_ = await _acting(workflow.runs().start(start, step))
+                id_ = await acting(workflow.runs().start(start, step))
         return Handle(workflow, id_.removeprefix(workflow.id_prefix()))
 
     def _identity(self, start: Start) -> tuple[object, ...]:
         """Return what tells a start from others, for an execution that makes it again."""
-        options, message = self._options, self._message
+        queue, message = self._options.queue, self._message
         signal = message and (message.name, message.digest, message.id)
-        return self._workflow.id_prefix(), options.id, options.after_s, options.at, start.digest, signal
+        options = asdict(self._options) | {"queue": queue and queue.name}
+        return self._workflow.id_prefix(), options, start.digest, signal
 
     async def run(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Start a run, or find the one with this id, and wait for its result."""
@@ -552,6 +568,10 @@ class Workflow(WorkflowDefinition[P, R]):
         return runs
 
 
+def _is_done(head: Head) -> bool:
+    return head.status is Status.DONE
+
+
 def _defer(draft: Draft, chore: Chore) -> None:
     """Let `draft` do a chore before its commit, for the principal and the tenant of the calling code."""
     here = current()
@@ -571,21 +591,10 @@ async def _in_several_commits(name: str, change: Callable[[str, bool], Coro[obje
     if isinstance(scope := current_scope(), NoEffects):
         raise scope.refusal()
     if (execution := recording()) is None:
-        await _acting(change(key := current().bindings[Entropy].identifier(), False))
+        await acting(change(key := current().bindings[Entropy].identifier(), False))
         return key
     async with Intent(execution, Ask(name), is_effect=True) as intent:
         if intent.record is None:
-            await _acting(change(intent.key, intent.resent))
+            await acting(change(intent.key, intent.resent))
             await intent.replied(b"")
     return intent.key
-
-
-async def _acting(change: Coro[A]) -> A:
-    """Await a change of a run, and note that the calling code has had an effect, so nobody retries it."""
-    try:
-        result = await change
-    except BaseException as error:
-        note_failure(error)
-        raise
-    current().acted = True
-    return result

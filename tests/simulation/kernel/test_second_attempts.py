@@ -1,0 +1,557 @@
+"""What a second attempt finds: other orders, other holders, newer code, and things that have expired."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import itertools
+import re
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from virtual import FaultyCluster, deploy, entries, until, virtual
+
+from coterie import (
+    Actor,
+    AddWinsSet,
+    App,
+    Conflict,
+    Counter,
+    DeadlineExceeded,
+    EncryptionKeys,
+    Event,
+    InvalidArgument,
+    Parked,
+    Principal,
+    Retry,
+    Topic,
+    Transaction,
+    Tumbling,
+    Unavailable,
+    acting_as,
+    as_tenant,
+    idempotency_key,
+    idempotent,
+    once,
+    sleep,
+    step,
+)
+from coterie.events.dead_letters import DeadLetters
+from coterie.kernel import NodeConfig
+from coterie.kernel.commits import erase
+from coterie.node import Node
+from coterie.node.moved import Move, write_move
+from coterie.ports.codec.encryption import ENCRYPTED
+from coterie.testing import Cluster
+
+
+def failing_once() -> Callable[[], None]:
+    calls = itertools.count()
+
+    def fail() -> None:
+        if not next(calls):
+            raise ConnectionError("only this once")
+
+    return fail
+
+
+def as_step(app: App, code: Callable[[], Awaitable[None]]) -> Any:
+    """Return a workflow whose only step is `code`. It pauses for 2 to 4 s after the first failure."""
+
+    @app.workflow
+    async def work() -> None:
+        await step(code, retry=Retry(base_s=4), name="code")
+
+    return work
+
+
+async def replay_letters(cluster: Cluster, topic: Topic[Any]) -> list[str]:
+    """Replay all dead letters; return the errors of those that are open ten seconds later."""
+    letters = DeadLetters(cluster.nodes[0].runtime, topic)
+    for letter in [each async for each in letters.open()]:
+        await letters.replay(letter)
+    await asyncio.sleep(10)
+    return [dict(each.stored.record.headers)["error"] async for each in letters.open()]
+
+
+class Forgetful(Cluster):
+    """Keeps replies for a minute."""
+
+    async def _start(self, config: NodeConfig) -> Node:
+        return await super()._start(dataclasses.replace(config, replies_s=60))
+
+
+@pytest.mark.parametrize("kind", ["counter", "eventual", "index"])
+@virtual
+async def test_a_scan_does_not_find_what_the_code_has_written_behind_it(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coterie.kernel.executions.steps._SCAN_ITEMS", 4)
+    app, fail, seen = App("scans"), failing_once(), list[str]()
+    counts, merged = app.counter("counts"), app.map("merged", Counter, consistency="eventual")
+    names = app.map("names", str)
+    by_name = names.index("name", lambda name: name)
+    writes: dict[str, Callable[[str], Awaitable[object]]] = {
+        "counter": counts.add,
+        "eventual": lambda key: merged.put(key, 1),
+        "index": lambda key: names.put(key, key),
+    }
+    scans: dict[str, Any] = {"counter": counts.scan, "eventual": merged.scan, "index": by_name.range}
+
+    async def code() -> None:
+        seen.clear()
+        async for each in scans[kind](*("a", "z") * (kind == "index")):
+            seen.append(each[0] if kind == "counter" else each.key)
+            await writes[kind]("a")
+            fail()
+
+    work = as_step(app, code)
+    async with Cluster(app, nodes=1):
+        for key in "bcdefg":
+            await writes[kind](key)
+        await work()
+    assert seen == list("bcdefg")
+
+
+@virtual
+async def test_one_removal_from_an_eventual_map_is_not_taken_for_another() -> None:
+    app, fail, orders = App("roles"), failing_once(), [("ann", "bob"), ("bob", "ann")]
+    roles = app.map("roles", AddWinsSet[str], consistency="eventual")
+
+    async def revoke() -> None:
+        for who in orders.pop(0):
+            await roles.update("admins", lambda admins: admins.remove(who))  # noqa: B023
+            fail()
+
+    work = as_step(app, revoke)
+    async with Cluster(app, nodes=1):
+        await roles.put("admins", ["ann", "bob"])
+        with pytest.raises(Parked, match="with other values"):
+            await work()
+
+
+@pytest.mark.parametrize(
+    "item",
+    [lambda name: {"id": name}, lambda name: [name], lambda name: SimpleNamespace(id=name)],
+    ids=["dict", "list", "row"],
+)
+@pytest.mark.parametrize("how", ["lambda", "partial"])
+@virtual
+async def test_once_gives_no_item_the_value_of_another(item: Callable[[str], Any], how: str) -> None:
+    app, fail, unpaid = App("orders"), failing_once(), [item("a"), item("b")]
+
+    async def charge(order: object) -> None:
+        unpaid.remove(order)
+
+    async def collect() -> None:
+        for order in tuple(unpaid):
+            await once(partial(charge, order) if how == "partial" else lambda: charge(order))  # noqa: B023
+            fail()
+
+    work = as_step(app, collect)
+    async with Cluster(app, nodes=1):
+        with pytest.raises(Parked, match="with other values"):
+            await work()
+
+
+@virtual
+async def test_a_new_lambda_does_not_get_the_value_of_an_old_one() -> None:
+    app, attempts = App("versions"), itertools.count()
+
+    async def code() -> None:
+        if next(attempts):
+            await once(lambda: len("new"))
+        await once(lambda: "old".upper())  # noqa: PLW0108
+        raise Unavailable("not now")
+
+    work = as_step(app, code)
+    async with Cluster(app, nodes=1):
+        with pytest.raises(Parked, match="with other values"):
+            await work()
+
+
+@pytest.mark.parametrize("reasons", [["ab", "cd"], {"ab", "cd"}], ids=["kept", "not kept"])
+@virtual
+async def test_a_replayed_error_of_once_has_no_other_values(reasons: object) -> None:
+    app, fail = App("errors"), failing_once()
+    counts = app.map("counts", int)
+
+    def submit() -> None:
+        raise ValueError(reasons)
+
+    async def code() -> None:
+        try:
+            await once(submit)
+        except ValueError as error:
+            await counts.put("errors", 1)
+            fail()
+            await counts.put("reasons", len(error.args[0]))
+
+    work = as_step(app, code)
+    async with Cluster(app, nodes=1):
+        if isinstance(reasons, list):
+            await work()
+            assert await counts.get("reasons") == 2
+        else:
+            with pytest.raises(Parked, match="catch the error inside of the function"):
+                await work()
+
+
+@pytest.mark.parametrize(
+    ("mine", "theirs", "goes_on"),
+    [("write", "write", False), ("read", "write", False), ("read", "read", True)],
+)
+@pytest.mark.parametrize("in_task", [False, True])
+@virtual
+async def test_a_section_only_goes_on_if_no_writer_has_been_there(
+    mine: str, theirs: str, goes_on: bool, in_task: bool
+) -> None:
+    app, fail = App("books"), failing_once()
+    report, books = app.map("report", int), app.read_write_lock("books")
+
+    async def code() -> None:
+        lock = getattr(books, mine)
+        lease = await (asyncio.create_task(lock.acquire()) if in_task else lock.acquire())
+        try:
+            await report.put("a", 1)
+            fail()
+            await report.put("b", 1)
+        finally:
+            await lock.release(lease)
+
+    work = as_step(app, code)
+    async with FaultyCluster(app) as cluster:
+        run = await work.start()
+        await asyncio.sleep(1)
+        async with getattr(books, theirs):
+            pass
+        with suppress(Parked):
+            await run.result()
+        assert (await report.get("b") is not None) == goes_on
+        assert not [each.key for each in await entries(cluster.store, app) if "/books/read/" in each.key]
+
+
+@virtual
+async def test_a_handler_that_becomes_a_transaction_does_not_repeat_its_effect() -> None:
+    old, new = App("bank"), App("bank")
+    paid, paid_now = old.map("paid", int), new.map("paid", int)
+    topic, topic_now = old.topic("orders", int), new.topic("orders", int)
+
+    @topic.subscribe(group="billing")
+    async def bill(cents: int) -> None:
+        await paid.update("ann", lambda before: before + cents, default=0)
+        raise Unavailable("not now")
+
+    @topic_now.subscribe(group="billing")
+    async def bill_at_once(cents: int, txn: Transaction) -> None:
+        txn.put(paid_now, "ann", await txn.get(paid_now, "ann", 0) + cents)
+
+    async with Cluster(old, nodes=1) as cluster:
+        await topic.publish(10)
+        await asyncio.sleep(3)
+        await deploy(cluster, new)
+        await asyncio.sleep(30)
+        (error,) = await replay_letters(cluster, topic_now)
+        assert "takes a transaction now" in error
+        assert await paid_now.get("ann") == 10
+
+
+@virtual
+async def test_a_call_whose_key_has_expired_is_not_sent_again() -> None:
+    app, bugs = App("bank"), [KeyError("a bug")]
+    paid, topic = app.counter("paid"), app.topic("orders", int)
+
+    @app.service
+    class Bank:
+        @idempotent
+        async def pay(self, cents: int) -> None:
+            await paid.add("ann", cents)
+            if bugs:
+                raise bugs[0]
+
+    @topic.subscribe(group="billing")
+    async def bill(cents: int) -> None:
+        with idempotency_key("order-1"):
+            await app.client(Bank).pay(cents)
+
+    async with Forgetful(app, nodes=1) as cluster:
+        await topic.publish(10)
+        await asyncio.sleep(300)
+        bugs.clear()
+        (error,) = await replay_letters(cluster, topic)
+        assert "has expired" in error
+        assert await paid.get("ann") == 10
+
+
+@virtual
+async def test_a_dead_letter_keeps_its_time_its_offset_and_the_result_of_a_run() -> None:
+    app, bugs = App("bank"), [KeyError("a bug")]
+    notes, topic = app.map("notes", str), app.topic("orders", int)
+
+    @app.workflow
+    async def charge() -> str:
+        return "receipt"
+
+    @topic.subscribe_events(group="billing")
+    async def bill(event: Event[int]) -> None:
+        await notes.put("event", f"{event.time} {event.offset}")
+        receipt = await charge()
+        if bugs:
+            raise bugs[0]
+        await notes.put("receipt", receipt)
+
+    async with FaultyCluster(app) as cluster:
+        await topic.publish(10)
+        await asyncio.sleep(100)
+        runs = [each.key for each in await entries(cluster.store, app) if "/workflow/" in each.key]
+        await erase(cluster.store, runs)  # As a week later.
+        bugs.clear()
+        assert await replay_letters(cluster, topic) == []
+        assert await notes.get("receipt") == "receipt"
+
+
+@virtual
+async def test_the_journal_of_an_encrypted_event_is_sealed_with_the_key_of_its_tenant() -> None:
+    app, keys = App("cards"), EncryptionKeys("a" * 40, f"tenant:acme {'t' * 40}")
+    seen, topic = app.counter("seen"), app.topic("orders", int, encrypt=keys, per_tenant=True)
+
+    @app.service
+    class Vault:
+        async def card(self) -> str:
+            return "4111-secret"
+
+        async def cards(self) -> AsyncIterator[str]:
+            yield "4111-secret"
+
+    @topic.subscribe(group="billing")
+    async def bill(_cents: int) -> None:
+        await app.client(Vault).card()
+        assert [card async for card in app.client(Vault).cards()]
+        await seen.add("cards")
+        await asyncio.sleep(10)
+
+    async with FaultyCluster(app) as cluster:
+        with as_tenant("acme"):
+            await topic.publish(10)
+        await until(lambda: seen.get("cards"))
+        stored = b"".join(each.value for each in await entries(cluster.store, app))
+    assert ENCRYPTED + keys.current("acme") in stored
+    assert ENCRYPTED + keys.current() not in stored
+    assert b"4111-secret" not in stored
+
+
+@virtual
+async def test_a_callback_of_a_view_that_exits_does_not_end_its_node() -> None:
+    app, exits = App("windows"), [SystemExit()]
+    topic, closed = app.topic("clicks", str, key=lambda page: page), app.map("closed", int)
+
+    def close(txn: Transaction, key: str, count: int) -> None:
+        if exits:
+            raise exits.pop()
+        txn.put(closed, key, count)
+
+    into = app.map("counts", int)
+    app.view(topic, into=into, fold=lambda count, _: count + 1, initial=0, window=Tumbling(10), then=close)
+    async with Cluster(app, nodes=1):
+        for _ in range(5):
+            await topic.publish("home")
+            await asyncio.sleep(30)
+        assert not exits
+        assert [each async for each in closed.scan()]
+
+
+@pytest.mark.parametrize("imported", [False, True])
+@virtual
+async def test_a_replay_may_add_a_read_of_old_data_unless_an_import_has_renumbered_it(imported: bool) -> None:
+    app, fail, attempts = App("caches"), failing_once(), itertools.count()
+    prices = app.map("prices", int)
+
+    async def code() -> None:
+        price = await prices.get("tea", 0) if next(attempts) else 3  # At first it is in a cache.
+        await prices.put("pot", 10 * price)
+        fail()
+
+    work = as_step(app, code)
+    async with FaultyCluster(app) as cluster:
+        await prices.put("tea", 3)
+        run = await work.start()
+        await asyncio.sleep(1)
+        if imported:
+            await write_move(cluster.store, app.name, Move(0, done=True))
+        with suppress(Parked):
+            await run.result()
+        assert (await run.status()).status == ("parked" if imported else "done")
+
+
+@dataclasses.dataclass
+class Deposit:
+    cents: int
+
+
+@dataclasses.dataclass
+class Withdrawal:
+    cents: int
+
+
+@pytest.mark.parametrize("what", ["principal", "header", "attribute", "class"])
+@virtual
+async def test_effects_that_differ_in_a_detail_are_not_taken_for_each_other(what: str) -> None:
+    app, fail, orders = App("details"), failing_once(), ["ab", "ba"]
+    counts, topic = app.counter("counts"), app.topic("events", int)
+
+    @app.workflow
+    async def child() -> None: ...
+
+    @app.transactional
+    async def book(txn: Transaction, entry: object) -> None:
+        txn.add(counts, type(entry).__name__)
+
+    async def as_user(name: str) -> None:
+        with acting_as(Principal("user", name)):
+            await counts.add("times")
+
+    effects: dict[str, Callable[[str], Awaitable[object]]] = {
+        "principal": as_user,
+        "header": lambda name: topic.publish(1, headers={"to": name}),
+        "attribute": lambda name: child.options(attributes={"for": name}).start(),
+        "class": lambda name: book(Deposit(5) if name == "a" else Withdrawal(5)),
+    }
+
+    async def code() -> None:
+        for name in orders.pop(0):
+            await effects[what](name)
+            fail()
+
+    work = as_step(app, code)
+    async with Cluster(app, nodes=1):
+        with pytest.raises(Parked, match="Diverged"):
+            await work()
+
+
+@virtual
+async def test_a_write_after_a_passing_error_is_explained() -> None:
+    app, fail = App("cleanup"), failing_once()
+    states = app.map("states", str)
+
+    async def code() -> None:
+        await states.put("job", "busy")
+        try:
+            fail()
+            await states.put("result", "done")
+        finally:
+            await states.delete("job")
+
+    work = as_step(app, code)
+    async with Cluster(app, nodes=1):
+        with pytest.raises(Parked, match="in an `except` or `finally`"):
+            await work()
+
+
+@virtual
+async def test_a_task_that_exits_fails_its_attempt() -> None:
+    app, attempts = App("exits"), itertools.count(1)
+
+    async def task() -> None:
+        if next(attempts) == 1:
+            sys.exit(3)
+
+    async def code() -> None:
+        await asyncio.gather(task())
+
+    work = as_step(app, code)
+    async with Cluster(app, nodes=1):
+        await work()
+    assert next(attempts) == 3
+
+
+async def test_a_thread_reaches_the_node_through_its_loop_and_no_other() -> None:
+    app, loop = App("threads"), asyncio.get_running_loop()
+    counts = app.counter("counts")
+
+    def blocking() -> None:
+        asyncio.run_coroutine_threadsafe(counts.add("times"), loop).result()
+        with pytest.raises(InvalidArgument, match="run_coroutine_threadsafe"):
+            asyncio.run(counts.add("times"))
+
+    work = as_step(app, lambda: asyncio.to_thread(blocking))
+    async with Cluster(app, nodes=1):
+        await work()
+        assert await counts.get("times") == 1
+
+
+@pytest.mark.parametrize("wait_s", [0, 0.5])
+@virtual
+async def test_the_lock_of_an_earlier_attempt_is_not_taken_for_somebody_at_work(wait_s: float) -> None:
+    app, attempts = App("locks"), itertools.count()
+    done, lock = app.map("done", int), app.lock("work", wait_s=wait_s)
+
+    async def code() -> None:
+        with suppress(DeadlineExceeded):
+            lease = await lock.acquire()
+            if not next(attempts):  # As after a crash, its entry stays for a while.
+                lease.end()
+                lease.node_lease.detach(lease.key)
+                asyncio.get_running_loop().call_later(8, lease.node_lease.delete, lease.key)
+                raise ConnectionError
+            await done.put("work", 1)
+            await lock.release(lease)
+
+    work = as_step(app, code)
+    async with Cluster(app, nodes=1):
+        await work()
+        assert await done.get("work") == 1
+
+
+@pytest.mark.parametrize("how", ["actor", "actor that calls", "eventual"])
+@virtual
+async def test_a_write_that_does_no_harm_twice_makes_earlier_reads_final(how: str) -> None:
+    app, fail = App("bonus"), failing_once()
+    numbers, seen = app.map("numbers", int), app.map("seen", Counter, consistency="eventual")
+
+    @app.service
+    class Marks:
+        async def mark(self) -> None:
+            await numbers.put("marked", 1)
+
+    @app.actor(repeatable=True)
+    class Marker(Actor[int]):
+        async def mark(self) -> None:
+            await (numbers.put("marked", 1) if how == "actor" else app.client(Marks).mark())
+
+    async def code() -> None:
+        if not await numbers.get("marked") and not (await seen.get("ann")).value:
+            if how == "eventual":
+                await seen.update("ann", lambda count: count.add(1), once=False)
+            else:
+                await app.client(Marker).for_key("ann").mark()
+            fail()
+            await numbers.put("bonus", 10)
+
+    work = as_step(app, code)
+    async with Cluster(app, nodes=1):
+        await work()
+        assert await numbers.get("bonus") == 10
+
+
+@virtual
+async def test_a_run_that_was_terminated_is_not_retried_and_a_match_validates() -> None:
+    app = App("runs")
+    code = app.signal("code", str, validate=lambda text: re.fullmatch(r"\d+", text))
+
+    @app.workflow
+    async def work() -> None:
+        await sleep(100)
+
+    async with Cluster(app, nodes=1):
+        run = await work.start()
+        await run.signal(code, "17")
+        with pytest.raises(InvalidArgument, match="refuses"):
+            await run.signal(code, "abc")
+        await run.terminate()
+        with pytest.raises(Conflict, match="would repeat its effects"):
+            await run.retry()
