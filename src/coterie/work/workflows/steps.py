@@ -349,10 +349,10 @@ def step(  # type: ignore[misc] # it takes them all
             hint=f"write step({fn.__name__}, ...), with the arguments after it",
         )
     fn, given = _unwrapped(fn, args, kwargs)
-    undo, for_undo = _unwrapped(undo, args, kwargs)
+    undo, for_undo = (None, given) if undo is None else _unwrapped(undo, args, kwargs)
     default_name, result, unused, bound_to = _described(fn, len(given.positional), tuple(given.keywords))
-    for option, value in zip(_OPTIONS, (undo, retry, timeout_s, pivot, repeatable, name), strict=True):
-        if value and option in unused:
+    for option in unused:
+        if (undo, retry, timeout_s, pivot, repeatable, name)[_OPTIONS.index(option)]:
             why = f"{option!r} is both an option of step and a parameter of {default_name}"
             raise InvalidArgument(why, hint=_APART)
     if undo is not None:
@@ -562,7 +562,7 @@ def _is_made_by(body: Body, function: Any) -> bool:
     One that is declared beside the workflow, or is a global of the code that calls `step`, may have captured
     settings. Those may change.
     """
-    if type(function) is not FunctionType:
+    if type(function) is not FunctionType or "<" not in function.__qualname__:
         return False
     around, _, name = function.__qualname__.rpartition("<locals>.")
     if name.endswith("<lambda>"):
@@ -584,7 +584,7 @@ def _unwrapped(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> 
 
 @functools.lru_cache(maxsize=4096)
 def _check_fit(function: Any, count: int, keywords: tuple[str, ...]) -> frozenset[str]:
-    """Check that a function takes these arguments; return the names of its other parameters."""
+    """Check that a function takes these arguments; return its other parameters that are named as options."""
     called: Any = function
     if isinstance(function, SelfRecording):
         called, count = called.__wrapped__, count + 1  # It gets its transaction as well.
@@ -602,14 +602,14 @@ def _check_fit(function: Any, count: int, keywords: tuple[str, ...]) -> frozense
             f"{_name_of(function)} does not take the arguments of the step: {error}",
             hint=_APART if any(repr(option) in str(error) for option in _OPTIONS) else None,
         ) from None
-    return frozenset(signature.parameters.keys() - bound.arguments.keys())
+    return frozenset(_OPTIONS) & (signature.parameters.keys() - bound.arguments.keys())
 
 
 @functools.lru_cache(maxsize=4096)
 def _described(
     function: Any, count: int, keywords: tuple[str, ...]
 ) -> tuple[str, Codec[Any], frozenset[str], tuple[object, ...]]:
-    """Return a step's name, the codec of its result, the parameters without an argument, and its target."""
+    """Return a step's name, the codec of its result, what `_check_fit` returns, and its target."""
     unused = _check_fit(function, count, keywords)
     if (method := called_by(function)) is not None:
         return method.spec.target, method.spec.result, unused, method.leading
