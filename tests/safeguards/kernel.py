@@ -139,6 +139,7 @@ def leave_commits_in_doubt(patch: pytest.MonkeyPatch) -> None:
 @safeguard("release after a failure")
 def keep_failed_claims(patch: pytest.MonkeyPatch) -> None:
     """A call that has failed keeps its key for as long as its node has other work."""
+    patch.setattr(LeasedClaim, "give_up", _nothing)
     patch.setattr(LeasedClaim, "abandon", lambda _: None)
 
 

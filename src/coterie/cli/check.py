@@ -74,7 +74,8 @@ def _old_version(target: str, against: str) -> Generator[str, None, None]:
     with tempfile.TemporaryDirectory(prefix="coterie-") as old:
         archive = _git(Path(folder), "archive", "--format=tar", revision)
         with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-            files.extractall(old, filter="data")
+            files.extraction_filter = getattr(tarfile, "data_filter", None)  # From Python 3.11.4 on.
+            files.extractall(old)  # noqa: S202 - it has the filter
         yield f"{Path(old) / path.relative_to(Path(folder).resolve())}{colon}{attribute}"
 
 

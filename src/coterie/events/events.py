@@ -71,6 +71,9 @@ class Event(msgspec.Struct, Generic[E], frozen=True, kw_only=True):
     raw_headers: tuple[tuple[str, bytes], ...] = ()
     """All headers in their order, as the bytes that were published."""
 
+    def __coterie_identity__(self) -> str:
+        return self.id
+
     @property
     def raw_key(self) -> bytes:
         """The key as the bytes that were published."""
@@ -129,10 +132,12 @@ def event_of(value: E, topic: str, partition: int, stored: Stored, attempt: int 
     """Return an event for its handler."""
     record = stored.record
     headers = [(unescaped(name), text) for name, text in record.headers if name not in _HIDDEN]
+    if (id_ := header(record, ID)).startswith(f"{topic}/") and header(record, ONLY):
+        headers.remove((ID, id_))  # It had none before it was replayed.
     return Event(
         value=value,
         key=record.key,
-        id=header(record, ID) or f"{topic}/{partition}/{stored.offset}",
+        id=id_ or f"{topic}/{partition}/{stored.offset}",
         time=datetime.fromtimestamp(min(max(time_of(stored), 0), _LAST_TIME), UTC),
         partition=partition,
         offset=journal_of(stored),

@@ -165,13 +165,12 @@ class Topic(TopicDefinition[E]):
             self._authorized(outgoing)
         # Even in a shared topic, a tenant must not suppress another's event by using its id first.
         id_ = tenant_prefix(self) + id if id and (who := current().principal) and who.tenant else id
+        known_as = event, key, headers and dict(headers)
         if (span := producing("send", self.name)) is None:
-            await publisher.sender.publish(outgoing, id_, after_s, (event, key, headers))
+            await publisher.sender.publish(outgoing, id_, after_s, known_as)
         else:
             with span:
-                await publisher.sender.publish(
-                    with_context(span, outgoing), id_, after_s, (event, key, headers)
-                )
+                await publisher.sender.publish(with_context(span, outgoing), id_, after_s, known_as)
 
     async def publish_many(self, events: Iterable[E]) -> None:
         """Publish `events`, as fast as the engine takes them. If this fails, some may be published."""

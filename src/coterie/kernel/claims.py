@@ -17,7 +17,7 @@ from typing import Self
 
 from msgspec.structs import replace
 
-from ..errors import Conflict, LeaseLost
+from ..errors import Conflict, CoterieError, LeaseLost
 from ..ports.store import ABSENT, Check, Commit, Fence, Put, Store, version_of
 from .commits import joined
 from .executions.outages import OUTAGES, is_cancelled, patiently
@@ -179,11 +179,21 @@ class LeasedClaim(Claim):
                     if version_of(entry) == self.version:
                         continue
                     is_done = entry is not None and any(put.value == entry.value for put in commit.puts)
-                self.ended = True
-                self.lease.detach(self._put)
+                self._forget()
                 return is_done
             await asyncio.sleep(0.05 + 0.2 * self._random())
         return False
+
+    async def give_up(self) -> None:
+        """Delete the entry with one attempt, unless it is released. `abandon` should follow."""
+        if not self.ended:
+            with suppress(CoterieError):
+                await self._store.commit(Commit((), (self.key,), self.checks, relaxed=True))
+                self._forget()
+
+    def _forget(self) -> None:
+        self.ended: bool = True
+        self.lease.detach(self._put)
 
     def abandon(self) -> None:
         """Delete the entry as soon as the Store answers, unless it is released. Does not wait for that."""

@@ -190,6 +190,8 @@ class NodeLease:
         deleting = sorted(self._deleting.items())
         await erase(self._store, [key for key, version in deleting if version is None])
         for key, version in deleting:
+            if not self._lease.renewal_in_s:  # That comes first.
+                return
             if version is not None:
                 with suppress(Conflict):
                     await erase(self._store, [key], (Check(key, version),))

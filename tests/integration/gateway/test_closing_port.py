@@ -17,7 +17,10 @@ def test_a_late_client_is_refused_and_an_early_one_is_served() -> None:
         socket.create_connection(port.getsockname()) as early,
         socket.socket() as late,
     ):
-        _ignore_new_connections(port)
+        try:
+            _ignore_new_connections(port)
+        except PermissionError:
+            pytest.skip("this kernel lets only root filter a TCP socket")
         late.setblocking(False)
         late.connect_ex(port.getsockname())
         early.sendall(b"x")

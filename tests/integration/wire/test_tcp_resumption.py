@@ -15,6 +15,10 @@ from wire_tools import Pki, Wires, call
 from coterie.engines.tcp.channel import CallingConnection
 from coterie.security.pki import credentials
 
+pytestmark = pytest.mark.skipif(
+    credentials._with_x25519() is None, reason="this Python cannot choose X25519, so Coterie does not try"
+)
+
 X25519_SHARE = bytes.fromhex("0033 0026 0024 001d")
 
 

@@ -10,7 +10,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
 import pytest
@@ -29,12 +29,14 @@ from coterie import (
     Parked,
     Principal,
     Retry,
+    TimedOut,
     Topic,
     Transaction,
     Tumbling,
     Unavailable,
     acting_as,
     as_tenant,
+    deadline,
     idempotency_key,
     idempotent,
     once,
@@ -289,7 +291,7 @@ async def test_a_call_whose_key_has_expired_is_not_sent_again() -> None:
 
 
 @virtual
-async def test_a_dead_letter_keeps_its_time_its_offset_and_the_result_of_a_run() -> None:
+async def test_a_dead_letter_keeps_its_time_offset_and_headers_and_the_result_of_a_run() -> None:
     app, bugs = App("bank"), [KeyError("a bug")]
     notes, topic = app.map("notes", str), app.topic("orders", int)
 
@@ -299,7 +301,7 @@ async def test_a_dead_letter_keeps_its_time_its_offset_and_the_result_of_a_run()
 
     @topic.subscribe_events(group="billing")
     async def bill(event: Event[int]) -> None:
-        await notes.put("event", f"{event.time} {event.offset}")
+        await notes.put("event", f"{event.time} {event.offset} {event.headers}")
         receipt = await charge()
         if bugs:
             raise bugs[0]
@@ -417,7 +419,7 @@ async def test_effects_that_differ_in_a_detail_are_not_taken_for_each_other(what
 
     effects: dict[str, Callable[[str], Awaitable[object]]] = {
         "principal": as_user,
-        "header": lambda name: topic.publish(1, headers={"to": name}),
+        "header": lambda name: topic.publish(1, headers=MappingProxyType({"to": name})),
         "attribute": lambda name: child.options(attributes={"for": name}).start(),
         "class": lambda name: book(Deposit(5) if name == "a" else Withdrawal(5)),
     }
@@ -555,3 +557,167 @@ async def test_a_run_that_was_terminated_is_not_retried_and_a_match_validates() 
         await run.terminate()
         with pytest.raises(Conflict, match="would repeat its effects"):
             await run.retry()
+
+
+class Order:
+    def __init__(self, name: str, unpaid: list[str]) -> None:
+        self._name, self._unpaid = name, unpaid
+
+    async def charge(self) -> None:
+        self._unpaid.remove(self._name)
+
+
+@pytest.mark.parametrize("how", ["method", "inner function", "keyword"])
+@virtual
+async def test_once_knows_an_item_however_the_function_has_got_it(how: str) -> None:
+    app, fail, unpaid = App("orders"), failing_once(), ["a", "b"]
+
+    async def collect_one(order: Order) -> None:
+        def inner() -> Awaitable[None]:
+            return order.charge()
+
+        functions: dict[str, Any] = {
+            "method": order.charge,
+            "inner function": lambda: inner(),  # noqa: PLW0108
+            "keyword": lambda *, each=order: each.charge(),
+        }
+        await once(functions[how])
+
+    async def collect() -> None:
+        for name in tuple(unpaid):
+            await collect_one(Order(name, unpaid))
+            fail()
+
+    work = as_step(app, collect)
+    async with Cluster(app, nodes=1):
+        with pytest.raises(Parked, match="with other values"):
+            await work()
+
+
+@virtual
+async def test_once_may_use_the_event_the_service_a_lease_and_a_client_that_logs_in() -> None:
+    app, fail, fail_too = App("shop"), failing_once(), failing_once()
+    done, topic = app.map("done", int), app.topic("orders", int)
+
+    @app.service
+    class Bank:
+        served = 0
+
+        async def pay(self) -> None:
+            self.served += 1
+            await once(lambda: self.served)
+            fail()
+
+    @topic.subscribe_events(group="billing")
+    async def bill(event: Event[int]) -> None:
+        client = SimpleNamespace(token="")
+        async with app.lock("orders") as lease:
+            await once(lambda: setattr(client, "token", "new"))
+            await once(lambda: f"{event.value} {lease.token} {client.token}")
+            await app.client(Bank).pay()
+            fail_too()
+        await done.put("attempts", event.attempt)
+
+    async with Cluster(app, nodes=1):
+        await topic.publish(10)
+        await asyncio.sleep(10)
+        assert await done.get("attempts") == 3
+
+
+@virtual
+async def test_a_replayed_error_of_once_keeps_its_members_its_cause_and_its_file() -> None:
+    app, fail, seen = App("errors"), failing_once(), list[object]()
+    counts = app.counter("counts")
+
+    async def read() -> None:
+        raise FileNotFoundError(2, "no such file", "notes") from KeyError("why")
+
+    async def read_all() -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(read())
+
+    async def code() -> None:
+        try:
+            await once(read_all)
+        except* FileNotFoundError as group:
+            error: Any = group.exceptions[0]
+            seen.append((error.filename, repr(error.__cause__)))
+        await counts.add("errors")
+        fail()
+
+    work = as_step(app, code)
+    async with Cluster(app, nodes=1):
+        await work()
+    assert seen == [("notes", "KeyError('why')")] * 2
+
+
+@pytest.mark.parametrize("sides", [("write", "read"), ("read", "write")])
+@virtual
+async def test_the_replay_of_an_earlier_section_is_no_other_holder(sides: tuple[str, str]) -> None:
+    app, fail = App("books"), failing_once()
+    counts, books = app.counter("counts"), app.read_write_lock("books")
+
+    async def code() -> None:
+        async with getattr(books, sides[0]):
+            await counts.add("writes")
+        async with getattr(books, sides[1]):
+            await counts.add("writes")
+            fail()
+            await counts.add("writes")
+
+    work = as_step(app, code)
+    async with Cluster(app, nodes=1):
+        await work()
+        assert await counts.get("writes") == 3
+
+
+@virtual
+async def test_a_barrier_is_passed_once_and_a_recorded_timeout_is_not_waited_out() -> None:
+    app, fail = App("waits"), failing_once()
+    counts, barrier = app.counter("counts"), app.barrier("start", 2)
+
+    @app.workflow
+    async def slow() -> None:
+        await sleep(500)
+
+    async def code() -> None:
+        await barrier.wait()
+        fail()
+        run = await slow.start()
+        try:
+            with deadline(1):
+                await run.result()
+        finally:
+            await counts.add("audits")
+
+    work = as_step(app, code)
+    async with Cluster(app, nodes=1):
+        run = await work.start()
+        await barrier.wait()
+        with pytest.raises(TimedOut):
+            await run.result()
+        assert await counts.get("audits") == 1
+
+
+@virtual
+async def test_many_failing_calls_do_not_cost_a_healthy_one_its_claim() -> None:
+    app = App("bank")
+
+    @app.service
+    class Bank:
+        @idempotent
+        async def pay(self, seconds: float) -> None:
+            if not seconds:
+                raise ConnectionError("the bank is closed")
+            await asyncio.sleep(seconds)
+
+    async def pay(key: int, seconds: float) -> None:
+        with idempotency_key(str(key)):
+            await app.client(Bank).pay(seconds)
+
+    async with FaultyCluster(app) as cluster:
+        cluster.fault = lambda _: ("slow", 0.02)
+        ends = await asyncio.gather(
+            pay(0, 4), *(pay(key, 0) for key in range(1, 100)), return_exceptions=True
+        )
+        assert ends[0] is None

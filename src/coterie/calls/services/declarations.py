@@ -105,6 +105,7 @@ class ServiceDeclarations(Declarations):
             checked_name("a service", spec.name)
             check_class(cls, "service")
             self.declare("service", spec)
+            cls.__coterie_identity__ = lambda _: spec.name  # type: ignore[attr-defined] # see `Captures`
             for method in spec.methods.values():
                 self.restrict("call", method.target, rule_of(cls, method.name) or allow)
             if export:

@@ -210,6 +210,7 @@ class Replies:
                 self._retention.forget()
             if self.is_kept(error):
                 await self._keep(claim, self._failed(taken, error))
+            await claim.give_up()
             raise
         else:
             own = execution.pages.prefix.startswith(f"{self._prefix}~{claim.key[len(self._prefix) :]}/")

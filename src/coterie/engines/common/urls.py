@@ -99,7 +99,7 @@ def split_url(url: str) -> SplitResult:
     any part could be one of the password.
     """
     try:
-        parts = urlsplit(url)
+        parts = _split(url)
         ports = [int(port) for port in re.findall(r":(\d+)(?=,|$)", parts.netloc)]
     except ValueError:
         raise _unreadable() from None
@@ -108,6 +108,14 @@ def split_url(url: str) -> SplitResult:
     if any(port > 65535 for port in ports):
         raise InvalidConfiguration("the URL has a port beyond 65535")
     return parts
+
+
+def _split(url: str) -> SplitResult:
+    """Do as `urlsplit`, which in newer releases of Python refuses an IPv6 address in a list of servers."""
+    if (found := re.match(r"[^:/?#]*://(?:[^/?#]*@)?([^@/?#]*,[^@/?#]*)(?=[/?#]|$)", url)) is None:
+        return urlsplit(url)
+    parts = urlsplit(url[: found.start(1)] + url[found.end(1) :])
+    return parts._replace(netloc=parts.netloc + found[1])
 
 
 def _unreadable() -> InvalidConfiguration:

@@ -18,9 +18,10 @@ Read the modules in this order. `docs/kernel.md` numbers the rules that they ref
 """
 
 from .branches import follow_branches
+from .captures import Captures
 from .execution import Execution, Section, ownership_lost
 from .journal import GlobalTransactions, Journal, Owner, Payloads, SelfRecording, StepRecord, read_record
-from .once import captured_by, once
+from .once import once
 from .outages import MANY_OUTAGES, OUTAGES, is_cancelled, is_outage, is_panic, outage_pause_s, patiently
 from .pages import EFFECT, TRIES, Tries
 from .records import Ask, RecordKind, classes_in, digest_of
@@ -35,7 +36,7 @@ from .steps import (
     begin_step,
     called_without_effects,
     current_scope,
-    make_final,
+    keep_reads,
     recorded,
     recorded_scan,
     recording,
@@ -54,6 +55,7 @@ __all__ = [
     "TRIES",
     "Again",
     "Ask",
+    "Captures",
     "Done",
     "Execution",
     "Failed",
@@ -75,7 +77,6 @@ __all__ = [
     "Tries",
     "begin_step",
     "called_without_effects",
-    "captured_by",
     "classes_in",
     "current_scope",
     "digest_of",
@@ -84,7 +85,7 @@ __all__ = [
     "is_cancelled",
     "is_outage",
     "is_panic",
-    "make_final",
+    "keep_reads",
     "once",
     "outage_pause_s",
     "ownership_lost",

@@ -71,11 +71,6 @@ class Branches:
             self.root.task = ref(task)
         return self._of_task.get(task, self.root)
 
-    @property
-    def in_task(self) -> bool:
-        """Whether the running code is in a task that the execution has created."""
-        return self.current().parent is not None
-
     def interrupt(self) -> None:
         """Raise `CancelledError` where the root waits, without asking its task to end."""
         if isinstance(task := self.root.task and self.root.task(), asyncio.Task) and task.cancel():
@@ -99,8 +94,6 @@ class Branches:
                 *(each for each in parent.groups if each is not group and _has_tasks(each)),
                 group,
             )
-            if sys.version_info < (3, 13):
-                task.add_done_callback(partial(_take_cancel_back, group))
         self.on_change()
 
     def _remove(self, task: asyncio.Future[Any]) -> None:
@@ -166,10 +159,14 @@ class _TaskFactory:
         context = options.get("context")
         here = CURRENT.get(None) if context is None else context.get(CURRENT)
         if here is None or here.execution is None:
-            return self._create(loop, coroutine, **options)
-        task = self._create(loop, _without_exit(coroutine), **options)
-        task.add_done_callback(lambda _: coroutine.close())  # It may be cancelled before it has begun.
-        here.execution.forked(task)
+            task = self._create(loop, coroutine, **options)
+        else:
+            task = self._create(loop, _without_exit(coroutine), **options)
+            task.add_done_callback(lambda _: coroutine.close())  # It may be cancelled before it has begun.
+            here.execution.forked(task)
+        # Also within `once` or a transaction, where a task is no branch.
+        if sys.version_info < (3, 13) and here is not None and (group := _creating_group()) is not None:
+            task.add_done_callback(partial(_take_cancel_back, group))
         return task
 
 

@@ -13,6 +13,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
+from functools import cached_property
 from typing import Any, NamedTuple, Self, TypeVar
 
 from msgspec.structs import replace
@@ -32,6 +33,7 @@ from ...ports.codec.encryption import MissingKey
 from ...ports.context import CURRENT, Caller, current
 from ...ports.store import Commit, Store
 from .branches import Branch, Branches
+from .captures import Captures
 from .journal import Journal, Payloads
 from .outages import is_cancelled, is_outage, is_panic
 from .pages import Pages, Send
@@ -265,6 +267,19 @@ class Execution:
     def forked(self, task: asyncio.Future[Any]) -> None:
         """Note that the running code has created a task."""
         self.branches.add(task)
+
+    @cached_property
+    def _captures(self) -> Captures:
+        return Captures()
+
+    def captured_by(self, function: object) -> bytes:
+        """Return a digest of what a function of the running code has captured."""
+        return self._captures.of(function, in_task=self.branches.current().parent is not None)
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether records of earlier attempts are left."""
+        return self._replay is not None and bool(self._replay.unmatched)
 
     def may_add(self, ask: Ask) -> bool:
         """Return whether a replay is under way in which earlier attempts have done without this read."""

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import dis
 import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
-from functools import lru_cache, partial
-from itertools import dropwhile, takewhile
-from traceback import walk_stack
-from types import CodeType, FrameType, FunctionType, MethodType
+from functools import partial
 from typing import Any, NoReturn, TypeVar, overload
 from uuid import UUID
 
@@ -19,18 +15,20 @@ import msgspec
 
 from ...errors import CoterieError, Diverged, InvalidArgument, Outcome
 from ...ports.codec import UNENCODABLE, Codec, codec_for, result_codec
-from ...ports.codec.immutable import is_immutable
 from ...ports.store import Commit
 from .execution import Execution
-from .records import Ask, RecordKind, classes_in, digest_of
-from .replay import diverged
-from .steps import OUTLIVED, RecordedStep, current_scope, make_final, recording, within_scope
+from .records import Ask, RecordKind, digest_of
+from .steps import OUTLIVED, RecordedStep, current_scope, recording, within_scope
 
-__all__ = ["captured_by", "once"]
+__all__ = ["once"]
 
 T = TypeVar("T")
 
 _MAX_TEXT = 4000
+_MAX_CAUSES = 3
+_FIELDS = ("errno", "strerror", "filename", "filename2")
+"""The attributes of an `OSError`, which `vars` does not show."""
+_CATCH = "catch the error inside of the function, and return a value"
 _KNOWN = {each.__name__: each for each in (date, datetime, Decimal, UUID)}
 """The types that need no annotation although MessagePack does not know them: `once(uuid4)` has none."""
 
@@ -60,8 +58,13 @@ async def once(function: Callable[[], Any], /) -> Any:
     name = f"once {getattr(plain, '__name__', type(plain).__name__)}"
     commit, keys = execution.pages.journal.store.commit, execution.pages.journal.encrypt
     uses = sorted(plain.__code__.co_names) if name == "once <lambda>" else []  # In place of a name.
-    digest = digest_of((uses, captured_by(function, in_task=execution.branches.in_task)))
-    await make_final(execution, Ask(name, digest, keys))  # What the function is given may come from reads.
+    digest = digest_of((uses, execution.captured_by(function)))
+    # What the function is given may come from earlier reads, so those are final before it runs.
+    async with RecordedStep(execution, Ask(name, digest, keys)) as step:
+        if step.record is None and not execution.pages.is_final:
+            await step.commit(Commit(), commit)
+        elif step.record is None:
+            await step.saw(b"")
     async with RecordedStep(execution, Ask(f"the value of {name}", digest, keys)) as step:
         if step.record is not None and step.record.kind is RecordKind.EFFECT:
             return _decoded(function, step.answer)
@@ -78,60 +81,6 @@ async def once(function: Callable[[], Any], /) -> Any:
     return _decoded(function, encoded)
 
 
-def captured_by(function: object, *, in_task: bool = False) -> list[bytes]:
-    """Return digests of what a function has captured, so that no item of a loop is taken for another.
-
-    What can change counts if it was given as an argument, or is a variable of the running code. Anything else
-    may be state that outlives an attempt. `in_task`, records and dicts count all the same: they may be
-    variables of its creator.
-    """
-    items: list[object] = []
-    others: list[object] = []
-    if isinstance(function, partial):
-        items, function = [*function.args, *function.keywords.values()], function.func
-    if isinstance(function, MethodType):
-        others, function = [function.__self__], function.__func__
-    if isinstance(function, FunctionType):
-        items += function.__defaults__ or ()
-        changed, own = _assigned_by(function.__code__), _own_variables()
-        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-            if name not in changed:
-                with suppress(ValueError):  # The variable has no value yet.
-                    (items if name in own else others).append(cell.cell_contents)
-    items += [
-        each
-        for each in others
-        if not isinstance(each, bool | list | set | None) and (in_task or _is_fixed(each))
-    ]
-    return [digest_of((classes_in(each), each)) or digest_of(_fields_of(each)) for each in items]
-
-
-def _fields_of(value: object) -> dict[str, object]:
-    """Return what tells an object that cannot be encoded from others of its kind, such as a row of an ORM."""
-    fields = {} if callable(value) or inspect.ismodule(value) else getattr(value, "__dict__", {})
-    return {name: each for name, each in fields.items() if not name.startswith("_") and _is_fixed(each)}
-
-
-def _own_variables() -> set[str]:
-    """Return the names of the variables that the running code shares with its inner functions."""
-    frames = dropwhile(_is_ours, (frame for frame, _ in walk_stack(inspect.currentframe())))
-    codes = (frame.f_code for frame in takewhile(lambda frame: not _is_ours(frame), frames))
-    return {name for code in codes if code.co_flags & inspect.CO_COROUTINE for name in code.co_cellvars}
-
-
-def _is_ours(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).startswith("coterie.")
-
-
-@lru_cache(maxsize=1024)
-def _assigned_by(code: CodeType) -> set[str]:
-    return {each.argval for each in dis.get_instructions(code) if each.opname == "STORE_DEREF"}
-
-
-def _is_fixed(value: Any) -> bool:
-    return all(map(_is_fixed, value)) if isinstance(value, tuple | frozenset) else is_immutable(type(value))
-
-
 class _NotKept:
     """Stands for a part of a replayed error that could not be stored. To use it is to diverge."""
 
@@ -145,43 +94,63 @@ class _NotKept:
     def _diverge(self, *_: object) -> NoReturn:
         error = Diverged(
             f"the code uses {self._text:.60}, a part of an error from `once` that could not be stored",
-            hint="catch the error inside of the function, and return a value",
+            hint=_CATCH,
         )
         self._execution.stop(error)
         raise error
 
+    __class__ = property(_diverge)  # `isinstance` asks for it
     __getattr__ = __getitem__ = __iter__ = __len__ = __eq__ = __hash__ = _diverge
 
 
-def _preserved(error: Exception) -> bytes:
-    """Return the class of an error, its arguments and its attributes. Each part says whether it is whole."""
+def _preserved(error: BaseException, depth: int = _MAX_CAUSES) -> bytes:
+    """Return the class of an error, its arguments and its attributes. Each part says how it is kept."""
 
-    def part(value: object) -> tuple[bool, object]:
+    def part(value: object) -> tuple[str, object]:
+        if depth and isinstance(value, Exception):
+            return "error", _preserved(value, depth - 1)
+        if depth and isinstance(error, ExceptionGroup) and isinstance(value, list | tuple):
+            return "errors", [_preserved(each, depth - 1) for each in error.exceptions]
         with suppress(*UNENCODABLE):
             if repr(msgspec.msgpack.decode(msgspec.msgpack.encode(value))) == repr(value):
-                return True, value
-        return False, str(value)[:_MAX_TEXT]
+                return "whole", value
+        return "text", str(value)[:_MAX_TEXT]
 
-    attributes = {name: part(each) for name, each in vars(error).items()}
-    return msgspec.msgpack.encode((_name_of(type(error)), [*map(part, error.args)], attributes))
+    fields = {name: each for name in _FIELDS if (each := getattr(error, name, None)) is not None}
+    attributes = {name: part(each) for name, each in (fields | vars(error)).items()}
+    cause = part(error.__cause__ if depth and isinstance(error.__cause__, Exception) else None)
+    return msgspec.msgpack.encode((_name_of(type(error)), [*map(part, error.args)], attributes, cause))
 
 
 def _revived(preserved: bytes, execution: Execution) -> Exception:
-    def value(part: tuple[bool, Any]) -> Any:
-        return part[1] if part[0] else _NotKept(part[1], execution)
+    def value(part: tuple[str, Any]) -> Any:
+        how, kept = part
+        if how == "error":
+            return _revived(kept, execution)
+        if how == "errors":
+            return [_revived(each, execution) for each in kept]
+        return kept if how == "whole" else _NotKept(kept, execution)
 
-    name, parts, attributes = msgspec.msgpack.decode(preserved)
+    name, parts, attributes, cause = msgspec.msgpack.decode(preserved)
     kinds: list[type[Exception]] = [Exception]
-    while kinds:
-        if _name_of(kind := kinds.pop()) == name:
-            error = kind.__new__(kind, *(each for _, each in parts))  # Its `__init__` may take anything.
-            error.args = tuple(map(value, parts))
-            vars(error).update({name: value(each) for name, each in attributes.items()})
-            if isinstance(error, CoterieError):
-                error.outcome = Outcome(str(error.outcome))
-            return error
-        kinds += kind.__subclasses__()
-    return diverged(f"a function has raised {name} in an earlier attempt, and there is no such error now")
+    while kinds and _name_of(kinds[-1]) != name:
+        kinds.extend(kinds.pop().__subclasses__())
+    arguments = tuple(map(value, parts))
+    try:
+        error = kinds[-1].__new__(kinds[-1], *arguments)  # `__init__` may take anything.
+    except (IndexError, TypeError, ValueError):
+        refusal = Diverged(f"a function has raised {name} before, which cannot be made again", hint=_CATCH)
+        execution.stop(refusal)
+        raise refusal from None
+    error.args, error.__cause__ = arguments, value(cause)
+    for key, each in attributes.items():
+        if key in _FIELDS and isinstance(error, OSError):
+            setattr(error, key, value(each))
+        else:
+            vars(error)[key] = value(each)
+    if isinstance(error, CoterieError):
+        error.outcome = Outcome(str(error.outcome))
+    return error
 
 
 def _name_of(kind: type) -> str:

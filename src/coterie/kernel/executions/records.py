@@ -12,6 +12,7 @@ from ...ports.codec.encryption import EncryptionKeys
 from ...ports.context import CURRENT
 
 __all__ = [
+    "FINAL_READS",
     "REPLY_TO",
     "Ask",
     "Record",
@@ -22,6 +23,8 @@ __all__ = [
     "up_to_last_effect",
 ]
 
+FINAL_READS = "the end of what was read"
+"""The name of a record that makes earlier ones final, and that no replay asks for."""
 REPLY_TO = "the reply to "
 """With the key of an intent, the name of the record of its reply."""
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from ...errors import Diverged
 from ...ports.background import wait_at_most
 from .branches import Branch, Branches
-from .records import REPLY_TO, Ask, Record, RecordKind
+from .records import FINAL_READS, REPLY_TO, Ask, Record, RecordKind
 
 __all__ = ["END", "Replay", "diverged"]
 
@@ -86,7 +86,9 @@ class Replay:
     async def run(self, on_diverged: Callable[[Diverged], None]) -> None:
         """Deliver all records, or find that the code has diverged. `on_diverged` must call `abort`."""
         while self.unmatched:
-            if not await self._advance():
+            if self.unmatched[0].name == FINAL_READS:
+                self.unmatched.popleft()
+            elif not await self._advance():
                 on_diverged(self._divergence())
         await self._let_code_run()
         self.abort()

@@ -20,7 +20,17 @@ from typing import Any, Self, TypeVar
 
 import msgspec
 
-from ...errors import Conflict, CoterieError, Diverged, InvalidArgument, Outcome, error_of_code, outcome_of
+from ...errors import (
+    Conflict,
+    CoterieError,
+    DeadlineExceeded,
+    Diverged,
+    InvalidArgument,
+    Outcome,
+    TimedOut,
+    error_of_code,
+    outcome_of,
+)
 from ...ports import Entropy
 from ...ports.codec.encryption import EncryptionKeys
 from ...ports.context import CURRENT, Caller, Scope, current, enter, leave
@@ -30,7 +40,7 @@ from .execution import Execution, ownership_lost
 from .journal import Journal, StepRecord
 from .outages import is_outage
 from .pages import Send
-from .records import REPLY_TO, Ask, Record, RecordKind, digest_of, running_tenant
+from .records import FINAL_READS, REPLY_TO, Ask, Record, RecordKind, digest_of, running_tenant
 
 __all__ = [
     "OUTLIVED",
@@ -43,7 +53,7 @@ __all__ = [
     "begin_step",
     "called_without_effects",
     "current_scope",
-    "make_final",
+    "keep_reads",
     "recorded",
     "recorded_scan",
     "recording",
@@ -143,7 +153,9 @@ class RecordedStep(Step):
         self.record = await self.execution.recall(self.ask)
         if self.record is not None and self.record.failed:
             code, message, hint, outcome, retry_after_s = _read_error(self.answer)
-            error = error_of_code(code)(message, hint=hint, outcome=outcome)
+            # It is final, so it is no outage any more: to wait would not change it.
+            kind = TimedOut if code == DeadlineExceeded.code else error_of_code(code)
+            error = kind(message, hint=hint, outcome=outcome)
             error.retry_after_s = retry_after_s
             raise error
         self._open, self._branch.in_step = self.record is None, True
@@ -365,13 +377,11 @@ async def recorded(
         return found
 
 
-async def make_final(execution: Execution, ask: Ask) -> None:
-    """Store what the code has seen, before it does something that the journal does not count as an effect."""
-    async with RecordedStep(execution, ask) as step:
-        if step.record is None and not execution.pages.is_final:
+async def keep_reads(execution: Execution) -> None:
+    """Store what the code has seen, before a write that does no harm twice, and so is not recorded."""
+    if not execution.is_replaying and not execution.pages.is_final:
+        async with RecordedStep(execution, Ask(FINAL_READS)) as step:
             await step.commit(Commit(), execution.pages.journal.store.commit)
-        elif step.record is None:
-            await step.saw(b"")
 
 
 async def recorded_scan(

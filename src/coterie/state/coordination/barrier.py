@@ -19,6 +19,7 @@ from ...errors import (
     Unavailable,
 )
 from ...kernel.commits import fitting
+from ...kernel.executions import Ask, RecordedStep, recording
 from ...kernel.names import quoted
 from ...ports.codec import record_decoder
 from ...ports.context import acting
@@ -64,6 +65,16 @@ class Barrier:
         `LeaseLost` when this node was silent for too long: then this party does not count. Raises
         `Unavailable` when the time is over and the Store does not say whether this party counted.
         """
+        if (execution := recording()) is None:
+            return await self._arrive()
+        async with RecordedStep(execution, Ask(f"pass the barrier {self.name}"), (DeadlineExceeded,)) as step:
+            if step.record is not None:
+                return int(step.answer)
+            number = await self._arrive()
+            await step.commit(Commit(), bound().store.commit, b"%d" % number)
+            return number
+
+    async def _arrive(self) -> int:
         here, until = bound(), wait_until(self._wait_s)
         if self.parties > (most := fitting(here.store, each=2, reserve=2)):
             raise TooLarge(

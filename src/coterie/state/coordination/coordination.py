@@ -98,7 +98,7 @@ class Coordination:
         async def take_marked(mark: bytes, again: bool) -> Lease:
             if not spec.reads:
                 return await take(None if mark and again else mark)
-            await self.queues.bookmark(spec, lease := await take(), mark, again=again)
+            await self.queues.bookmark(spec, lease := await take(None if again else b""), mark, again=again)
             return lease
 
         taken: list[Lease] = []

@@ -153,13 +153,14 @@ class Queues:
 
     async def bookmark(self, spec: QueueSpec, lease: Lease, mark: bytes, *, again: bool) -> None:
         """Leave a reader's `mark` where only a writer removes it; or, `again`, look whether it is there."""
-        key = lease.bookmark = self._bookmarks(spec) + mark.decode()
+        key = lease.bookmark = f"{self._bookmarks(spec)}{_work().hex()}-{mark.decode()}"
         if not again:
             try:
                 await self.store.commit(Commit((Put(key, b""),), (), lease.checks, relaxed=True))
             except Conflict:
                 raise _lost(spec, lease) from None
-        lease.mark = b"" if again and await self.store.get(key) is None else mark
+        if not again or await self.store.get(key) is not None:
+            lease.mark = mark
 
     async def _leave_empty(self, spec: QueueSpec, lease: Lease) -> bool:
         """Delete the entry and the tail, if nobody is behind."""
@@ -206,9 +207,9 @@ class Queues:
                 Granted(0) if free else await node_lease.guard(key, self._wait_granted(spec, id_, node_lease))
             )
             if spec.mixed and spec.fenced:  # A writer: no interrupted reader may go on after it.
-                await erase(
-                    self.store, [each.key for each in await read_all(self.store, self._bookmarks(spec))]
-                )
+                marks = await read_all(self.store, prefix := self._bookmarks(spec))
+                own = f"{prefix}{_work().hex()}-"
+                await erase(self.store, [each.key for each in marks if not each.key.startswith(own)])
         except BaseException as error:
             node_lease.delete(key)
             if isinstance(error, LeaseLost) and not node_lease.valid:
@@ -234,7 +235,7 @@ class Queues:
         unchanged: tuple[Check, ...],
     ) -> tuple[int, bool]:
         """Write the entry; return its version, and whether the queue was certainly empty."""
-        task, scope = asyncio.current_task(), current_scope()
+        task = asyncio.current_task()
         request = Request(
             mode=spec.mode,
             places=spec.places,
@@ -243,7 +244,7 @@ class Queues:
             task="" if task is None else task.get_name(),
             since=self._clock.time(),
             traceparent=span.context.traceparent if (span := _sampled_span()) else "",
-            work=digest_of(scope.pages.prefix) if isinstance(scope, Execution) else b"",
+            work=_work(),
         )
         tail = self._tail(spec)
         puts = (Put(key, _encode(request), node_lease.id), Put(tail, mark))
@@ -328,6 +329,11 @@ class Queues:
 
     def _tail(self, spec: QueueSpec) -> str:
         return f"{self.prefix}{spec.path}/tail"
+
+
+def _work() -> bytes:
+    """Return what all attempts at the running execution have in common. Empty outside of one."""
+    return digest_of(scope.pages.prefix) if isinstance(scope := current_scope(), Execution) else b""
 
 
 def _sampled_span() -> Span | None:

@@ -16,12 +16,10 @@ from ...errors import (
     outcome_of,
 )
 from ...kernel.executions import (
-    Ask,
     NoEffects,
-    captured_by,
     current_scope,
     digest_of,
-    make_final,
+    keep_reads,
     recorded,
     recorded_scan,
     recording,
@@ -110,8 +108,8 @@ class MergedMap(MapSpec[M]):
             delta = None if edit is None else self.kind.update(Entries(), edit, _NO_DOT, 0.0)[0]
         except Exception:  # noqa: BLE001 - the program's own function, which may need a value
             delta = None
-        in_task = (execution := recording()) is not None and execution.branches.in_task
-        return digest_of((edit is None, delta and delta.changes, captured_by(edit, in_task=in_task)))
+        captured = (execution := recording()) and execution.captured_by(edit)
+        return digest_of((edit is None, delta and delta.changes, captured))
 
     async def _write(
         self,
@@ -128,7 +126,7 @@ class MergedMap(MapSpec[M]):
             raise self.no_transactions()
         as_step = call.bindings.get(Once) if once and recording() else None
         if not once and (execution := recording()) is not None:
-            await make_final(execution, Ask(f"update {self.name} with once=False"))
+            await keep_reads(execution)
 
         def noted(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
             nonlocal changed

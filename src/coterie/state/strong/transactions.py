@@ -242,7 +242,7 @@ class Transaction:
             self.draft.events.append(topic.staged(event, key, headers))
         else:
             self.draft.defer(object(), topic.delayed(event, after_s, key, headers))
-        self.draft.ask("publish", topic.name, event, after_s, key, headers, keys=topic.encrypt)
+        self.draft.ask("publish", topic.name, event, after_s, key, dict(headers), keys=topic.encrypt)
 
     def start(self, workflow: Startable[P, H], /, *args: P.args, **kwargs: P.kwargs) -> H:
         """Start a run if the transaction commits, and only then. Return its handle, for after the commit.

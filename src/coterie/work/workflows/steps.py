@@ -11,7 +11,7 @@ from contextlib import suppress
 from copy import deepcopy
 from datetime import UTC, datetime
 from itertools import islice
-from types import CoroutineType, FunctionType, coroutine
+from types import CoroutineType, FunctionType, MethodType, coroutine
 from typing import (
     Any,
     Literal,
@@ -32,7 +32,7 @@ from ...calls.resilience import Retry
 from ...calls.services.client import called_by
 from ...errors import InvalidArgument, InvalidConfiguration, Outcome
 from ...kernel import SelfRecording
-from ...kernel.executions import captured_by
+from ...kernel.executions import Captures, digest_of
 from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, canonical, canonical_digest, result_codec
 from ...ports.context import CURRENT
@@ -112,6 +112,7 @@ class Body:
         """The run's answers to queries, by name."""
         self.pending: dict[str, str] = {}
         """The names of calls that were not awaited yet, by position."""
+        self.captures: Captures = Captures()
         self.prefix: str = ""
         """The prefix of positions; empty outside a `gather`."""
         self._calls = 0
@@ -120,6 +121,7 @@ class Body:
         """Return the context for one branch of the `gather` at `position`."""
         branch = Body(self.function, self.patches, self.now, self.names, self.answers)
         branch.prefix = f"{position}.{number:04}."
+        branch.captures = self.captures
         return branch
 
     def scope(self) -> NoReturn:
@@ -368,8 +370,8 @@ def step(  # type: ignore[misc] # it takes them all
             f"the step {name!r} cannot be a pivot: it has an undo, or is inside gather or first",
             hint="after a pivot, nothing is undone: make it a step of its own",
         )
-    if _is_made_by(body, fn):
-        bound_to = tuple(captured_by(fn))
+    if _is_made_by(body, fn) and not bound_to:
+        bound_to = tuple(filter(None, [body.captures.of(fn, in_task=bool(body.prefix))]))
     known_by = given if given.keywords else given.positional
     recognized = digest(name, (bound_to, known_by) if bound_to else known_by)
     given = given.isolated() if body.prefix else given  # Another branch may change them before the step runs.
@@ -557,20 +559,16 @@ def _name_of(function: Any) -> str:
 
 
 def _is_made_by(body: Body, function: Any) -> bool:
-    """Return whether the body has made a function, so that what it has captured counts as arguments.
+    """Return whether the body may have made a function, so that what it has captured counts as arguments.
 
-    One that is declared beside the workflow, or is a global of the code that calls `step`, may have captured
-    settings. Those may change.
+    One that is declared beside the workflow may have captured settings. Those may change.
     """
+    if type(function) is MethodType:
+        return called_by(function) is None and bool(digest_of(function.__self__))  # A record, and no client.
     if type(function) is not FunctionType or "<" not in function.__qualname__:
         return False
     around, _, name = function.__qualname__.rpartition("<locals>.")
-    if name.endswith("<lambda>"):
-        return True
-    caller = sys._getframe(2)  # noqa: SLF001 - documented
-    return not body.function.startswith(around) and all(
-        each is not function for each in caller.f_globals.values()
-    )
+    return name.endswith("<lambda>") or not body.function.startswith(around)
 
 
 def _unwrapped(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Arguments]:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from functools import partial
 from itertools import islice
+from operator import attrgetter
 from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
 import msgspec
@@ -103,7 +104,9 @@ class Handle(Generic[R]):
             return replace(head, arguments=b"", result=await runs.payloads(self.path).read(head.result))
 
         name, keys = f"result of {self.path}", self.workflow.encrypt
-        head = await recorded(name, settled, Head, keys=keys, answers=_WAITED, is_final=_is_done)
+        head = await recorded(
+            name, settled, Head, keys=keys, answers=_WAITED, is_final=attrgetter("has_ended")
+        )
         return self.workflow.result_of(head)
 
     async def status(self) -> RunStatus:
@@ -170,7 +173,9 @@ class Handle(Generic[R]):
                 id_ = id_ or runs.entropy.identifier()
                 await acting(runs.signal(self.path, update.message(replace(request, id=id_), id_), step))
         wait = partial(runs.answer_to, self.path, update.name, id_)
-        answer = await recorded(f"answer to {name}", wait, bytes, id_, keys=keys, answers=_WAITED)
+        answer = await recorded(
+            f"answer to {name}", wait, bytes, id_, keys=keys, answers=_WAITED, is_final=bool
+        )
         return update.answers.decode(answer)
 
     def staged(self, draft: Draft, message: Message, /) -> None:
@@ -566,10 +571,6 @@ class Workflow(WorkflowDefinition[P, R]):
                 hint="declare it with @app.workflow before the node starts, and use the same app",
             )
         return runs
-
-
-def _is_done(head: Head) -> bool:
-    return head.status is Status.DONE
 
 
 def _defer(draft: Draft, chore: Chore) -> None:
