@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 from coterie.engines.memory.store import MemoryStore
+from coterie.kernel import claims
 from coterie.kernel.executions import Supervisor
 from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call
@@ -145,13 +146,13 @@ async def some_days(world: World) -> dict[str, Any]:
 
 
 def unconditional() -> None:
-    """The record is written whatever it has become, so several nodes decide one tick."""
+    """The record and the claim are written whatever they have become, so several nodes decide one tick."""
 
     class Blind:
         def __new__(cls, puts: Any = (), deletes: Any = (), checks: Any = (), fences: Any = ()) -> Any:
             return Commit(puts, deletes, (), fences)
 
-    runner.Commit = Blind  # type: ignore[attr-defined]
+    runner.Commit = claims.Commit = Blind  # type: ignore[attr-defined]
     runner._STAGGER_S = 0.0  # This one is not for safety: it spares the Store the others' attempts.
 
 
