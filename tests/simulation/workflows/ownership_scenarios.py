@@ -32,7 +32,8 @@ DAY_S = 86400.0
 class Program:
     """Workflows whose steps write to `effects`, which stands for the world outside the Store."""
 
-    def __init__(self) -> None:
+    def __init__(self, engine: StandIn) -> None:
+        self.engine = engine
         self.app = App("owners")
         self.effects: list[str] = []
         self.nodes: Counter[str] = Counter()
@@ -128,7 +129,7 @@ def scenario(name: str, *switched_off: str) -> Callable[[World], Any]:
     async def play(world: World) -> None:
         for safeguard in switched_off:
             switch_off(safeguard)
-        program, engine = Program(), StandIn(world)
+        program = Program(engine := StandIn(world))
         await engine.start()
         for number in range(count):
             node = partial(run_node, watch=Watch(ports=program.counting_conflicts))
@@ -203,7 +204,8 @@ async def a_caller_whose_clock_is_a_day_ahead_delays_nothing(
     world: World, program: Program, show: Show
 ) -> None:
     world.clock("client", offset_s=DAY_S)
-    signalled, cancelled = await program.run.start("waits"), await program.run.start("waits")
+    async with operating(program.engine, program.app):  # Only a connection that starts runs asks the time.
+        signalled, cancelled = await program.run.start("waits"), await program.run.start("waits")
     await asyncio.sleep(1)
     await signalled.signal(program.go, 7)
     assert await signalled.result() == 7
