@@ -321,8 +321,8 @@ def test_a_tab_keeps_only_what_it_shows(page: Page) -> None:
     wait_loaded(page)
     nodes, requests = size_after(range(3))
     later_nodes, later_requests = size_after(range(3, 43))
-    assert later_nodes < nodes + 60
     assert 0 < later_requests < requests + 20, "queries pile up"
+    assert later_nodes < nodes + 60  # This comes second, since a query that goes on may keep its nodes.
 
 
 def test_a_broken_console_that_never_stops_a_query_is_caught(page: Page) -> None:
