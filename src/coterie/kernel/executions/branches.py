@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from itertools import islice
 from traceback import walk_stack
+from types import FrameType
 from typing import Any
 from weakref import ref
 
@@ -52,6 +53,15 @@ class Branch:
         return self.children > 0 and (
             is_join or any(vars(each)["_exiting"] and _has_tasks(each) for each in self.groups)
         )
+
+    def waiting_frames(self) -> list[FrameType]:
+        """Return the frames in which it waits, the innermost first. There are none while it runs."""
+        task, frames = self.task and self.task(), []
+        coroutine = task.get_coro() if isinstance(task, asyncio.Task) else None
+        while inspect.iscoroutine(coroutine) and coroutine.cr_frame and not coroutine.cr_running:
+            frames.append(coroutine.cr_frame)
+            coroutine = coroutine.cr_await
+        return frames[::-1]
 
 
 class Branches:

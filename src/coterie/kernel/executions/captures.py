@@ -4,8 +4,8 @@ It is known by the values that it has captured, so that no item of a loop is tak
 a cache or a service differs from one attempt to the next, and must not count. These rules tell them apart:
 
 - A value that cannot change always counts.
-- A global, a variable from outside of the running code, and their attributes outlive it, and do not count.
-- Any other object counts as it was when the attempt first captured it. A replay skips what changes it later.
+- A global, what the code's own function has captured, and their attributes outlive it, and do not count.
+- Any other object counts as the code has left it. What the functions do to it does not: a replay skips them.
 - A class can say what its objects are known by, with a method `__coterie_identity__`.
 """
 
@@ -14,49 +14,93 @@ from __future__ import annotations
 import dis
 import inspect
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import dropwhile, takewhile
 from traceback import walk_stack
-from types import CodeType, FrameType, FunctionType, MemberDescriptorType, MethodType
+from types import CodeType, FrameType, FunctionType, MethodType
 from typing import Any
 
-from ...ports.codec.immutable import is_immutable
+from ...errors import InvalidArgument
+from .branches import Branch
+from .outlines import OPAQUE, Outliner, is_fixed, made_with
 from .records import classes_in, digest_of
 
 __all__ = ["Captures"]
 
+_GLANCE = 32
+"""How many items from each end of a collection show whether it has changed."""
+
+
+@dataclass(slots=True, eq=False)
+class _Object:
+    value: object
+    """It is kept, so that no other gets its `id`."""
+    digest: bytes = b""
+    outline: object = None
+    """As it was last seen."""
+    users: int = 0
+    """How many functions that have captured it are running."""
+
 
 class Captures:
-    """The objects that the functions of one attempt have captured."""
+    """The objects that the functions of one attempt have captured. `lasting` outlive the attempt."""
 
-    def __init__(self) -> None:
-        self._known: dict[int, tuple[object, bytes]] = {}
-        """By `id`. It keeps each object, so that no other gets its `id`."""
+    def __init__(self, *lasting: object) -> None:
+        self._objects: dict[int, _Object] = {}
         self._lasting: dict[int, object] = {}
+        self._given = lasting
         self._modules: set[int] = set()
-        self._in_task = False
+        self._opaque: dict[tuple[object, bytes], list[_Object]] = {}
 
-    def of(self, function: object, *, in_task: bool = False) -> bytes:
-        """Return a digest of what `function` has captured; empty if it outlives the running code.
+    @contextmanager
+    def running(self, function: object, root: Branch) -> Iterator[bytes]:
+        """Yield a digest of what `function` has captured, for the time in which it may run.
 
-        `in_task` says that the variables from outside may be those of the task's creator.
+        It is empty if the function outlives the code. Raises `InvalidArgument` if items cannot be told apart.
         """
-        self._in_task = in_task
-        frames = dropwhile(_is_ours, (frame for frame, _ in walk_stack(inspect.currentframe())))
-        running = [
-            frame
-            for frame in takewhile(lambda frame: not _is_ours(frame), frames)
-            if frame.f_code.co_flags & inspect.CO_COROUTINE
-        ]
-        own = {name for frame in running for name in frame.f_code.co_cellvars}
-        for frame in running:
+        self._note_frames(root)
+        used: list[_Object] = []
+        try:
+            digest = self._digest(function, used, ())
+            opaque = [each for each in used if each.outline is OPAQUE]
+            if (
+                opaque
+                and self._opaque.setdefault((getattr(function, "__code__", None), digest), opaque) != opaque
+            ):
+                raise InvalidArgument(
+                    f"{function!r} has captured a {type(opaque[0].value).__name__} that cannot be told from "
+                    "an earlier one, so another attempt could take one for the other",
+                    hint="let the function also use a value that differs, such as the item's id",
+                )
+            yield digest
+        finally:
+            for each in used:
+                each.users -= 1
+                each.outline = Outliner(self._lasting, _GLANCE).of(each.value)
+
+    def of_step(self, function: object) -> bytes:
+        """Return the same for a step of a workflow, which may run at any later time."""
+        self._note_frames(None)
+        owner = function.__self__ if isinstance(function, MethodType) else None
+        if not (is_fixed(owner) or id(owner) in self._lasting or id(owner) in self._objects):
+            # It may be a client that steps have changed since the body last ran.
+            digest = digest_of((classes_in(owner), digest_of(owner) or made_with(owner)))
+            self._objects[id(owner)] = _Object(owner, digest, users=1)
+        return self._digest(function, [], ())
+
+    def _note_frames(self, root: Branch | None) -> None:
+        """Note what outlives the running code, which began in the outermost frame of `root`."""
+        self._note_lasting(self._given)
+        stack = _of_the_program(frame for frame, _ in walk_stack(inspect.currentframe()))
+        outermost = [] if root is None else (_of_the_program(root.waiting_frames()) or stack)[-1:]
+        for frame in (*outermost, *stack):
             self._note_globals(frame.f_globals)
-            outer = () if in_task else (name for name in frame.f_code.co_freevars if name not in own)
-            self._note_lasting(map(frame.f_locals.get, outer))
+            if frame in outermost or "self" in frame.f_code.co_varnames:
+                self._note_lasting(map(frame.f_locals.get, frame.f_code.co_freevars))
             if hasattr(type(instance := frame.f_locals.get("self")), "__coterie_identity__"):
                 self._note_lasting([instance])
-        return self._digest(function)
 
     def _note_globals(self, names: Mapping[str, object]) -> None:
         if id(names) not in self._modules:
@@ -65,30 +109,38 @@ class Captures:
 
     def _note_lasting(self, values: Iterable[object]) -> None:
         for value in values:
-            self._lasting[id(value)] = value
-            if not inspect.isroutine(value):
+            is_new, self._lasting[id(value)] = id(value) not in self._lasting, value
+            if type(value) is not FunctionType:
                 with suppress(Exception):  # A global may be a proxy for something that is not there.
                     self._lasting.update({id(each): each for each in vars(value).values()})
+            elif is_new:
+                self._note_lasting(_closure_of(value).values())
 
-    def _digest(self, value: Any) -> bytes:
+    def _digest(self, value: Any, used: list[_Object], within: tuple[object, ...]) -> bytes:
         if (identity := getattr(type(value), "__coterie_identity__", None)) is not None:
             return digest_of(identity(value))
-        if _is_fixed(value):
+        if is_fixed(value):
             return digest_of((classes_in(value), value))
         if id(value) in self._lasting or inspect.ismodule(value) or inspect.isclass(value):
             return b""
-        if isinstance(value, FunctionType | MethodType | partial):  # Its variables may have other values now.
-            if id(value) in self._known:  # It refers to itself.
-                return b""
-            self._known[id(value)] = value, b""
-            try:
-                parts = [*filter(None, map(self._digest, self._parts_of(value)))]
-                return digest_of(parts) if parts else b""
-            finally:
-                del self._known[id(value)]
-        if id(value) not in self._known:
-            self._known[id(value)] = value, digest_of((classes_in(value), value)) or _roughly(value)
-        return self._known[id(value)][1]
+        if isinstance(value, FunctionType | MethodType | partial):
+            parts = () if value in within else self._parts_of(value)  # It may refer to itself.
+            digests = [*filter(None, (self._digest(each, used, (*within, value)) for each in parts))]
+            return digest_of(digests) if digests else b""
+        known = self._objects.setdefault(id(value), _Object(value))
+        if not known.users:
+            outline = Outliner(self._lasting, _GLANCE).of(value)
+            if not known.digest or outline != known.outline:
+                known.outline, known.digest = outline, self._digest_of_all(value)
+        known.users += 1
+        used.append(known)
+        return known.digest
+
+    def _digest_of_all(self, value: object) -> bytes:
+        if exact := digest_of((classes_in(value), value)):
+            return exact
+        outline = classes_in(value), Outliner(self._lasting).of(value)
+        return digest_of(outline) or digest_of(repr(outline))
 
     def _parts_of(self, function: FunctionType | MethodType | partial[object]) -> Iterator[object]:
         if isinstance(function, partial):
@@ -98,40 +150,31 @@ class Captures:
         else:
             self._note_globals(function.__globals__)
             yield from (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
-            ignored = (bool, type(None), list, set) if self._in_task else (bool, type(None))  # Likely state.
-            for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-                with suppress(ValueError):  # The variable has no value yet.
-                    value = cell.cell_contents
-                    if name not in _assigned_by(function.__code__) and not isinstance(value, ignored):
-                        yield value
+            for name, value in _closure_of(function).items():
+                is_flag = value is None or isinstance(value, bool)
+                if not is_flag and name not in _assigned_by(function.__code__):
+                    yield value
 
 
-def _roughly(value: object) -> bytes:
-    """Return a digest of the plain parts of what cannot be encoded, such as a row of an ORM."""
-    if isinstance(value, list | tuple):
-        return digest_of([digest_of(each) or _fields_of(each) for each in value])
-    return digest_of(_fields_of(value))
+def _closure_of(function: FunctionType) -> dict[str, object]:
+    values = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # The variable has no value yet.
+            values[name] = cell.cell_contents
+    return values
 
 
-def _fields_of(value: object) -> dict[str, object]:
-    if isinstance(value, Mapping):
-        return {str(key): each for key, each in value.items() if _is_fixed(each)}
-    kind, fields = type(value), dict(getattr(value, "__dict__", {}))
-    for name, slot in inspect.getmembers_static(kind, lambda each: isinstance(each, MemberDescriptorType)):
-        fields[name] = getattr(value, slot.__name__, None)
-    plain = {name: each for name, each in fields.items() if _is_fixed(each)}
-    # A private attribute counts if a property shows it, or if there is nothing else.
-    return {name: plain[name] for name in plain if name[0] != "_" or hasattr(kind, name[1:])} or plain
+def _of_the_program(frames: Iterable[FrameType]) -> list[FrameType]:
+    """Return the coroutines that lie between Coterie's code and Coterie's code. The innermost comes first."""
 
+    def is_ours(frame: FrameType) -> bool:
+        return str(frame.f_globals.get("__name__")).startswith("coterie.")
 
-def _is_ours(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).startswith("coterie.")
+    frames = (frame for frame in frames if frame.f_globals.get("__name__") != "contextlib")
+    between = takewhile(lambda frame: not is_ours(frame), dropwhile(is_ours, frames))
+    return [frame for frame in between if frame.f_code.co_flags & inspect.CO_COROUTINE]
 
 
 @lru_cache(maxsize=1024)
 def _assigned_by(code: CodeType) -> set[str]:
     return {each.argval for each in dis.get_instructions(code) if each.opname == "STORE_DEREF"}
-
-
-def _is_fixed(value: Any) -> bool:
-    return all(map(_is_fixed, value)) if isinstance(value, tuple | frozenset) else is_immutable(type(value))

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from contextvars import Context, copy_context
 from functools import cached_property
 from typing import Any, NamedTuple, Self, TypeVar
@@ -272,9 +272,9 @@ class Execution:
     def _captures(self) -> Captures:
         return Captures()
 
-    def captured_by(self, function: object) -> bytes:
-        """Return a digest of what a function of the running code has captured."""
-        return self._captures.of(function, in_task=self.branches.current().parent is not None)
+    def running(self, function: object) -> AbstractContextManager[bytes]:
+        """Return a context in which a function of the code may run. It gives a digest of its captures."""
+        return self._captures.running(function, self.branches.root)
 
     @property
     def is_replaying(self) -> bool:

@@ -54,11 +54,16 @@ async def once(function: Callable[[], Any], /) -> Any:
         raise OUTLIVED.refusal()
     if (execution := recording()) is None:
         return await _called(function)
+    with execution.running(function) as captured:
+        return await _recorded(function, captured, execution)
+
+
+async def _recorded(function: Callable[[], Any], captured: bytes, execution: Execution) -> Any:
     plain = getattr(function, "func", function)
     name = f"once {getattr(plain, '__name__', type(plain).__name__)}"
     commit, keys = execution.pages.journal.store.commit, execution.pages.journal.encrypt
     uses = sorted(plain.__code__.co_names) if name == "once <lambda>" else []  # In place of a name.
-    digest = digest_of((uses, execution.captured_by(function)))
+    digest = digest_of((uses, captured))
     # What the function is given may come from earlier reads, so those are final before it runs.
     async with RecordedStep(execution, Ask(name, digest, keys)) as step:
         if step.record is None and not execution.pages.is_final:

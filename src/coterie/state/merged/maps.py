@@ -102,13 +102,12 @@ class MergedMap(MapSpec[M]):
         access, stored = self._locate(key, "write", write)
         await self._write(access, stored, None, write)
 
-    def _digest(self, edit: Callable[[M], object] | None) -> bytes:
+    def _digest(self, edit: Callable[[M], object] | None, captured: bytes) -> bytes:
         """Return what an execution knows a change by: what it does to an empty value, and has captured."""
         try:
             delta = None if edit is None else self.kind.update(Entries(), edit, _NO_DOT, 0.0)[0]
         except Exception:  # noqa: BLE001 - the program's own function, which may need a value
             delta = None
-        captured = (execution := recording()) and execution.captured_by(edit)
         return digest_of((edit is None, delta and delta.changes, captured))
 
     async def _write(
@@ -124,8 +123,9 @@ class MergedMap(MapSpec[M]):
         call, changed = current(), False
         if isinstance(current_scope(), NoEffects):
             raise self.no_transactions()
-        as_step = call.bindings.get(Once) if once and recording() else None
-        if not once and (execution := recording()) is not None:
+        execution = recording()
+        as_step = call.bindings.get(Once) if once else None
+        if execution is not None and not once:
             await keep_reads(execution)
 
         def noted(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
@@ -144,12 +144,12 @@ class MergedMap(MapSpec[M]):
 
         try:
             with access.operations.begin("update", self.name, stored):
-                if as_step is None:
+                if execution is None or as_step is None:
                     entries, _ = await access.write(self, stored, noted, quorum)
                 else:
-                    entries = await as_step.write(
-                        access, self, stored, noted, quorum, digest=self._digest(edit)
-                    )
+                    with execution.running(edit) as captured:
+                        digest = self._digest(edit, captured)
+                        entries = await as_step.write(access, self, stored, noted, quorum, digest=digest)
         except BaseException as error:
             changed = changed and outcome_of(error) is not Outcome.NOT_APPLIED
             raise

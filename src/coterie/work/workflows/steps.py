@@ -32,7 +32,7 @@ from ...calls.resilience import Retry
 from ...calls.services.client import called_by
 from ...errors import InvalidArgument, InvalidConfiguration, Outcome
 from ...kernel import SelfRecording
-from ...kernel.executions import Captures, digest_of
+from ...kernel.executions import Captures
 from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, canonical, canonical_digest, result_codec
 from ...ports.context import CURRENT
@@ -94,14 +94,14 @@ class Body:
 
     def __init__(
         self,
-        function: str,
+        function: Callable[..., object],
         patches: Mapping[str, bool],
         now: float,
         names: set[str],
         answers: dict[str, bytes],
     ) -> None:
-        self.function: str = function
-        """The qualified name of the workflow's function."""
+        self.function: Callable[..., object] = function
+        """The workflow's."""
         self.patches: Mapping[str, bool] = patches
         """Whether the run began with each patch of the workflow."""
         self.now: float = now
@@ -112,7 +112,7 @@ class Body:
         """The run's answers to queries, by name."""
         self.pending: dict[str, str] = {}
         """The names of calls that were not awaited yet, by position."""
-        self.captures: Captures = Captures()
+        self.captures: Captures = Captures(function)
         self.prefix: str = ""
         """The prefix of positions; empty outside a `gather`."""
         self._calls = 0
@@ -371,7 +371,7 @@ def step(  # type: ignore[misc] # it takes them all
             hint="after a pivot, nothing is undone: make it a step of its own",
         )
     if _is_made_by(body, fn) and not bound_to:
-        bound_to = tuple(filter(None, [body.captures.of(fn, in_task=bool(body.prefix))]))
+        bound_to = tuple(filter(None, [body.captures.of_step(fn)]))
     known_by = given if given.keywords else given.positional
     recognized = digest(name, (bound_to, known_by) if bound_to else known_by)
     given = given.isolated() if body.prefix else given  # Another branch may change them before the step runs.
@@ -564,11 +564,11 @@ def _is_made_by(body: Body, function: Any) -> bool:
     One that is declared beside the workflow may have captured settings. Those may change.
     """
     if type(function) is MethodType:
-        return called_by(function) is None and bool(digest_of(function.__self__))  # A record, and no client.
+        return called_by(function) is None
     if type(function) is not FunctionType or "<" not in function.__qualname__:
         return False
     around, _, name = function.__qualname__.rpartition("<locals>.")
-    return name.endswith("<lambda>") or not body.function.startswith(around)
+    return name.endswith("<lambda>") or not body.function.__qualname__.startswith(around)
 
 
 def _unwrapped(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Arguments]:
