@@ -13,9 +13,12 @@ from array import array
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import closing
+from email.mime.text import MIMEText
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from weakref import WeakSet
 from xml.etree.ElementTree import Element
 
 import httpx
@@ -61,6 +64,7 @@ ITEMS: dict[str, Callable[[str], object]] = {
     "buffer": io.StringIO,
     "row": row_of,
     "element": Element,
+    "mail": MIMEText,
     "match": lambda name: re.match(".", name),
     "array": lambda name: array("b", name.encode()),
 }
@@ -201,6 +205,46 @@ async def test_what_a_function_does_to_its_client_or_its_cache_does_not_count(to
 
     await attempted_twice(code)
     assert sorted(paid) == [1, 2, 3]
+
+
+@cache
+def the_gateway() -> Gateway:
+    return Gateway()
+
+
+@virtual
+async def test_a_client_that_is_made_on_demand_outlives_the_code() -> None:
+    async def code(fail: Callable[[], None]) -> None:
+        await once(int)
+        await once(the_gateway().pay)
+        fail()
+
+    the_gateway.cache_clear()
+    await attempted_twice(code)
+
+
+@virtual
+async def test_lambdas_differ_by_their_constants() -> None:
+    versions = iter([lambda: len("USD"), lambda: len("GBP")])
+
+    async def code(fail: Callable[[], None]) -> None:
+        await once(next(versions))
+        fail()
+
+    with pytest.raises(Parked, match="with other values"):
+        await attempted_twice(code)
+
+
+@virtual
+async def test_items_are_not_kept_until_the_code_ends() -> None:
+    async def code(_fail: Callable[[], None]) -> None:
+        alive = WeakSet[Private]()
+        for item in map(Private, "abcdefghijklmnopqrstuvwxyz"):
+            alive.add(item)
+            await using(item)()
+        assert len(alive) < 10
+
+    await attempted_twice(code)
 
 
 class Invoice:

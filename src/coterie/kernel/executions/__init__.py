@@ -24,6 +24,7 @@ from .journal import GlobalTransactions, Journal, Owner, Payloads, SelfRecording
 from .once import once
 from .outages import MANY_OUTAGES, OUTAGES, is_cancelled, is_outage, is_panic, outage_pause_s, patiently
 from .pages import EFFECT, TRIES, Tries
+from .raised import preserve, revive
 from .records import Ask, RecordKind, classes_in, digest_of
 from .replay import diverged
 from .steps import (
@@ -90,10 +91,12 @@ __all__ = [
     "outage_pause_s",
     "ownership_lost",
     "patiently",
+    "preserve",
     "read_record",
     "recorded",
     "recorded_scan",
     "recording",
+    "revive",
     "sealed",
     "unsealed",
     "within_scope",

@@ -13,24 +13,28 @@ from __future__ import annotations
 
 import dis
 import inspect
-from collections.abc import Iterable, Iterator, Mapping
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import dropwhile, takewhile
 from traceback import walk_stack
 from types import CodeType, FrameType, FunctionType, MethodType
-from typing import Any
+from typing import Any, TypeGuard
 
 from ...errors import InvalidArgument
 from .branches import Branch
 from .outlines import OPAQUE, Outliner, is_fixed, made_with
 from .records import classes_in, digest_of
 
-__all__ = ["Captures"]
+__all__ = ["Captures", "words_of"]
 
 _GLANCE = 32
 """How many items from each end of a collection show whether it has changed."""
+_CONSTANTS = {"LOAD_CONST", "LOAD_SMALL_INT", "RETURN_CONST"}
+_RECENT = 4
+"""So many objects are remembered although no function has changed them, since a digest takes time."""
 
 
 @dataclass(slots=True, eq=False)
@@ -42,6 +46,8 @@ class _Object:
     """As it was last seen."""
     users: int = 0
     """How many functions that have captured it are running."""
+    is_changed: bool = False
+    """Whether a function has changed it since its digest was made."""
 
 
 class Captures:
@@ -51,7 +57,8 @@ class Captures:
         self._objects: dict[int, _Object] = {}
         self._lasting: dict[int, object] = {}
         self._given = lasting
-        self._modules: set[int] = set()
+        self._modules: dict[int, Mapping[str, object]] = {}
+        self._recent: deque[_Object] = deque()
         self._opaque: dict[tuple[object, bytes], list[_Object]] = {}
 
     @contextmanager
@@ -77,8 +84,18 @@ class Captures:
             yield digest
         finally:
             for each in used:
-                each.users -= 1
-                each.outline = Outliner(self._lasting, _GLANCE).of(each.value)
+                self._release(each)
+
+    def _release(self, used: _Object) -> None:
+        before, used.outline = used.outline, Outliner(self._lasting, _GLANCE).of(used.value)
+        used.is_changed |= used.outline != before
+        used.users -= 1
+        if used not in self._recent:
+            self._recent.append(used)
+        if len(self._recent) > _RECENT:
+            oldest = self._recent.popleft()
+            if not (oldest.users or oldest.is_changed or oldest.outline is OPAQUE):
+                del self._objects[id(oldest.value)]
 
     def of_step(self, function: object) -> bytes:
         """Return the same for a step of a workflow, which may run at any later time."""
@@ -104,7 +121,7 @@ class Captures:
 
     def _note_globals(self, names: Mapping[str, object]) -> None:
         if id(names) not in self._modules:
-            self._modules.add(id(names))
+            self._modules[id(names)] = names
             self._note_lasting(tuple(names.values()))
 
     def _note_lasting(self, values: Iterable[object]) -> None:
@@ -127,6 +144,9 @@ class Captures:
             parts = () if value in within else self._parts_of(value)  # It may refer to itself.
             digests = [*filter(None, (self._digest(each, used, (*within, value)) for each in parts))]
             return digest_of(digests) if digests else b""
+        if id(value) not in self._objects and self._is_made_on_demand(value):
+            self._note_lasting([value])
+            return b""
         known = self._objects.setdefault(id(value), _Object(value))
         if not known.users:
             outline = Outliner(self._lasting, _GLANCE).of(value)
@@ -135,6 +155,11 @@ class Captures:
         known.users += 1
         used.append(known)
         return known.digest
+
+    def _is_made_on_demand(self, value: object) -> bool:
+        """Return whether a global has it by now, or the cache of a global function without parameters."""
+        found = (each for names in self._modules.values() for each in tuple(names.values()))
+        return any(each is value or (_is_singleton(each) and each() is value) for each in found)
 
     def _digest_of_all(self, value: object) -> bytes:
         if exact := digest_of((classes_in(value), value)):
@@ -157,11 +182,18 @@ class Captures:
 
 
 def _closure_of(function: FunctionType) -> dict[str, object]:
+    """Return the variables that a function has captured, in the order in which it uses them."""
     values = {}
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # The variable has no value yet.
             values[name] = cell.cell_contents
-    return values
+    return {name: values[name] for name in _in_order_of_use(function.__code__) if name in values}
+
+
+def _is_singleton(value: Any) -> TypeGuard[Callable[[], object]]:
+    if type(value) is not type(_assigned_by):  # It has no `functools.cache`.
+        return False
+    return value.cache_info().currsize == 1 and not inspect.signature(value).parameters
 
 
 def _of_the_program(frames: Iterable[FrameType]) -> list[FrameType]:
@@ -173,6 +205,19 @@ def _of_the_program(frames: Iterable[FrameType]) -> list[FrameType]:
     frames = (frame for frame in frames if frame.f_globals.get("__name__") != "contextlib")
     between = takewhile(lambda frame: not is_ours(frame), dropwhile(is_ours, frames))
     return [frame for frame in between if frame.f_code.co_flags & inspect.CO_COROUTINE]
+
+
+@lru_cache(maxsize=1024)
+def words_of(code: CodeType) -> list[str]:
+    """Return the names and the constants that a lambda uses. They stand for the name that it lacks."""
+    loaded = (each.argval for each in dis.get_instructions(code) if each.opname in _CONSTANTS)
+    return sorted({*code.co_names, *(repr(each) for each in loaded if type(each) in {str, int, float})})
+
+
+@lru_cache(maxsize=1024)
+def _in_order_of_use(code: CodeType) -> list[str]:
+    used = [each.argval for each in dis.get_instructions(code) if each.opname == "LOAD_DEREF"]
+    return [name for name in dict.fromkeys((*used, *code.co_freevars)) if name in code.co_freevars]
 
 
 @lru_cache(maxsize=1024)

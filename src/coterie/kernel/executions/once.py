@@ -8,15 +8,17 @@ from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
 from functools import partial
-from typing import Any, NoReturn, TypeVar, overload
+from typing import Any, TypeVar, overload
 from uuid import UUID
 
 import msgspec
 
-from ...errors import CoterieError, Diverged, InvalidArgument, Outcome
+from ...errors import InvalidArgument
 from ...ports.codec import UNENCODABLE, Codec, codec_for, result_codec
 from ...ports.store import Commit
+from .captures import words_of
 from .execution import Execution
+from .raised import preserve, revive
 from .records import Ask, RecordKind, digest_of
 from .steps import OUTLIVED, RecordedStep, current_scope, recording, within_scope
 
@@ -24,11 +26,6 @@ __all__ = ["once"]
 
 T = TypeVar("T")
 
-_MAX_TEXT = 4000
-_MAX_CAUSES = 3
-_FIELDS = ("errno", "strerror", "filename", "filename2")
-"""The attributes of an `OSError`, which `vars` does not show."""
-_CATCH = "catch the error inside of the function, and return a value"
 _KNOWN = {each.__name__: each for each in (date, datetime, Decimal, UUID)}
 """The types that need no annotation although MessagePack does not know them: `once(uuid4)` has none."""
 
@@ -62,7 +59,7 @@ async def _recorded(function: Callable[[], Any], captured: bytes, execution: Exe
     plain = getattr(function, "func", function)
     name = f"once {getattr(plain, '__name__', type(plain).__name__)}"
     commit, keys = execution.pages.journal.store.commit, execution.pages.journal.encrypt
-    uses = sorted(plain.__code__.co_names) if name == "once <lambda>" else []  # In place of a name.
+    uses = words_of(plain.__code__) if name == "once <lambda>" else []  # In place of a name.
     digest = digest_of((uses, captured))
     # What the function is given may come from earlier reads, so those are final before it runs.
     async with RecordedStep(execution, Ask(name, digest, keys)) as step:
@@ -74,92 +71,16 @@ async def _recorded(function: Callable[[], Any], captured: bytes, execution: Exe
         if step.record is not None and step.record.kind is RecordKind.EFFECT:
             return _decoded(function, step.answer)
     if step.record is not None:
-        raise _revived(step.answer, execution)
+        raise revive(step.answer, execution)
     try:
         with within_scope(None):
             encoded = _encoded(function, await _called(function))
     except Exception as error:
-        await step.saw(_preserved(error))  # Like any read, that is final only if an effect follows.
+        await step.saw(preserve(error))  # Like any read, that is final only if an effect follows.
         raise
     async with step:
         await step.commit(Commit(), commit, encoded)
     return _decoded(function, encoded)
-
-
-class _NotKept:
-    """Stands for a part of a replayed error that could not be stored. To use it is to diverge."""
-
-    def __init__(self, text: str, execution: Execution) -> None:
-        self._text = text
-        self._execution = execution
-
-    def __repr__(self) -> str:
-        return self._text
-
-    def _diverge(self, *_: object) -> NoReturn:
-        error = Diverged(
-            f"the code uses {self._text:.60}, a part of an error from `once` that could not be stored",
-            hint=_CATCH,
-        )
-        self._execution.stop(error)
-        raise error
-
-    __class__ = property(_diverge)  # `isinstance` asks for it
-    __getattr__ = __getitem__ = __iter__ = __len__ = __eq__ = __hash__ = _diverge
-
-
-def _preserved(error: BaseException, depth: int = _MAX_CAUSES) -> bytes:
-    """Return the class of an error, its arguments and its attributes. Each part says how it is kept."""
-
-    def part(value: object) -> tuple[str, object]:
-        if depth and isinstance(value, Exception):
-            return "error", _preserved(value, depth - 1)
-        if depth and isinstance(error, ExceptionGroup) and isinstance(value, list | tuple):
-            return "errors", [_preserved(each, depth - 1) for each in error.exceptions]
-        with suppress(*UNENCODABLE):
-            if repr(msgspec.msgpack.decode(msgspec.msgpack.encode(value))) == repr(value):
-                return "whole", value
-        return "text", str(value)[:_MAX_TEXT]
-
-    fields = {name: each for name in _FIELDS if (each := getattr(error, name, None)) is not None}
-    attributes = {name: part(each) for name, each in (fields | vars(error)).items()}
-    cause = part(error.__cause__ if depth and isinstance(error.__cause__, Exception) else None)
-    return msgspec.msgpack.encode((_name_of(type(error)), [*map(part, error.args)], attributes, cause))
-
-
-def _revived(preserved: bytes, execution: Execution) -> Exception:
-    def value(part: tuple[str, Any]) -> Any:
-        how, kept = part
-        if how == "error":
-            return _revived(kept, execution)
-        if how == "errors":
-            return [_revived(each, execution) for each in kept]
-        return kept if how == "whole" else _NotKept(kept, execution)
-
-    name, parts, attributes, cause = msgspec.msgpack.decode(preserved)
-    kinds: list[type[Exception]] = [Exception]
-    while kinds and _name_of(kinds[-1]) != name:
-        kinds.extend(kinds.pop().__subclasses__())
-    arguments = tuple(map(value, parts))
-    try:
-        error = kinds[-1].__new__(kinds[-1], *arguments)  # `__init__` may take anything.
-    except (IndexError, TypeError, ValueError):
-        refusal = Diverged(f"a function has raised {name} before, which cannot be made again", hint=_CATCH)
-        execution.stop(refusal)
-        raise refusal from None
-    error.args, error.__cause__ = arguments, value(cause)
-    for key, each in attributes.items():
-        if key in _FIELDS and isinstance(error, OSError):
-            setattr(error, key, value(each))
-        else:
-            vars(error)[key] = value(each)
-    if isinstance(error, CoterieError):
-        error.outcome = Outcome(str(error.outcome))
-    return error
-
-
-def _name_of(kind: type) -> str:
-    return f"{kind.__module__}.{kind.__qualname__}"
 
 
 async def _called(function: Callable[[], Any]) -> Any:

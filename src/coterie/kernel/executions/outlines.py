@@ -1,7 +1,7 @@
 """Outlines: the plain values by which one object can be told from another, even if it cannot be encoded.
 
 An item of work, such as a row of an ORM, must have another outline than the next one. A client should have
-the same in each attempt, so little is looked at in what can be closed, and private attributes come last.
+the same in each attempt, so little is looked at in what can be closed, or in private attributes.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ _MAX_ITEMS = 100_000
 _LEVELS = 2
 """An object is known by its own attributes and by theirs. Further away are the likes of a shared registry."""
 _ADDRESS = re.compile(r"(at|@) 0x[0-9a-fA-F]{6}")
+_CONTENT = (str, bytes, list, dict)
 _OF_RESOURCES = ("close", "aclose", "__enter__", "__aenter__")
 
 
@@ -63,30 +64,34 @@ class Outliner:
     def _of_items(self, collection: Any, levels: int, depth: int) -> object:
         items = [*islice(collection.items() if isinstance(collection, Mapping) else collection, _MAX_ITEMS)]
         if len(items) > 2 * self._width:
-            del items[self._width : -self._width]
+            items[self._width : -self._width] = [len(collection)]
         outlines = [self.of(each, levels, depth) for each in items]
         if not isinstance(collection, Sequence):
             outlines.sort(key=repr)
-        return [len(collection), outlines] if items else None
+        return outlines
 
     def _of_object(self, value: object, levels: int, depth: int) -> object:
         fields = _fields_of(value)
         if is_resource := isinstance(value, Awaitable) or any(hasattr(type(value), n) for n in _OF_RESOURCES):
-            fields = {name: each for name, each in fields.items() if is_fixed(each)}
+            texts = {name: each for name, each in fields.items() if isinstance(each, str)}
+            fields = texts | made_with(value)  # Other numbers are likely to count uses or instances.
         shown = {name: each for name, each in fields.items() if _is_shown(type(value), name)}
+        if levels == _LEVELS:  # The item itself may keep its content private, as a mail does.
+            shown |= {name: each for name, each in fields.items() if isinstance(each, _CONTENT)}
         for group in (shown, {name: each for name, each in fields.items() if name not in shown}):
             left = levels - _says_something(filter(is_fixed, group.values()))  # A mere wrapper is no level.
             if _says_something((found := {n: self.of(v, left, depth) for n, v in group.items()}).values()):
                 return found
         if is_resource:
             return None
+        state: object = OPAQUE
         with suppress(Exception):  # The program's own methods.
-            if not fields:  # What it has is hidden in an extension module. This is how `copy` gets it.
-                return self.of(value.__reduce_ex__(2)[1:3], levels, depth)
+            # Without fields, what it has is hidden in an extension module. This is how `copy` gets it.
+            state = None if fields else self.of(value.__reduce_ex__(2)[1:3], levels, depth)
         with suppress(Exception):
-            if not _ADDRESS.search(text := repr(value)):
+            if not _says_something([state]) and not _ADDRESS.search(text := repr(value)):
                 return text
-        return None if fields else OPAQUE
+        return state
 
 
 def made_with(value: object) -> dict[str, object]:
@@ -105,13 +110,21 @@ def is_fixed(value: Any) -> bool:
 
 
 def _says_something(outlines: Iterable[object]) -> bool:
-    return any(each is not None and not isinstance(each, bool) for each in outlines)
+    return any(
+        _says_something(each)
+        if type(each) is list
+        else not (each is None or each is OPAQUE or type(each) is bool)
+        for each in outlines
+    )
 
 
 def _fields_of(value: object) -> dict[str, object]:
     kind: type = type(value)
-    slots = {name: getattr(value, name, None) for name in _slots_of(kind)}
-    return dict(getattr(value, "__dict__", {})) | slots
+    fields: dict[str, Any] = {}
+    for name in ("__dict__", *_slots_of(kind)):
+        with suppress(AttributeError):  # Not `getattr`: for an empty slot, a class may compute anything.
+            fields[name] = object.__getattribute__(value, name)
+    return dict(fields.pop("__dict__", {})) | fields
 
 
 def _is_shown(kind: type, name: str) -> bool:

@@ -196,7 +196,11 @@ def _without_defaults(value: Any) -> Any:
         dump = partial(value.model_dump, by_alias=True, round_trip=True)
         varying = {name for name, field in type(value).model_fields.items() if _varies(field.default_factory)}
         return _without_defaults(dump(exclude_defaults=True) | (dump(include=varying) if varying else {}))
-    if isinstance(value, msgspec.Struct) or dataclasses.is_dataclass(value) or hasattr(value, "_fields"):
+    if (
+        isinstance(value, msgspec.Struct)
+        or dataclasses.is_dataclass(value)
+        or (isinstance(value, tuple) and hasattr(value, "_fields"))
+    ):
         cls: Any = type(value)
         info = _described(cls)
         tag = getattr(info, "tag", None)

@@ -7,9 +7,11 @@ store checks and writes in one atomic commit, so committed transactions are stri
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Mapping, Set
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Set
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from types import ModuleType
 from typing import (
@@ -25,7 +27,7 @@ from typing import (
 
 import msgspec
 
-from ...errors import Conflict, InvalidArgument
+from ...errors import Conflict, CoterieError, InvalidArgument
 from ...kernel import (
     Attempts,
     GlobalTransactions,
@@ -34,16 +36,19 @@ from ...kernel import (
     SelfRecording,
 )
 from ...kernel.executions import (
+    PLAIN,
     Ask,
     NoEffects,
     RecordedStep,
-    RecordKind,
     Step,
     begin_step,
     classes_in,
     digest_of,
+    diverged,
     is_outage,
+    preserve,
     recording,
+    revive,
     sealed,
     unsealed,
     within_scope,
@@ -62,7 +67,7 @@ from .counters import StrongCounter
 from .draft import Chore, Draft, rehearse
 from .fencing import Fencing, unapplied
 from .maps import StrongMap
-from .two_phase import Coordinator, Database
+from .two_phase import Coordinator, Database, Decision
 from .values import Item, MapValues
 
 __all__ = ["Transaction", "TransactionBinding", "Transactional", "no_effects"]
@@ -78,7 +83,6 @@ H_co = TypeVar("H_co", covariant=True)
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_read_result = msgspec.msgpack.Decoder(tuple[str, bytes]).decode
 
 _MAX_SCANNED = 10_000
 _CONSTANT = (Database, MapValues, ModuleType, SelfRecording, StrongCounter, type)
@@ -92,6 +96,21 @@ class TransactionBinding(msgspec.Struct, frozen=True, kw_only=True):
     operations: Operations = msgspec.field(default_factory=Operations)
     coordinator: Coordinator | None = None
     """What commits other databases together with the Store, if the app declares any."""
+
+
+class _Ended(msgspec.Struct, omit_defaults=True):
+    """What is recorded of a transaction that a replay does not run again."""
+
+    value: bytes
+    """Its result or its error, sealed with the keys of the map `source`."""
+    source: str = ""
+    raised: bool = False
+    captured: bytes = b""
+    """If it has used another database, its writes do not say what it did. So this does: see `Captures`."""
+
+
+_read_record = msgspec.msgpack.Decoder(_Ended | list[msgspec.Raw]).decode
+"""The list has the reads of a transaction that is rehearsed."""
 
 
 class Publishable(Protocol[E_contra]):
@@ -325,10 +344,23 @@ class _Branches:
 
     async def commit(self, name: str, draft: Draft, step: Step, result: bytes | None) -> None:
         """Commit together with `draft`, whose commit decides what becomes of the other databases."""
+
+        async def decide(decision: Decision | None) -> int:
+            if (
+                decision is None
+                and isinstance(step, RecordedStep)
+                and not draft.as_commit().puts
+                and not draft.deletes
+            ):
+                version = await draft.commit(PLAIN)
+                await step.saw(result or b"")  # A mere read, which code that polls makes anew.
+                return version
+            return await draft.commit(step, result, decision)
+
         if self._coordinator is None or not self._begun:
             await draft.commit(step, result)
-        else:
-            decide = partial(draft.commit, step, result, always=step.keeps_answers)
+            return
+        with _to_the_end(step):
             await self._coordinator.commit(name, self._begun, draft.unchanged(), decide)
 
     def meaning(self, error: Exception) -> Exception:
@@ -340,6 +372,17 @@ class _Branches:
         """Roll back what has not committed."""
         for branch in self._begun.values():
             await branch.close()
+
+
+@contextmanager
+def _to_the_end(step: Step) -> Iterator[None]:
+    """End the attempt if the code stops waiting for a transaction that may be decided."""
+    try:
+        yield
+    except asyncio.CancelledError:
+        if isinstance(step, RecordedStep):
+            step.execution.abandon(step.ask)
+        raise
 
 
 async def _saw_one_state(draft: Draft) -> bool:
@@ -395,6 +438,11 @@ async def _drafted(step: Step, txn: Transaction, run: Callable[[Transaction], Aw
         txn.draft.ended = scope.is_over = True
 
 
+def _ended(draft: Draft, value: bytes, captured: bytes, *, raised: bool = False) -> bytes:
+    source, keys = (draft.encrypted.name, draft.encrypted.encrypt) if draft.encrypted else ("", None)
+    return _encode(_Ended(sealed(value, keys), source, raised, captured))
+
+
 class Transactional(SelfRecording, Generic[P, R]):
     """An `async def fn(txn, ...)` that runs again until it commits; call it without the transaction.
 
@@ -432,11 +480,14 @@ class Transactional(SelfRecording, Generic[P, R]):
             codec, is_unchanged = self._results(), Ask("", digest).digest == step.ask.digest
             return is_unchanged and (codec.type is not Any or codec.decode(self._encode(result)) == result)
 
-        async with step:
-            if step.record is not None and (replayed := await self._replay(bound, step, run)):
-                return replayed[0]
-            with bound.operations.begin("transaction", self.name, self) as operation:
-                return await self._run(bound, operation, step, run, is_all)
+        execution = bound.coordinator and recording()
+        call = partial(cast("Callable[..., object]", self.function), *args, **kwargs)
+        with execution.running(call) if execution else nullcontext(b"") as captured:
+            async with step:
+                if step.record is not None and (replayed := await self._replay(bound, step, run, captured)):
+                    return replayed[0]
+                with bound.operations.begin("transaction", self.name, self) as operation:
+                    return await self._run(bound, operation, step, run, is_all, captured=captured)
 
     def _identity(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[object, ...]:
         """Return what tells this call from others.
@@ -459,18 +510,27 @@ class Transactional(SelfRecording, Generic[P, R]):
         return given, [*map(classes_in, given.values())], _captured(self.function)
 
     async def _replay(
-        self, bound: TransactionBinding, step: Step, run: Callable[[Transaction], Awaitable[R]]
+        self,
+        bound: TransactionBinding,
+        step: Step,
+        run: Callable[[Transaction], Awaitable[R]],
+        captured: bytes,
     ) -> tuple[R] | None:
         """Return the result of an earlier attempt in a tuple, or raise its error.
 
         None if there is neither.
         """
-        if step.record is not None and step.record.kind is RecordKind.EFFECT:
-            if step.record.global_id:
-                await current().bindings[GlobalTransactions].conclude(step.record.global_id)
-            name, kept = _read_result(step.record.answer)
-            keys = current().bindings[Catalog].runtime.app.declared(StrongMap)[name].encrypt if name else None
-            return (self._results().decode(unsealed(kept, keys)),)
+        if isinstance(step, RecordedStep) and isinstance(ended := _read_record(step.answer), _Ended):
+            if step.record is not None and step.record.global_id:
+                with _to_the_end(step):
+                    await current().bindings[GlobalTransactions].conclude(step.record.global_id)
+            if ended.captured not in {b"", captured}:
+                raise diverged(f"the code repeats {self!r} of an earlier attempt, but with other values")
+            maps = current().bindings[Catalog].runtime.app.declared(StrongMap)
+            value = unsealed(ended.value, maps[ended.source].encrypt if ended.source else None)
+            if ended.raised:
+                raise revive(value, step.execution)
+            return (self._results().decode(value),)
         branches = _Branches(bound.coordinator)
         try:
             return await rehearse(
@@ -500,31 +560,32 @@ class Transactional(SelfRecording, Generic[P, R]):
         step: Step,
         run: Callable[[Transaction], Awaitable[R]],
         is_all: Callable[[R], bool],
+        *,
+        captured: bytes,
     ) -> R:
         async for _ in Attempts(bound.entropy):
             draft, branches = Draft(bound.store), _Branches(bound.coordinator)
             txn = Transaction(draft, branches)
-            returned = False
             try:
-                result, returned = await _drafted(step, txn, run), True
-                await draft.prepare()
+                if returned := await self._draft(step, txn, run, branches):
+                    operation.progress(txn)
+                    # What it did in another database cannot be rehearsed.
+                    by_writes = isinstance(step, RecordedStep) and not (
+                        branches.are_used or is_all(returned[0])
+                    )
+                    recorded = (
+                        None if by_writes else self._recorded(step, draft, branches, returned[0], captured)
+                    )
+                    if await self._commit(draft, branches, step, recorded):
+                        return returned[0]
             except Exception as error:
-                # The function may have raised because it read a mix of two states, which never existed
-                # (Guerraoui and Kapałka, "On the Correctness of Transactional Memory", 2008).
-                if await _saw_one_state(draft):
-                    meaning = branches.meaning(error)
-                    if meaning is error and not returned and not is_outage(error):
-                        await draft.end_unchanged(step)
-                    if meaning is error:
-                        raise
-                    if not isinstance(meaning, Conflict):
-                        raise meaning from error
-            else:
-                operation.progress(txn)
-                # What it did in another database cannot be rehearsed, so then its arguments have to do.
-                by_writes = isinstance(step, RecordedStep) and not branches.are_used and not is_all(result)
-                if await self._commit(draft, branches, step, result, by_writes=by_writes):
-                    return result
+                if (
+                    branches.are_used
+                    and isinstance(step, RecordedStep)
+                    and not isinstance(error, CoterieError)
+                ):
+                    await step.saw(_ended(draft, preserve(error), captured, raised=True))
+                raise
             finally:
                 await branches.close()
         raise Conflict(
@@ -532,14 +593,44 @@ class Transactional(SelfRecording, Generic[P, R]):
             hint="read fewer shared keys, or spread the writes over several keys",
         )
 
-    async def _commit(
-        self, draft: Draft, branches: _Branches, step: Step, result: R, *, by_writes: bool
-    ) -> bool:
-        """Commit, within an execution with the `result`. Return false if the function has to run again."""
-        recorded = self._encode(result) if step.keeps_answers and not by_writes else None
-        if recorded is not None and isinstance(step, RecordedStep):
-            source = draft.encrypted
-            recorded = _encode((source.name, sealed(recorded, source.encrypt)) if source else ("", recorded))
+    async def _draft(
+        self, step: Step, txn: Transaction, run: Callable[[Transaction], Awaitable[R]], branches: _Branches
+    ) -> tuple[R] | None:
+        """Run the function, and return its result in a tuple. None if it has to run again."""
+        returned = None
+        try:
+            returned = (await _drafted(step, txn, run),)
+            await txn.draft.prepare()
+        except Exception as error:
+            # The function may have raised because it read a mix of two states, which never existed
+            # (Guerraoui and Kapałka, "On the Correctness of Transactional Memory", 2008).
+            if not await _saw_one_state(txn.draft):
+                return None
+            if (meaning := branches.meaning(error)) is not error:
+                if isinstance(meaning, Conflict):
+                    return None
+                raise meaning from error
+            if not (returned or branches.are_used or is_outage(error)):
+                await txn.draft.end_unchanged(step)
+            raise
+        return returned
+
+    def _recorded(
+        self, step: Step, draft: Draft, branches: _Branches, result: R, captured: bytes
+    ) -> bytes | None:
+        """Return what a step keeps of a result."""
+        if not isinstance(step, RecordedStep):
+            return self._encode(result) if step.keeps_answers else None
+        encoded, codec = self._encode(result), self._results()
+        if branches.are_used and codec.type is Any and codec.decode(encoded) != result:
+            raise InvalidArgument(
+                f"the {type(result).__name__} of {self!r} would come back changed in another attempt",
+                hint="annotate the function's result",
+            )
+        return _ended(draft, encoded, captured if branches.are_used else b"")
+
+    async def _commit(self, draft: Draft, branches: _Branches, step: Step, recorded: bytes | None) -> bool:
+        """Commit with what the step keeps. Return false if the function has to run again."""
         try:
             await branches.commit(self.name, draft, step, recorded)
         except Conflict as error:

@@ -1,0 +1,98 @@
+"""Errors of other systems as a journal keeps them, so that a replay can raise what the code has caught."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, NoReturn
+
+import msgspec
+
+from ...errors import CoterieError, Diverged, Outcome
+from ...ports.codec import UNENCODABLE
+from .execution import Execution
+
+__all__ = ["preserve", "revive"]
+
+_MAX_TEXT = 4000
+_MAX_CAUSES = 3
+_FIELDS = ("errno", "strerror", "filename", "filename2")
+"""The attributes of an `OSError`, which `vars` does not show."""
+_CATCH = "catch the error inside of the function, and return a value"
+
+
+class _NotKept:
+    """Stands for a part of a replayed error that could not be stored. To use it is to diverge."""
+
+    def __init__(self, text: str, execution: Execution) -> None:
+        self._text = text
+        self._execution = execution
+
+    def __repr__(self) -> str:
+        return self._text
+
+    def _diverge(self, *_: object) -> NoReturn:
+        error = Diverged(
+            f"the code uses {self._text:.60}, a part of an earlier attempt's error that could not be stored",
+            hint=_CATCH,
+        )
+        self._execution.stop(error)
+        raise error
+
+    __class__ = property(_diverge)  # `isinstance` asks for it
+    __getattr__ = __getitem__ = __iter__ = __len__ = __eq__ = __hash__ = _diverge
+
+
+def preserve(error: BaseException, depth: int = _MAX_CAUSES) -> bytes:
+    """Return the class of an error, its arguments and its attributes. Each part says how it is kept."""
+
+    def part(value: object) -> tuple[str, object]:
+        if depth and isinstance(value, Exception):
+            return "error", preserve(value, depth - 1)
+        if depth and isinstance(error, ExceptionGroup) and isinstance(value, list | tuple):
+            return "errors", [preserve(each, depth - 1) for each in error.exceptions]
+        with suppress(*UNENCODABLE):
+            if repr(msgspec.msgpack.decode(msgspec.msgpack.encode(value))) == repr(value):
+                return "whole", value
+        return "text", str(value)[:_MAX_TEXT]
+
+    fields = {name: each for name in _FIELDS if (each := getattr(error, name, None)) is not None}
+    attributes = {name: part(each) for name, each in (fields | vars(error)).items()}
+    cause = part(error.__cause__ if depth and isinstance(error.__cause__, Exception) else None)
+    return msgspec.msgpack.encode((_name_of(type(error)), [*map(part, error.args)], attributes, cause))
+
+
+def revive(preserved: bytes, execution: Execution) -> Exception:
+    """Return a copy of an error that was preserved. If there can be none, the execution diverges."""
+
+    def value(part: tuple[str, Any]) -> Any:
+        how, kept = part
+        if how == "error":
+            return revive(kept, execution)
+        if how == "errors":
+            return [revive(each, execution) for each in kept]
+        return kept if how == "whole" else _NotKept(kept, execution)
+
+    name, parts, attributes, cause = msgspec.msgpack.decode(preserved)
+    kinds: list[type[Exception]] = [Exception]
+    while kinds and _name_of(kinds[-1]) != name:
+        kinds.extend(kinds.pop().__subclasses__())
+    arguments = tuple(map(value, parts))
+    try:
+        error = kinds[-1].__new__(kinds[-1], *arguments)  # `__init__` may take anything.
+    except (IndexError, TypeError, ValueError):
+        refusal = Diverged(f"a function has raised {name} before, which cannot be made again", hint=_CATCH)
+        execution.stop(refusal)
+        raise refusal from None
+    error.args, error.__cause__ = arguments, value(cause)
+    for key, each in attributes.items():
+        if key in _FIELDS and isinstance(error, OSError):
+            setattr(error, key, value(each))
+        else:
+            vars(error)[key] = value(each)
+    if isinstance(error, CoterieError):
+        error.outcome = Outcome(str(error.outcome))
+    return error
+
+
+def _name_of(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
