@@ -62,6 +62,7 @@ ANOMALIES = {
         "read-committed",
         concurrent([a("x", 1)], [a("x", 2)], [r("x", 1, 2)], [r("x", 2, 1)]),
     ),
+    "reordered-appends": ("read-committed", sequence([a("x", 1), a("x", 2)], [a("x", 3)], [r("x", 2, 1, 3)])),
     "unwritten-element": ("read-committed", sequence([r("x", 9)])),
     "internal": ("snapshot-isolation", sequence([a("x", 1), r("x")])),
     "G-single": (
@@ -92,6 +93,12 @@ def test_each_anomaly_is_named_and_allowed_by_weaker_levels(anomaly: str) -> Non
         else:
             assert (verdict.status, verdict.anomaly) == ("violated", anomaly), f"{level}: {verdict}"
             assert 1 <= len(verdict.witness) <= 5
+
+
+@pytest.mark.parametrize("seen", [(2, 3), (1, 3), (3,), (2, 1, 3)])
+def test_no_list_has_an_append_without_the_earlier_ones_of_its_transaction(seen: tuple[int, ...]) -> None:
+    recorded = concurrent([a("x", 1), a("x", 2), a("x", 3)], [r("x", *seen)])
+    assert decide(recorded, "append", isolation="read-committed").anomaly == "reordered-appends"
 
 
 def test_the_sentence_walks_along_the_cycle() -> None:

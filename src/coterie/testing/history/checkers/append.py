@@ -35,7 +35,8 @@ def check_append(intervals: Iterable[Interval], *, isolation: Isolation = "stric
 
     The value of an operation is a list of `["append", key, element]` and `["r", key, null]`; in an
     `ok`, each read has its list. Elements are distinct per key. At no level may a transaction read what
-    it appends only later (`future-read`). The other anomalies, from the weakest level that forbids them:
+    it appends only later (`future-read`), nor may a list have an append without those that its transaction
+    made before (`reordered-appends`). The other anomalies, from the weakest level that forbids them:
     `G0` (a cycle of writes), `G1a` (aborted read), `G1b` (intermediate read), `G1c` (a cycle of writes and
     reads), then `G-single` (one anti-dependency: lost update, read skew), `G-nonadjacent` (several, none next
     to each other) and `internal`, then `G2` (write skew), then those that need real time,
@@ -93,6 +94,8 @@ class _Appends:
     """The transaction that appended an element to a key."""
     last: dict[tuple[int, Hashable], Hashable] = field(default_factory=dict)
     """The last element that a transaction, given by its `start`, appended to a key."""
+    previous: dict[tuple[Hashable, Hashable], Hashable] = field(default_factory=dict)
+    """The element that the same transaction appended to a key just before this one, if it did."""
     failed: dict[tuple[Hashable, Hashable], Interval] = field(default_factory=dict)
     reads: list[_Read] = field(default_factory=list)
     longest: dict[Hashable, _Read] = field(default_factory=dict)
@@ -113,6 +116,10 @@ def _gather(intervals: Iterable[Interval], *, internal: bool = True) -> _Appends
             return problem
     for read in found.reads:
         wrong = _against_longest(found, read)
+        if wrong is not None:
+            return wrong
+    for read in found.longest.values():
+        wrong = _against_writers(found, read)
         if wrong is not None:
             return wrong
     seen = {(key, element) for key, read in found.longest.items() for element in read.elements}
@@ -144,6 +151,8 @@ def _add(found: _Appends, txn: Interval, internal: bool) -> Verdict | None:
                     f"{show(value)} is appended twice to {show(key)}; append distinct elements"
                 )
             later.discard((frozen, element))
+            if frozen in own:
+                found.previous[frozen, element] = own[frozen][-1]
             found.last[txn.start, frozen] = element
             own[frozen] = (*own.get(frozen, ()), element)
             if frozen in known:
@@ -203,6 +212,20 @@ def _against_longest(found: _Appends, read: _Read) -> Verdict | None:
                 f"process {read.txn.process} read {show(last)} in {read.name}, which its writer went on from"
             )
             return violated("G1b", sentence, [writer, read.txn])
+    return None
+
+
+def _against_writers(found: _Appends, read: _Read) -> Verdict | None:
+    """Return the violation of a list that has the appends of one transaction in another order, or in part."""
+    places = {element: place for place, element in enumerate(read.elements)}
+    for element, place in places.items():
+        previous = found.previous.get((read.key, element), element)
+        if places.get(previous, len(places)) > place:
+            sentence = (
+                f"process {read.txn.process} read {show(element)} in {read.name} without {show(previous)} "
+                "before it, which the same transaction had appended first"
+            )
+            return violated("reordered-appends", sentence, [found.writer[read.key, element], read.txn])
     return None
 
 
