@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import importlib
 import os
 import platform
 import signal
@@ -138,6 +139,26 @@ def test_a_refusal_is_told_although_the_program_caught_it() -> None:
 
     with pytest.raises(Refused, match=r"a subprocess cannot be simulated, at .*test_system.py"):
         on_host(program)
+
+
+@pytest.mark.parametrize("imported_before", [False, True])
+def test_a_lookup_by_c_ares_is_refused_with_the_way_out(
+    imported_before: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Like the real one once it has been used, this library starts no thread that Python could see.
+    (tmp_path / "pycares.py").write_text("class Channel:\n    def __init__(self): ...\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "pycares", raising=False)
+    if imported_before:
+        importlib.import_module("pycares")
+
+    async def program() -> None:
+        with pytest.raises(Refused):
+            importlib.import_module("pycares").Channel()
+
+    with pytest.raises(Refused, match=r"loop\.getaddrinfo"):
+        on_host(program)
+    sys.modules.pop("pycares").Channel()
 
 
 class Plain:

@@ -26,6 +26,16 @@ __all__ = ["patch"]
 _THREAD = refused(
     "a thread", "threads run in an order of their own; use tasks, or asyncio.to_thread, which runs at once"
 )
+_C_ARES = refused(
+    "a lookup by aiodns or pycares",
+    "they ask the real name server from a thread of C code; use `await loop.getaddrinfo(host, port)`, "
+    "or aiohttp's ThreadedResolver",
+)
+_LIBRARIES: dict[str, Callable[[Patches, Any], None]] = {
+    "aiohttp.resolver": lambda patches, module: patches.replace(module, "DefaultResolver", _by_the_loop),
+    "pycares": lambda patches, module: patches.simulate(module.Channel, {"__init__": _C_ARES}),
+}
+"""The modules that would look names up outside of the simulation, and what to do about each."""
 
 
 def patch(patches: Patches) -> None:
@@ -34,12 +44,12 @@ def patch(patches: Patches) -> None:
     patches.simulate(_thread, dict.fromkeys(("start_new_thread", "start_joinable_thread"), _THREAD))
     patches.simulate(ThreadPoolExecutor, {"submit": _submit})
     patches.simulate(time, {"sleep": _sleep})
-    if (resolver := sys.modules.get("aiohttp.resolver")) is not None:
-        patches.replace(resolver, "DefaultResolver", _by_the_loop)
-    else:
-        finder = _Adapting()
-        sys.meta_path.insert(0, finder)
-        patches.on_close(sys.meta_path.remove, finder)
+    finder = _Adapting(patches)
+    sys.meta_path.insert(0, finder)
+    patches.on_close(sys.meta_path.remove, finder)
+    for name, adapt in _LIBRARIES.items():
+        if name in sys.modules:
+            adapt(patches, sys.modules[name])
 
 
 def _sleep(here: Environment, _original: Any, seconds: float) -> None:
@@ -94,16 +104,19 @@ class _Jobs:
 
 
 class _Adapting:
-    """Finds `aiohttp.resolver` when it is imported later, and adapts it."""
+    """Finds one of the `_LIBRARIES` when it is imported later, and adapts it."""
+
+    def __init__(self, patches: Patches) -> None:
+        self._patches = patches
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path, target) if name == "aiohttp.resolver" else None
+        spec = PathFinder.find_spec(name, path, target) if name in _LIBRARIES else None
         if spec is not None and spec.loader is not None:
             execute = spec.loader.exec_module
 
             def adapted(module: Any) -> None:
                 execute(module)
-                module.DefaultResolver = _by_the_loop(module.DefaultResolver)
+                _LIBRARIES[name](self._patches, module)
 
             spec.loader.exec_module = adapted  # type: ignore[method-assign]
         return spec
