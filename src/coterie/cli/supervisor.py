@@ -9,7 +9,7 @@ import signal
 import sys
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -18,6 +18,8 @@ from ..ports.background import cancel_and_wait, wait_at_most
 __all__ = ["Child", "Restarts", "Supervisor", "node_arguments"]
 
 _MAX_LINE = 64 * 1024
+_LAST_LINES_S = 1.0
+"""How long the output of a dead node is read, if a program that it has started holds that open."""
 _WRONG = 2
 """The exit code of a node whose configuration or program is wrong."""
 
@@ -172,25 +174,30 @@ class Supervisor:
     async def _run_once(self, child: Child) -> int:
         child.state, child.url, child.problem = "starting", "", ""
         child.starts += 1
-        # A session of its own: Ctrl-C in the terminal reaches the parent only, which drains the nodes. A
-        # pipe as its input: when the parent dies, however it dies, the pipe ends and so does the node.
-        child.process = process = await asyncio.create_subprocess_exec(
-            *child.arguments,
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.PIPE,
-            env={**os.environ, **child.environment},
-            start_new_session=True,
-        )
-        child.pid = process.pid
-        self._show(child, "starting")
-        if self._stopping.is_set():  # Told to stop while it was being made.
-            child.send(signal.SIGTERM)
-        assert process.stdout is not None and process.stderr is not None  # noqa: S101, PT018 - asked for
-        await asyncio.gather(
-            self._listen(child, process.stdout), self._listen(child, process.stderr), process.wait()
-        )
-        return process.returncode if process.returncode is not None else -1
+        with ExitStack() as read_ends:
+            with ExitStack() as write_ends:
+                output, stdout = await _pipe(read_ends, write_ends)
+                errors, stderr = await _pipe(read_ends, write_ends)
+                # A session of its own: Ctrl-C in the terminal reaches the parent only, which drains the
+                # nodes. A pipe as its input: however the parent dies, the pipe ends and so does the node.
+                child.process = process = await asyncio.create_subprocess_exec(
+                    *child.arguments,
+                    stdin=asyncio.subprocess.PIPE,
+                    stdout=stdout,
+                    stderr=stderr,
+                    env={**os.environ, **child.environment},
+                    start_new_session=True,
+                )
+            child.pid = process.pid
+            self._show(child, "starting")
+            if self._stopping.is_set():  # Told to stop while it was being made.
+                child.send(signal.SIGTERM)
+            async with asyncio.TaskGroup() as group:
+                listeners = [group.create_task(self._listen(child, each)) for each in (output, errors)]
+                code = await process.wait()
+                await asyncio.wait(listeners, timeout=_LAST_LINES_S)
+                read_ends.close()
+        return code
 
     async def _listen(self, child: Child, stream: asyncio.StreamReader) -> None:
         async for line in _lines(stream):
@@ -207,6 +214,20 @@ class Supervisor:
                 child.was_ready = child.was_ready or child.state == "ready"
                 facts = {key: event[key] for key in ("id", "http", "wire", "console") if key in event}
                 self._show(child, child.state, **facts)
+
+
+async def _pipe(read_ends: ExitStack, write_ends: ExitStack) -> tuple[asyncio.StreamReader, int]:
+    """Return the ends of a new pipe, which the two stacks close.
+
+    With asyncio's own pipes, a process does not count as ended while anything that it has started holds them.
+    """
+    stream, (read_end, write_end) = asyncio.StreamReader(), os.pipe()
+    write_ends.callback(os.close, write_end)
+    transport, _ = await asyncio.get_running_loop().connect_read_pipe(
+        lambda: asyncio.StreamReaderProtocol(stream), os.fdopen(read_end, "rb", buffering=0)
+    )
+    read_ends.callback(transport.close)
+    return stream, write_end
 
 
 async def _lines(stream: asyncio.StreamReader) -> AsyncIterator[bytes]:

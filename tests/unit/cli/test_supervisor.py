@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import signal
 import sys
 from typing import Any
 
@@ -107,3 +109,25 @@ def test_a_death_is_explained() -> None:
     assert _reason(-9) == "it was killed by SIGKILL"
     assert _reason(3) == "it ended with exit code 3"
     assert _reason(-99) == "it was killed by signal 99"
+
+
+LEAVES_A_HELPER = """
+import subprocess, sys
+helper = subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"], start_new_session=True)
+print(helper.pid, end="")
+"""
+
+
+async def test_a_death_is_noticed_although_a_program_that_the_node_has_started_lives_on() -> None:
+    child = Child(name="a", arguments=(sys.executable, "-c", LEAVES_A_HELPER), environment={})
+    child.restarts = Restarts(limit=2)
+    helpers: list[int] = []
+    supervisor = Supervisor(
+        [child], restart=True, show=lambda *_, **__: None, note=lambda _, text: helpers.append(int(text))
+    )
+    try:
+        assert await supervisor.run() == [child]
+        assert child.starts == len(helpers) == 2
+    finally:
+        for pid in helpers:
+            os.kill(pid, signal.SIGKILL)

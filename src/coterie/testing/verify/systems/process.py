@@ -36,7 +36,7 @@ class Child:
         process, self._process, self.state = self._process, None, "stopped"
         if process is not None:
             with suppress(ProcessLookupError):
-                process.kill()
+                os.killpg(process.pid, signal.SIGKILL)  # What it has started would hold its output open.
             await process.wait()
 
     def pause(self) -> None:
