@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
-from typing import Any
+from itertools import islice
+from typing import Any, TypeVar
 
 from ..errors import CoterieError
 
-__all__ = ["Background", "backoff_s", "cancel_and_wait", "wait_at_most"]
+__all__ = ["AT_ONCE", "Background", "backoff_s", "cancel_and_wait", "collect", "wait_at_most"]
 
 _log = logging.getLogger("coterie.background")
 
+T = TypeVar("T")
 Work = Callable[[], Awaitable[object]]
+
+AT_ONCE = 1000
+"""How many entries a task works on before other tasks have their turn."""
 
 
 class Background:
@@ -127,3 +132,13 @@ async def wait_at_most(event: asyncio.Event, seconds: float) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await event.wait()
+
+
+async def collect(items: Iterable[T]) -> tuple[T, ...]:
+    """Return `tuple(items)`, but let other tasks run in between if there are many."""
+    rest = iter(items)
+    found = list(islice(rest, AT_ONCE))
+    while part := list(islice(rest, AT_ONCE)):
+        await asyncio.sleep(0)
+        found += part
+    return tuple(found)

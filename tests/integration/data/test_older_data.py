@@ -6,19 +6,22 @@ import asyncio
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import asyncpg
+import msgspec
 import pytest
 from redis.asyncio import Redis
 
+from coterie import App
 from coterie.engines.etcd.fences import Fences
 from coterie.engines.etcd.watch import EtcdWatch
 from coterie.engines.nats.config import NatsConfig
 from coterie.engines.nats.jetstream import JetStream
 from coterie.engines.redis.follower import Follower
 from coterie.errors import CoterieError, Fenced, LeaseLost, Unavailable
-from coterie.node import open_engine
+from coterie.node import Node, NodeConfig, open_engine
 from coterie.ports import Engine, Store
 from coterie.ports.store import Check, Commit, Fence, Put
 from coterie.ports.system import SystemClock, SystemEntropy
@@ -237,3 +240,62 @@ async def test_clients_serve_what_a_replica_has_that_was_behind() -> None:
         async with client(cluster.urls[1]) as other:
             await check_together(store, store_of(other), replay, version, lease)
         following.cancel()
+
+
+class Limits(msgspec.Struct):
+    per_second: int = 0
+
+
+@pytest.mark.parametrize(
+    "server",
+    [pytest.param(each, marks=pytest.mark.servers(each)) for each in ("postgres", "redis", "etcd", "nats")],
+)
+async def test_watches_configurations_and_schedules_go_back_with_the_server(
+    server: str, tmp_path: Path
+) -> None:
+    app = App("shop")
+    prices, limits = app.map("prices", int), app.config(Limits)
+    shown: dict[str, int | None] = {}
+    ticks: list[None] = []
+
+    @app.every(0.2)
+    async def sweep() -> None:
+        ticks.append(None)
+
+    async def show() -> None:
+        async for change in prices.watch():
+            shown[change.key] = change.value
+
+    async def until(holds: Callable[[], bool]) -> None:
+        async with asyncio.timeout(patience_s):
+            while not holds():
+                await asyncio.sleep(0.05)
+
+    async def tick_twice() -> None:
+        ticks.clear()
+        await until(lambda: len(ticks) >= 2)
+
+    async with lab.start(server) as cluster:
+        node = Node(app, NodeConfig(engine=cluster.engine_url, listen="127.0.0.1:0", http="off"))
+        await node.start()
+        showing = asyncio.create_task(show())
+        try:
+            await prices.put("tea", 1)
+            await limits.set(Limits(1))
+            await cluster.stop(0)
+            shutil.copytree(cluster.members[0].data, tmp_path / "copy")
+            await cluster.restart(0)
+            for price in range(2, 500):
+                await again(partial(prices.put, "tea", price))
+            await prices.put("milk", 1)
+            await limits.set(Limits(2))
+            await tick_twice()
+            await until(lambda: shown == {"tea": 499, "milk": 1})
+
+            await put_back(cluster, tmp_path / "copy")
+
+            await until(lambda: shown == {"tea": 1, "milk": None} and limits.current == Limits(1))
+            await tick_twice()
+        finally:
+            showing.cancel()
+            await node.close()

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from weakref import WeakValueDictionary
 
 from ...errors import CoterieError, InvalidArgument
+from ...ports.background import collect
 from ...ports.entropy import Entropy
 from ...ports.store import Batch, Change, Commit, Entry, Page, StoreGuarantees
 from ...ports.usage import Usage
@@ -108,7 +109,7 @@ class NatsStore(BaseStore):
 
         view = await self.keyspace.find(filter_of(prefix)[0], choose, limit + 1)
         self._remember(view.records.items())
-        entries = [entry for entry in _entries(view, prefix) if entry.key > after]
+        entries = [entry for entry in await _entries(view, prefix) if entry.key > after]
         # The stream's own last message may be no commit.
         revision = max((record.revision for record in view.records.values()), default=0)
         return Page(tuple(entries[:limit]), revision, more=len(entries) > limit)
@@ -224,8 +225,8 @@ class NatsStore(BaseStore):
         """Return all entries under `prefix`, for a watch that begins."""
         self.check()
         view = await self.keyspace.find(filter_of(prefix)[0])
-        changes = (Change(entry.key, entry.value, entry.version) for entry in _entries(view, prefix))
-        return view.revision, Batch(view.revision, tuple(changes), snapshot=True)
+        changes = (Change(entry.key, entry.value, entry.version) for entry in await _entries(view, prefix))
+        return view.revision, Batch(view.revision, await collect(changes), snapshot=True)
 
     async def close(self) -> None:
         if self._closed:
@@ -244,9 +245,9 @@ def _entry(key: str, record: SubjectRecord) -> Entry | None:
     return None if record.value is None else Entry(key, record.value, record.version, record.lease)
 
 
-def _entries(view: View, prefix: str) -> list[Entry]:
+async def _entries(view: View, prefix: str) -> list[Entry]:
     """Return the entries under `prefix` in the order of their keys."""
-    entries = (_entry(key_of(subject), record) for subject, record in view.records.items())
+    entries = await collect(_entry(key_of(subject), record) for subject, record in view.records.items())
     return sorted(
         (entry for entry in entries if entry is not None and entry.key.startswith(prefix)),
         key=lambda entry: entry.key,

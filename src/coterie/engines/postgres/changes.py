@@ -13,9 +13,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from itertools import groupby
+from itertools import groupby, takewhile
 from typing import Any
 
+from ...ports.background import collect
 from ...ports.store import Batch, Change
 from ..common.feed import Feed
 from ..common.prefixes import end_of
@@ -98,7 +99,7 @@ class Changes:
             entries = await self._poll(first, end)
             while entries is None:  # The first poll of an epoch only begins it.
                 entries = await self._poll(first, end)
-            revision = max((entry.version for entry in entries), default=0)
+            revision = entries[-1].version if entries else 0
             return self.polls, Batch(revision, tuple(entries), snapshot=True)
 
     async def _poll(self, first: str | None = None, end: str | None = None) -> Sequence[Change] | None:
@@ -114,13 +115,13 @@ class Changes:
         if lost or epoch != self._epoch:
             self._begin_again(now, epoch)
         else:
-            changes = [row for row in rows if row["entry"] is False]
+            changes = takewhile(lambda row: row["entry"] is False, rows)  # They come before the entries.
             for version, commit in groupby(changes, key=lambda row: row["version"]):
                 self._feed.publish(
                     version, tuple(Change(row["key"], row["value"], version) for row in commit), self.polls
                 )
             self._seen = now
-        return [Change(row["key"], row["value"], row["version"]) for row in rows if row["entry"]]
+        return await collect(Change(row["key"], row["value"], row["version"]) for row in rows if row["entry"])
 
     def _begin_again(self, now: str | None, epoch: str | None) -> None:
         known, self._seen, self._epoch = self._epoch, now, epoch

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 
 from ...errors import Conflict, Fenced, InvalidArgument, LeaseLost
+from ...ports.background import collect
 from ...ports.store import Batch, Change, Commit, Entry, Page, StoreGuarantees
 from ..common.commits import lease_lost
 from ..common.feed import Feed, FeedWatch
@@ -42,7 +44,7 @@ class RedisStore(BaseStore):
     async def _scan(self, prefix: str, after: str, limit: int) -> Page:
         low, high = _range(prefix.encode(), after.encode())
         revision, more, rows = await self._run(scripts.SCAN, self._keep, low, high, limit + 1, 1)
-        return Page(_entries(rows), int(revision), more == b"1")
+        return Page(tuple(_entries(rows)), int(revision), more == b"1")
 
     async def _commit(self, commit: Commit) -> int:
         answer = await self._run(scripts.COMMIT, self._keep, *_arguments(commit))
@@ -77,8 +79,8 @@ class RedisStore(BaseStore):
         self.check()
         low, high = _range(prefix.encode(), b"")
         revision, _more, rows = await self._run(scripts.SCAN, self._keep, low, high, -1, 0)
-        changes = (Change(entry.key, entry.value, entry.version) for entry in _entries(rows))
-        return int(revision), Batch(int(revision), tuple(changes), snapshot=True)
+        changes = await collect(Change(entry.key, entry.value, entry.version) for entry in _entries(rows))
+        return int(revision), Batch(int(revision), changes, snapshot=True)
 
 
 def _range(prefix: bytes, after: bytes) -> tuple[bytes, bytes]:
@@ -92,8 +94,8 @@ def _entry(key: str, row: bytes) -> Entry:
     return Entry(key, value, int(version), int(lease))
 
 
-def _entries(rows: list[bytes]) -> tuple[Entry, ...]:
-    return tuple(_entry(key.decode(), row) for key, row in zip(rows[::2], rows[1::2], strict=True))
+def _entries(rows: list[bytes]) -> Iterator[Entry]:
+    return (_entry(key.decode(), row) for key, row in zip(rows[::2], rows[1::2], strict=True))
 
 
 def _arguments(commit: Commit) -> list[Word]:

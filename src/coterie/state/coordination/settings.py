@@ -73,7 +73,7 @@ class SettingsFeed(Generic[M]):
         self._key = key
         self._changed = asyncio.Event()
 
-    def accept(self, value: bytes | None) -> None:
+    def accept(self, value: bytes | None, *, even_older: bool = False) -> None:
         """Take over a version from the Store, if it is valid for this program."""
         self.rejected = ""
         try:
@@ -83,7 +83,7 @@ class SettingsFeed(Generic[M]):
             self.rejected = error.message
             _log.error("%s: kept version %d: %s", self._settings, self.newest.number, error)
             return
-        if value is not None and newest.number < self.newest.number:
+        if value is not None and newest.number < self.newest.number and not even_older:
             return  # This node itself has set a newer one.
         if newest != self.newest:
             self.newest = newest
@@ -97,8 +97,11 @@ class SettingsFeed(Generic[M]):
         """Keep up to date, and call `ready` when the present version is known."""
 
         def apply(batch: Batch) -> None:
+            # A snapshot holds, whatever this node knows: the Store may have been restored from a backup.
+            if batch.snapshot and not batch.changes:
+                self.accept(None)
             for change in batch.changes:
-                self.accept(change.value)
+                self.accept(change.value, even_older=batch.snapshot)
             ready()
 
         await follow(self._store, self._key, apply)

@@ -15,7 +15,7 @@ from ...kernel.executions import recorded
 from ...kernel.reading import follow
 from ...ports.context import current
 from ...ports.ranges import Count, Range, check_fields
-from ...ports.store import Batch, Entry, version_of
+from ...ports.store import Batch, Entry
 from .binding import MapBinding, binding_of
 from .catalog import Catalog
 from .values import MapValues
@@ -128,10 +128,16 @@ class _Contents:
             self._bytes -= slot.size
 
     def invalidate(self, batch: Batch) -> None:
-        versions = {each.key: 0 if each.value is None else each.version for each in batch.changes}
-        for stored in list(self._slots) if batch.snapshot else versions:
-            slot = self._slots.get(stored)
-            if slot is not None and (not slot.loaded or version_of(slot.entry) != versions.get(stored, 0)):
+        # Values count too: an engine that was restored from a backup gives versions out again.
+        states = {
+            each.key: None if each.value is None else (each.version, each.value)
+            for each in batch.changes
+            if each.key in self._slots
+        }
+        for stored in list(self._slots) if batch.snapshot else states:
+            slot = self._slots[stored]
+            held = None if slot.entry is None else (slot.entry.version, slot.entry.value)
+            if not slot.loaded or held != states.get(stored):
                 self._evict(stored)
 
 

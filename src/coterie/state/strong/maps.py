@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping
 from contextlib import aclosing
 from typing import Any, Generic, TypeVar, overload
@@ -9,10 +10,11 @@ from typing import Any, Generic, TypeVar, overload
 import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration
+from ...ports.background import AT_ONCE
 from ...ports.codec import type_name
 from ...ports.codec.encryption import EncryptionKeys
 from ...ports.guarantees import Consistency, Durability
-from ...ports.store import ABSENT, Batch, Change, Entry
+from ...ports.store import Batch, Change, Entry
 from .binding import binding_of
 from .caches import MapCache
 from .deadlines import deadline_of
@@ -212,7 +214,11 @@ class StrongMap(MapValues[V]):
         first = True
         async with aclosing(binding.store.watch(start)) as batches:
             async for batch in batches:
-                for change in _new_changes(batch, known):
+                for count, change in enumerate(_with_deletions(batch, known), 1):
+                    if count % AT_ONCE == 0:
+                        await asyncio.sleep(0)
+                    if not _is_news(change, known):
+                        continue
                     if binding.expiry and deadline_of(Entry(change.key, change.value or b"", change.version)):
                         binding.expiry.start_sweeping()
                     if initial or not first:
@@ -266,17 +272,21 @@ class StrongMap(MapValues[V]):
                 yield MapChange(key, value, entry.version)
 
 
-def _new_changes(batch: Batch, known: dict[str, int]) -> Iterator[Change]:
-    """Yield the changes of `batch` that are newer than `known` (versions by key), and update `known`."""
+def _with_deletions(batch: Batch, known: Iterable[str]) -> Iterator[Change]:
+    """Yield the changes of `batch`. If it is a snapshot, the `known` keys that it lacks were deleted."""
+    missing = dict.fromkeys(known) if batch.snapshot else {}
     for change in batch.changes:
-        if change.value is None:
-            if known.pop(change.key, None) is not None:
-                yield change
-        elif known.get(change.key, ABSENT) < change.version:
-            known[change.key] = change.version
-            yield change
-    if batch.snapshot:
-        present = {change.key for change in batch.changes}
-        for key in [key for key in known if key not in present]:
-            del known[key]
-            yield Change(key, None, batch.revision)
+        missing.pop(change.key, None)
+        yield change
+    yield from (Change(key, None, batch.revision) for key in missing)
+
+
+def _is_news(change: Change, known: dict[str, int]) -> bool:
+    """Return whether `change` differs from what is `known` of its key, and remember it.
+
+    The version alone does not tell: once an engine is restored from a backup, it gives versions out again.
+    """
+    if change.value is None:
+        return known.pop(change.key, None) is not None
+    before, known[change.key] = known.get(change.key), hash((change.version, change.value))
+    return before != known[change.key]

@@ -21,7 +21,7 @@ from ...kernel.telemetry.logs import redact, unexpected
 from ...kernel.telemetry.tracing import Span, entered
 from ...ports.background import Background, cancel_and_wait, wait_at_most
 from ...ports.context import CURRENT, Call, current
-from ...ports.store import ABSENT, Batch, Check, Commit, Put
+from ...ports.store import ABSENT, Batch, Change, Check, Commit, Put
 from ...state.coordination.coordination import Coordination
 from .job import Job, Tick
 from .machine import (
@@ -95,9 +95,11 @@ class JobRunner:
             while True:
                 self._changed.clear()
                 try:
-                    await self._step()
-                except (Conflict, LeaseLost):  # Another node was first; the watch brings its record.
-                    await wait_at_most(self._changed, 1.0)
+                    try:
+                        await self._step()
+                    except (Conflict, LeaseLost):  # Another node was first; the watch brings its record.
+                        await wait_at_most(self._changed, 1.0)
+                        await self._read_again()
                 except CoterieError as error:
                     _log.warning("the schedule of %r waits for the store: %s", self._job.name, error)
                     await wait_at_most(self._changed, 1.0)
@@ -110,6 +112,17 @@ class JobRunner:
         self._view.apply(batch, self._prefix)
         self._note_decision(followed=not batch.snapshot)
         self._changed.set()
+
+    async def _read_again(self) -> None:
+        """Replace the view if the watch has brought no news: the Store may have gone back to a backup."""
+        if self._changed.is_set():
+            return
+        record = await self._here.store.get(f"{self._prefix}record")
+        alive = await read_all(self._here.store, f"{self._prefix}alive/")
+        if not self._changed.is_set():
+            changes = (Change(each.key, each.value, each.version) for each in (record, *alive) if each)
+            self._view = ScheduleView()
+            self.apply(Batch(0, tuple(changes), snapshot=True))
 
     def retire(self) -> None:
         """Let the runs that are cancelled from now on pass to other nodes, without counting as a death."""
