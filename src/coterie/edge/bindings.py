@@ -185,9 +185,8 @@ class CentreRoute(CentreOnly):
         try:
             async with asyncio.timeout_at(until := time() + timeout_s), self._room:
                 left_s, outcome = max(until - time(), 0.001), Outcome.UNKNOWN
-                call = Invoke(
-                    next(self._ids), target, body, left_s, sent.idempotency_key, tenant, sent.traceparent
-                )
+                trace = sent.traceparent, sent.tracestate, sent.baggage
+                call = Invoke(next(self._ids), target, body, left_s, sent.idempotency_key, tenant, *trace)
                 return await self._edge.connection().call(call)
         except TimeoutError:
             raise DeadlineExceeded(

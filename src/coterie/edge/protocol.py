@@ -240,6 +240,8 @@ class Invoke(Message, frozen=True, tag=10):
     idempotency_key: Annotated[str, Meta(max_length=MAX_KEY, pattern=r"^[^\x00-\x1f]+\Z")] | None = None
     tenant: Key = ""
     traceparent: Key | None = None
+    tracestate: str | None = None
+    baggage: str | None = None
 
 
 Request: TypeAlias = Hello | Ping | Compare | Fetch | Exchange | Park | Resume | Read | Scan | Write | Invoke

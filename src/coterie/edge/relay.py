@@ -7,6 +7,7 @@ from typing import Any
 from ..calls.services import ServiceBlock
 from ..errors import Unsupported
 from ..kernel import Runtime
+from ..kernel.telemetry.baggage import checked_baggage
 from ..ports.context import Metadata, current
 from ..ports.store import Entry, Page
 from ..state.strong import StrongMap
@@ -76,7 +77,13 @@ async def invoke(runtime: Runtime, request: Invoke, timeout_s: float) -> bytes:
     method = hosted.spec
     arguments = {each.name: value for each, value in zip(method.parameters, values, strict=True)}
     with for_tenant(request.tenant):
-        metadata = Metadata(request.traceparent, request.idempotency_key, principal=current().principal)
+        metadata = Metadata(
+            request.traceparent,
+            request.idempotency_key,
+            principal=current().principal,
+            tracestate=request.tracestate,
+            baggage=checked_baggage(request.baggage),
+        )
     if (tracer := runtime.operations.tracer) is not None:
         metadata = tracer.admit(metadata, "edge nodes")
     result = await dispatcher.invoke(

@@ -26,7 +26,7 @@ from ..ports.store import Put
 from .checkpoints import EventExecution
 from .events import JOURNAL, OMITTED, RESERVED, SEEN, TIME, encode, event_of, header, time_of
 from .topic import Subscription
-from .tracing import processing
+from .tracing import baggage_in, processing
 
 __all__ = ["Delivery", "Handler", "Undecodable"]
 
@@ -107,9 +107,10 @@ class Handler:
             saved = () if topic.at else (header(each.record, SEEN) for each in events)
             with runtime.operations.begin("inherit", self.subscription.name, events):
                 CURRENT.get().session = self._sessions.start(*saved)
-        if topic.per_tenant:
-            owner = Principal("node", "", topic.tenant_of(events[0].record.key))
-            CURRENT.get().metadata = Metadata(principal=owner)
+        baggage = baggage_in(events) if events[0].record.headers else None
+        if topic.per_tenant or baggage:
+            owner = Principal("node", "", topic.tenant_of(events[0].record.key)) if topic.per_tenant else None
+            CURRENT.get().metadata = Metadata(principal=owner, baggage=baggage)
         try:
             if gives == "batch":
                 return [topic.decode(each.record) for each in execution.batch or events]

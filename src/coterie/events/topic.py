@@ -48,7 +48,7 @@ from .formats import Format, MessagePack, Pending, when_ready
 from .positions import Start, checked_start
 from .progress import Order
 from .publishing import Publisher
-from .tracing import producing, with_context
+from .tracing import producing, with_baggage, with_context
 
 __all__ = ["BATCH_KEYS", "Options", "Subscribing", "Subscription", "Topic"]
 
@@ -226,8 +226,10 @@ class Topic(TopicDefinition[E]):
         return self._stamped(Record(value, key, _merged(own, headers) if headers else (*own.items(),)))
 
     def _stamped(self, record: Record) -> Record:
-        """Return `record` with what the publisher's causal session has seen, if there is such a session."""
+        """Return `record` with the publisher's baggage, and with what its causal session has seen."""
         call = CURRENT.get(None)
+        if call is not None and (call.metadata is not None or call.span is not None):
+            record = with_baggage(call, record)
         if call is not None and call.session is not None and not self.at:
             with self.binding().operations.begin("stamp", self.name) as operation:
                 seen = call.session.save()

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from ..kernel.telemetry.baggage import baggage_of, checked_baggage
 from ..kernel.telemetry.spans import Attributes, Link
 from ..kernel.telemetry.tracing import MAX_LINKS, Span, Tracer
-from ..ports.context import CURRENT
+from ..ports.context import CURRENT, Call
 from ..ports.log import Record, Stored
 from .events import header, with_header
 
-__all__ = ["processing", "producing", "with_context"]
+__all__ = ["baggage_in", "processing", "producing", "with_baggage", "with_context"]
 
 
 def _attributes(operation: str, topic: str) -> Attributes:
@@ -42,6 +43,20 @@ def with_context(span: Span, record: Record) -> Record:
     return with_header(record, "tracestate", span.state) if span.state else record
 
 
+def with_baggage(call: Call, record: Record) -> Record:
+    """Return a record with the baggage of its publisher, unless the program has set that header itself."""
+    baggage = baggage_of(call)
+    return with_header(record, "baggage", baggage) if baggage and not header(record, "baggage") else record
+
+
+def baggage_in(events: Sequence[Stored]) -> str | None:
+    """Return the baggage for a handler. A batch has one only if all its events have the same."""
+    baggage = header(events[0].record, "baggage")
+    if not baggage or any(header(each.record, "baggage") != baggage for each in events):
+        return None
+    return checked_baggage(baggage)
+
+
 def processing(
     tracer: Tracer, group: str, topic: str, partition: int, events: Sequence[Stored], *, attempt: int
 ) -> Span | None:
@@ -65,4 +80,6 @@ def processing(
     }
     if len(events) > 1:
         attributes["messaging.batch.message_count"] = len(events)
-    return tracer.start(f"process {topic}", "consumer", attributes, None, links)
+    span = tracer.start(f"process {topic}", "consumer", attributes, None, links)
+    span.give_baggage(baggage_in(events))
+    return span

@@ -23,7 +23,7 @@ _PREFLIGHT = [
         b"access-control-allow-headers",
         (
             b"authorization, content-type, coterie-timeout, idempotency-key, "
-            b"traceparent, tracestate, x-request-id, coterie-seen, coterie-stale"
+            b"traceparent, tracestate, baggage, x-request-id, coterie-seen, coterie-stale"
         ),
     ),
     (b"access-control-max-age", b"600"),

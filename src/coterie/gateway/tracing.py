@@ -6,6 +6,7 @@ import re
 
 from msgspec.structs import replace
 
+from ..kernel.telemetry.baggage import checked_baggage
 from ..kernel.telemetry.tracing import Span, SpanContext, Tracer
 from ..ports.context import Metadata
 from .exchange import Exchange
@@ -32,17 +33,20 @@ def start_span(tracer: Tracer | None, exchange: Exchange, *, mounted: bool) -> N
         context = (mounted and tracer.ambient()) or _sample(tracer, exchange, context, request_id)
         if context.sampled:
             exchange.extra.append((b"server-timing", b'traceparent;desc="%s"' % context.traceparent.encode()))
+    baggage = checked_baggage(_joined(exchange, b"baggage")) if b"baggage" in exchange.headers else None
     if context is not None:
-        exchange.metadata = Metadata(context.traceparent, tracestate=context.state, request_id=request_id)
+        exchange.metadata = Metadata(
+            context.traceparent, tracestate=context.state, request_id=request_id, baggage=baggage
+        )
         request_id = request_id or context.trace_id
-    elif request_id:
-        exchange.metadata = Metadata(request_id=request_id)
+    elif request_id or baggage:
+        exchange.metadata = Metadata(request_id=request_id, baggage=baggage)
     if request_id:
         exchange.extra.append((b"x-request-id", request_id.encode()))
 
 
 def _joined(exchange: Exchange, name: bytes) -> str:
-    """Return all values of a header. That is right for `tracestate`, and spoils a repeated `traceparent`."""
+    """Return all values of a header. That is right for lists, and spoils a repeated `traceparent`."""
     return b",".join(value for each, value in exchange.scope["headers"] if each == name).decode("latin-1")
 
 

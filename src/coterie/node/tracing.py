@@ -40,6 +40,7 @@ class TracingBlock(Block):
         self.tracer.database = {"db.system.name": getattr(store, "db_system", store.guarantees.engine)}
         self.export: otlp.SpanExport | None = None
         runtime.operations.tracer, runtime.call.span = self.tracer, self.tracer.root
+        runtime.bindings[Tracer] = self.tracer
 
     async def open(self) -> None:
         runtime, tracer = self.runtime, self.tracer

@@ -107,6 +107,9 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     caller: Caller | None = None
     """The execution that makes the call. It is not passed on."""
 
+    baggage: str | None = None
+    """W3C baggage, as its header has it."""
+
 
 class Scope(Protocol):
     """What decides how the operations of some code are recorded. See `coterie.kernel.executions`."""
@@ -143,6 +146,8 @@ class Call(msgspec.Struct, eq=False):
     """The causal `coterie.Session` that the running code belongs to; None in apps without causal maps."""
     work: object = None
     """The step of a workflow, or the turn of an actor, that the running code belongs to."""
+    changing: int = 0
+    """How many of its changes are under way. They continue if another task of the running code fails."""
 
     @property
     def principal(self) -> Principal | None:
@@ -174,7 +179,7 @@ def leave(inner: Call, token: Token[Call]) -> None:
     """End what `enter` has begun. If the inner call has acted, so has the one around it."""
     CURRENT.reset(token)
     outer = CURRENT.get(None)
-    if inner.acted and outer is not None:
+    if (inner.acted or inner.changing) and outer is not None:
         outer.acted = True
 
 
@@ -234,11 +239,14 @@ def trace_ids(call: Call | None = None) -> TraceIds | None:
 
 async def acting(change: Awaitable[T]) -> T:
     """Await a change, and note that the running code has acted, unless it has certainly done nothing."""
+    call = current()
+    call.changing += 1
     try:
         result = await change
     except BaseException as error:
-        if outcome_of(error) is not Outcome.NOT_APPLIED:
-            current().acted = True
+        call.acted |= outcome_of(error) is not Outcome.NOT_APPLIED
         raise
-    current().acted = True
+    finally:
+        call.changing -= 1
+    call.acted = True
     return result

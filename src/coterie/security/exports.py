@@ -21,6 +21,7 @@ from ..errors import InvalidConfiguration, NotFound, Outcome, PermissionDenied, 
 from ..kernel import Block, Channels, Runtime
 from ..kernel.membership import Endpoint, MemberDirectory
 from ..kernel.membership.membership import Membership
+from ..kernel.telemetry.baggage import checked_baggage
 from ..ports.context import Metadata, Principal
 from ..ports.wire import Channel, Failure, Handlers, Request
 from .permissions import Permissions
@@ -180,7 +181,13 @@ class _Guard:
         request.target = target
         # A request id is free text that would appear in this app's logs. A session belongs to one app.
         request.metadata = msgspec.structs.replace(
-            metadata, principal=who, request_id=None, causal=None, callers=(), caller=None
+            metadata,
+            principal=who,
+            request_id=None,
+            causal=None,
+            callers=(),
+            caller=None,
+            baggage=checked_baggage(metadata.baggage),
         )
         return True
 

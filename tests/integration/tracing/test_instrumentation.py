@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 from traced_shop import SAMPLED, SPAN, TRACE, TREE, finished, outline, shop
 
-from coterie import App
+from coterie import App, step
+from coterie.gateway import create_asgi
 from coterie.kernel import NodeConfig
-from coterie.testing import lab
+from coterie.testing import Cluster, lab
 
 pytestmark = pytest.mark.servers("postgres")
 
@@ -117,3 +120,38 @@ async def test_context_passes_from_fastapi_to_coterie_to_httpx_to_coterie_to_asy
                 *["Bank/charge"] * 2,
                 "SELECT",
             ]
+
+
+async def test_baggage_passes_between_the_api_of_opentelemetry_and_coterie(exported: Any) -> None:
+    from opentelemetry import baggage, context
+
+    app = App("shop")
+    sales = app.topic("sales", str)
+    seen: asyncio.Queue[dict[str, object]] = asyncio.Queue()
+
+    @sales.subscribe(group="shipping")
+    async def ship(_: str) -> None:
+        seen.put_nowait(dict(baggage.get_all()))
+
+    async def sell() -> None:
+        seen.put_nowait(dict(baggage.get_all()))
+        await sales.publish("tea")
+
+    @app.workflow
+    async def order() -> None:
+        await step(sell)
+
+    @app.service
+    class Shop:
+        async def buy(self) -> None:
+            seen.put_nowait(dict(baggage.get_all()))
+            token = context.attach(baggage.set_baggage("plan", "gold, yearly"))
+            await order.start(id="1")
+            context.detach(token)
+
+    async with Cluster(app, nodes=1) as cluster:
+        transport = httpx.ASGITransport(create_asgi(cluster.nodes[0], runtime=cluster.nodes[0].runtime))
+        async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
+            await client.post("/Shop/buy", headers={"baggage": "user=ada%20l,plan=free"})
+        assert await seen.get() == {"user": "ada l", "plan": "free"}
+        assert [await seen.get(), await seen.get()] == [{"user": "ada l", "plan": "gold, yearly"}] * 2

@@ -67,7 +67,7 @@ class ServerSpans:
     def wanted(self, here: Call) -> bool:
         """Return whether a call may be sampled. This is quick: it does not parse the context."""
         parent = here.metadata and here.metadata.traceparent
-        return bool(self.always or (parent and parent[-1] != "0"))
+        return bool(self.always or (parent and parent[-1] not in "02"))
 
     def serve(
         self,
@@ -95,9 +95,7 @@ class ServerSpans:
         if self._tracer is None:
             return None
         name, metadata = span_name(method), here.metadata or Metadata()
-        span = here.span = self._tracer.resume(
-            name, kind, _attributes(name), metadata.traceparent, metadata.tracestate
-        )
+        span = here.span = self._tracer.resume(name, kind, _attributes(name), metadata)
         if span is not None:
             span.expected = (Redirect,)
             if metadata.retry:

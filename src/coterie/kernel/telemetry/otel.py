@@ -9,9 +9,12 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, ClassVar
+from urllib.parse import quote
 from weakref import WeakKeyDictionary
 
+from msgspec.structs import replace
 from opentelemetry import context, trace
+from opentelemetry.baggage import clear, get_all, set_baggage
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import Event, ReadableSpan, SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.sampling import ALWAYS_ON, Sampler, SamplingResult
@@ -19,8 +22,9 @@ from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
 from ...ports.context import CURRENT
 from ...version import __version__
+from .baggage import checked_baggage, entries
 from .spans import Attributes, Link, SpanData, SpanKind
-from .tracing import Span, SpanContext, Tracer, cleaned
+from .tracing import RANDOM, Span, SpanContext, Tracer, cleaned
 
 __all__ = ["LinkBased", "ProviderTracer", "has_provider"]
 
@@ -75,7 +79,23 @@ class _ProviderSpan(Span):
 
     def child(self, name: str, kind: SpanKind, attributes: Attributes) -> Span | None:
         parent = self.tracer.ambient()  # The app may have started spans of its own below this one.
-        return self.tracer.start(name, kind, attributes, parent) if parent and self.live else None
+        if parent is None or not self.live:
+            return None
+        return self.tracer.start(name, kind, attributes, replace(parent, state=parent.state or self.state))
+
+    def give_baggage(self, baggage: str | None) -> None:
+        self._current = clear(self._current)  # A task may have inherited that of other work.
+        for name, value in entries(baggage).items():
+            self._current = set_baggage(name, value, self._current)
+
+    def take_baggage(self, baggage: str | None) -> str | None:
+        carried = entries(baggage)
+        added = {name: str(value) for name, value in get_all().items() if carried.get(name) != str(value)}
+        if not added:
+            return baggage
+        kept = [each for each in (baggage or "").split(",") if each.partition("=")[0].strip() not in added]
+        members = [f"{name}={quote(value, safe='', errors='replace')}" for name, value in added.items()]
+        return checked_baggage(",".join(members + kept))
 
     def activate(self) -> None:
         self._token = context.attach(self._current)
@@ -141,8 +161,9 @@ class ProviderTracer(Tracer):
         data = SpanData(
             new.trace_id, new.span_id, parent_id, name, kind, self.node, self.time(), attributes, links
         )
-        started = _ProviderSpan(self, data, new.state, twin)
-        started.sampled = new.sampled
+        # The SDK drops a `tracestate` with keys that only Level 2 of W3C Trace Context allows.
+        started = _ProviderSpan(self, data, new.state or (parent.state if parent else None), twin)
+        started.sampled, started.random = new.sampled, new.random if parent is None else parent.random
         return self._track(started)
 
     def close(self) -> None:
@@ -182,13 +203,18 @@ _COLLECTORS: WeakKeyDictionary[TracerProvider, _Collector] = WeakKeyDictionary()
 
 def _ours(theirs: trace.SpanContext) -> SpanContext:
     state = theirs.trace_state.to_header() if theirs.trace_state else None
-    return SpanContext(f"{theirs.trace_id:032x}", f"{theirs.span_id:016x}", theirs.trace_flags.sampled, state)
+    sampled, random = theirs.trace_flags.sampled, bool(theirs.trace_flags & RANDOM)
+    return SpanContext(f"{theirs.trace_id:032x}", f"{theirs.span_id:016x}", sampled, state, random)
 
 
 def _theirs(ours: Span | SpanContext) -> trace.SpanContext:
     state = trace.TraceState.from_header([ours.state]) if ours.state else None
     return trace.SpanContext(
-        int(ours.trace_id, 16), int(ours.span_id, 16), True, trace.TraceFlags(ours.sampled), state
+        int(ours.trace_id, 16),
+        int(ours.span_id, 16),
+        True,
+        trace.TraceFlags(ours.sampled + RANDOM * ours.random),
+        state,
     )
 
 

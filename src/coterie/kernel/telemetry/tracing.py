@@ -17,12 +17,25 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from ...ports import Clock
-from ...ports.context import CURRENT, Call, Metadata, enter, leave
+from ...ports.context import CURRENT, Call, Metadata, current, enter, leave
+from .baggage import baggage_of
 from .logs import redact
 from .metrics import Counter
 from .spans import Attributes, Link, SpanBuffer, SpanData, SpanEvent, SpanKind
 
-__all__ = ["UNTRACED", "Span", "SpanContext", "Tracer", "cleaned", "describe", "entered", "outgoing", "span"]
+__all__ = [
+    "RANDOM",
+    "UNTRACED",
+    "Span",
+    "SpanContext",
+    "Tracer",
+    "cleaned",
+    "describe",
+    "entered",
+    "outgoing",
+    "span",
+    "trace_headers",
+]
 
 UNTRACED: AbstractContextManager[None] = nullcontext()
 """Stands in for a span that is None: `with span or UNTRACED:`."""
@@ -43,7 +56,13 @@ _GOLDEN = (math.sqrt(5) - 1) / 2
 _LENGTH = 55
 _SAMPLED = "13579bdf"
 """The last digit of a `traceparent` whose flag `sampled` is set."""
-_TRACESTATE = re.compile(r"[\t -~]{1,512}")
+RANDOM = 2
+"""The flag that says that the end of the trace id is random, so that samplers may rely on it."""
+_VENDOR = re.compile(r"[a-z0-9][a-z0-9_*/@-]{0,255}=[ -+\--<>-~]{1,256}")
+"""A member of a `tracestate`. Its value is printable ASCII without commas and equals signs."""
+_MAX_VENDORS = 32
+_MAX_STATE = 512
+_LONG_VENDOR = 128
 _NO_METADATA = Metadata()
 
 
@@ -54,11 +73,12 @@ class SpanContext(Struct, frozen=True, gc=False):
     span_id: str
     sampled: bool
     state: str | None = None
+    random: bool = False
 
     @property
     def traceparent(self) -> str:
         """The header, in version 00."""
-        return f"00-{self.trace_id}-{self.span_id}-{'01' if self.sampled else '00'}"
+        return f"00-{self.trace_id}-{self.span_id}-{self.sampled + RANDOM * self.random:02x}"
 
     @classmethod
     def parse(cls, traceparent: str, state: str | None = None) -> SpanContext | None:
@@ -66,8 +86,24 @@ class SpanContext(Struct, frozen=True, gc=False):
         found = _TRACEPARENT.fullmatch(traceparent)
         if found is None or (found[5] and found[1] == "00"):
             return None
-        state = state if state and _TRACESTATE.fullmatch(state) else None
-        return cls(found[2], found[3], found[4][1] in _SAMPLED, state)
+        flags = int(found[4], 16)
+        return cls(
+            found[2], found[3], bool(flags & 1), _checked(state) if state else None, bool(flags & RANDOM)
+        )
+
+
+def _checked(state: str) -> str | None:
+    """Return a `tracestate` as it is passed on: None if any part is malformed, and shortened as W3C says."""
+    members = [member for each in state.split(",") if (member := each.strip(" \t"))]
+    if len(members) > _MAX_VENDORS or not all(map(_VENDOR.fullmatch, members)):
+        return None
+    by_key: dict[str, str] = {}
+    for member in members:
+        by_key.setdefault(member.partition("=")[0], member)  # The first is the latest.
+    members = list(by_key.values())
+    while len(",".join(members)) > _MAX_STATE:
+        members.remove(next((each for each in members[::-1] if len(each) > _LONG_VENDOR), members[-1]))
+    return ",".join(members) or None
 
 
 class Span:
@@ -79,6 +115,7 @@ class Span:
         "data",
         "expected",
         "live",
+        "random",
         "sampled",
         "span_id",
         "state",
@@ -93,6 +130,7 @@ class Span:
         self.span_id: str = data.span_id
         self.state: str | None = state
         self.sampled: bool = True
+        self.random: bool = False
         self.live: bool = True
         """Whether it can have children."""
         self.expected: tuple[type[Exception], ...] = ()
@@ -104,7 +142,7 @@ class Span:
     @property
     def context(self) -> SpanContext:
         """What other nodes need to continue the trace below this span."""
-        return SpanContext(self.trace_id, self.span_id, self.sampled, self.state)
+        return SpanContext(self.trace_id, self.span_id, self.sampled, self.state, self.random)
 
     def child(self, name: str, kind: SpanKind, attributes: Attributes) -> Span | None:
         """Start a span below this one, or return None if it would not be recorded."""
@@ -137,6 +175,13 @@ class Span:
         """Mark the span as failed. `error` is `Type: message`."""
         self.data.error = _text(error)
         self.set({"error.type": self.data.error.partition(":")[0]})
+
+    def give_baggage(self, baggage: str | None) -> None:
+        """Let the app's own instrumentation see `baggage` while this span is active, if there is any."""
+
+    def take_baggage(self, baggage: str | None) -> str | None:
+        """Return `baggage` with what the app's own instrumentation has added."""
+        return baggage
 
     def activate(self) -> None:
         """Make this the current span of the app's own instrumentation, if there is any."""
@@ -279,24 +324,28 @@ class Tracer:
         else:
             trace_id, parent_id, state = parent.trace_id, parent.span_id, parent.state
         data = SpanData(trace_id, ids[32:], parent_id, name, kind, self.node, self.time(), attributes, links)
-        return self._track(Span(self, data, state))
+        started = Span(self, data, state)
+        started.random = parent is not None and parent.random
+        return self._track(started)
 
     def _track(self, started: Span) -> Span:
         if started.sampled and len(self.running) < _MAX_RUNNING:
             self.running[started.span_id] = started
         return started
 
-    def resume(
-        self, name: str, kind: SpanKind, attributes: Attributes, traceparent: str | None, state: str | None
-    ) -> Span | None:
+    def resume(self, name: str, kind: SpanKind, attributes: Attributes, sent: Metadata) -> Span | None:
         """Start a span in a trace that a node of this app has sampled, or return None if it has not."""
+        traceparent, state = sent.traceparent, sent.tracestate
         if self.delegates:
-            return self.start(name, kind, attributes, self.extract(traceparent, state))
+            started = self.start(name, kind, attributes, self.extract(traceparent, state))
+            started.give_baggage(sent.baggage)
+            return started
         # The node where the context entered the app has validated it.
         if not traceparent or len(traceparent) != _LENGTH or traceparent[-1] not in _SAMPLED:
             return None
+        random = bool(int(traceparent[-1], 16) & RANDOM)
         return self.start(
-            name, kind, attributes, SpanContext(traceparent[3:35], traceparent[36:52], True, state)
+            name, kind, attributes, SpanContext(traceparent[3:35], traceparent[36:52], True, state, random)
         )
 
     def record(self, data: SpanData, state: str | None = None) -> None:
@@ -337,7 +386,26 @@ class Tracer:
 def outgoing(metadata: Metadata | None, parent: Span, child: Span | None) -> Metadata:
     """Return `metadata` with the context of `child`. Without a child, the trace continues unsampled."""
     context = replace(parent.context, sampled=False) if child is None else child.context
-    return replace(metadata or _NO_METADATA, traceparent=context.traceparent, tracestate=context.state)
+    metadata = metadata or _NO_METADATA
+    baggage = parent.take_baggage(metadata.baggage)
+    return replace(metadata, traceparent=context.traceparent, tracestate=context.state, baggage=baggage)
+
+
+def trace_headers() -> dict[str, str]:
+    """Return the headers that continue the current trace in a request to another system.
+
+    They are `traceparent`, `tracestate` and `baggage`, as far as the running code has them.
+    """
+    call = current()
+    metadata, tracer = call.metadata or _NO_METADATA, call.bindings.get(Tracer)
+    if call.span is not None and call.span.trace_id:
+        context = call.span.context
+    else:
+        context = SpanContext.parse(metadata.traceparent or "", metadata.tracestate)
+        if context is not None and tracer is not None:  # It stands for a span that is not recorded.
+            context = replace(context, span_id=tracer.unsampled().span_id, sampled=False)
+    headers = {} if context is None else {"traceparent": context.traceparent, "tracestate": context.state}
+    return {name: text for name, text in {**headers, "baggage": baggage_of(call)}.items() if text}
 
 
 @contextmanager

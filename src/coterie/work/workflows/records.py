@@ -179,6 +179,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Who started it, unless that was the app itself."""
     trace: tuple[str, str, str] | None = None
     """The `traceparent`, `tracestate` and request id of whatever started it."""
+    baggage: str | None = None
+    """The W3C baggage of whatever started it."""
     seen: str = ""
     """The causal context when it started, began its last turn, or ended."""
     due: float = 0.0

@@ -37,6 +37,7 @@ from ...kernel.clock import ClusterClock
 from ...kernel.executions import PLAIN
 from ...kernel.membership import Member, MembershipBlock, MemberState
 from ...kernel.questions import Question
+from ...kernel.telemetry.baggage import baggage_of
 from ...ports import Entropy, Store
 from ...ports.background import Background, backoff_s, wait_at_most
 from ...ports.codec import EncryptionKeys
@@ -241,7 +242,8 @@ class Runs:
             attributes=options.attributes,
             principal=_caller(),
             seen=save_session(),
-            trace=starting(self.operations.tracer, CURRENT.get(None), workflow.name, id_),
+            baggage=None if (call := CURRENT.get(None)) is None else baggage_of(call),
+            trace=starting(self.operations.tracer, call, workflow.name, id_),
         )
 
     def _claimed_at_start(self, head: Head) -> Head:

@@ -16,6 +16,13 @@ def _attributes(workflow: str, id_: str) -> Attributes:
     return {"coterie.workflow.name": workflow, "coterie.workflow.id": id_}
 
 
+def _metadata(head: Head) -> Metadata:
+    parent, state, request_id = (each or None for each in head.trace or ("", "", ""))
+    return Metadata(
+        parent, principal=head.principal, tracestate=state, request_id=request_id, baggage=head.baggage
+    )
+
+
 def starting(
     tracer: Tracer | None, call: Call | None, workflow: str, id_: str
 ) -> tuple[str, str, str] | None:
@@ -39,9 +46,8 @@ def playing(tracer: Tracer | None, head: Head) -> Span | None:
     """Start the span for the time that this node works on a run."""
     if tracer is None or not (head.trace or tracer.delegates):
         return None
-    traceparent, state, _ = head.trace or ("", "", "")
     span = tracer.resume(
-        f"workflow {head.workflow}", "consumer", _attributes(head.workflow, head.id), traceparent, state
+        f"workflow {head.workflow}", "consumer", _attributes(head.workflow, head.id), _metadata(head)
     )
     if span is not None:
         span.expected = (Left, Lost)
@@ -50,12 +56,7 @@ def playing(tracer: Tracer | None, head: Head) -> Span | None:
 
 def stepping(run: Span | None, head: Head, name: str, attempt: int) -> tuple[Span | None, Metadata | None]:
     """Start the span for one attempt of a step. Return it, and the metadata of the step's calls."""
-    metadata = None if head.principal is None else Metadata(principal=head.principal)
-    if head.trace is not None:
-        parent, state, request_id = head.trace
-        metadata = Metadata(
-            parent, principal=head.principal, tracestate=state or None, request_id=request_id or None
-        )
+    metadata = _metadata(head) if head.trace or head.principal or head.baggage else None
     if run is None:
         return None, metadata
     span = run.child(f"step {name}", "internal", {"coterie.attempt": attempt})

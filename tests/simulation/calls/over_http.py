@@ -1,0 +1,14 @@
+"""HTTP to a node of a `Cluster`, without sockets."""
+
+from __future__ import annotations
+
+import httpx
+
+from coterie.gateway import create_asgi
+from coterie.node import Node
+
+
+def http(node: Node) -> httpx.AsyncClient:
+    """Return a client of the node's gateway."""
+    transport = httpx.ASGITransport(create_asgi(node, runtime=node.runtime))
+    return httpx.AsyncClient(transport=transport, base_url="http://localhost")
