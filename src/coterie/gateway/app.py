@@ -14,6 +14,7 @@ from contextlib import suppress
 import msgspec
 
 from ..calls.services.spec import MethodSpec
+from ..calls.services.versions import refer_to_other_versions
 from ..errors import InvalidConfiguration, NotFound, Overloaded, RemoteError, TooLarge, most_similar
 from ..kernel import Runtime
 from ..kernel.telemetry import Counter, Family, Histogram, gauge
@@ -31,7 +32,7 @@ from .exchange import EDGE, JSON, TOPICS, Exchange, ResponseHeaders, WebSocketEx
 from .guard import RequestGuard
 from .operators import Console
 from .pages import Pages
-from .problems import PROBLEM_HEADERS, Problem, internal_problem, problem_of
+from .problems import PROBLEM_HEADERS, BadArguments, Problem, internal_problem, problem_of
 from .request import (
     Disconnected,
     Receive,
@@ -218,7 +219,7 @@ class Gateway:
                 timeout_s = min(timeout_s, exchange.expires - self._backend.clock.time())
         session = exchange.resume(self._sessions) if self._sessions else None
         body = await read_body(receive, headers, self._config.max_body_bytes)
-        given = arguments(method, headers, body)
+        given = await self._arguments(exchange, method, body)
         guard.called(timeout_s, watch_now=method.streaming)
         if method.streaming:
             self._access.watch_revocation(exchange, guard)
@@ -233,6 +234,13 @@ class Gateway:
         guard.answered()
         await exchange.respond(200, JSON, method.result.encode_json(result))
 
+    async def _arguments(self, exchange: Exchange, method: MethodSpec, body: bytes) -> object:
+        try:
+            return arguments(method, exchange.headers, body)
+        except BadArguments:
+            await refer_to_other_versions(self._runtime, exchange.path, body or b"{}")
+            raise
+
     def _open_console(self) -> Console:
         if self.console_off or self._runtime is None:
             raise NotFound("the console is off", hint=self.console_off)
@@ -246,6 +254,8 @@ class Gateway:
         if exchange.path not in OPEN_PATHS and (anonymous or exchange.path in self._pages):
             self._access.authorize(exchange, "view", "metrics" if exchange.path == "/metrics" else "pages")
         if exchange.path not in self._pages:
+            if exchange.method == "POST":
+                await refer_to_other_versions(self._runtime, exchange.path)
             if not self._access.may_browse(exchange):  # The hint would name methods.
                 raise NotFound("there is nothing at this path")
             raise self._no_such_path(exchange.path)

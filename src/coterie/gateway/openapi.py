@@ -9,7 +9,9 @@ from typing import Any, cast
 import msgspec
 
 from ..calls.resilience.keys import MAX_KEY
+from ..calls.services.outcomes import COME_BACK
 from ..calls.services.spec import MethodSpec, ParameterSpec
+from ..errors import CoterieError
 from ..ports.codec import encode_hook
 from ..ports.codec.schemas import REF, Schema, Schemas
 from .backend import Backend, DeclaredErrors
@@ -112,7 +114,8 @@ def _error_responses(errors: DeclaredErrors, *, secured: bool) -> dict[str, Any]
     declared: dict[int, list[str]] = {}
     for name, cls, status in errors.declared():
         doc = (cls.__doc__ or "").strip().partition("\n")[0]
-        declared.setdefault(status, []).append(f"`{name}`: {doc}" if doc else f"`{name}`")
+        answered = 502 if status in COME_BACK and not issubclass(cls, CoterieError) else status
+        declared.setdefault(answered, []).append(f"`{name}`: {doc}" if doc else f"`{name}`")
     for status, lines in declared.items():
         texts[status] = "\n\n".join([texts.get(status, _phrase(status)), *lines])
     content = {"application/problem+json": {"schema": {"$ref": REF.format(name="Problem")}}}

@@ -22,10 +22,12 @@ from ..errors import (
     DeadlineExceeded,
     InvalidArgument,
     NotFound,
+    Outcome,
     Overloaded,
     PermissionDenied,
 )
 from ..kernel import Runtime
+from ..kernel.executions import OUTAGES
 from ..kernel.questions import TIMEOUT_S
 from ..ports.context import CURRENT, Call
 from ..security.audit import AuditLog
@@ -150,12 +152,16 @@ class Console:
         unblocks = endpoint.function is heal  # A paused node may block the engine, and with it the log.
         if not unblocks:
             await self._audit(endpoint, arguments, who, reason)
+        action = self._start(endpoint, arguments, self._config.max_timeout_s)
         try:
-            result = await asyncio.shield(self._start(endpoint, arguments, self._config.max_timeout_s))
+            result = await asyncio.shield(action)
+            if unblocks:
+                await self._audit(endpoint, arguments, who, reason)
+        except OUTAGES as error:
+            error.outcome = Outcome.UNKNOWN  # Only one of its steps is known to have had no effect.
+            raise
         finally:
             self._shared.clear()
-        if unblocks:
-            await self._audit(endpoint, arguments, who, reason)
         return {"message": endpoint.report(arguments, result), "result": result}
 
     async def _query(self, endpoint: Endpoint, arguments: dict[str, Any], who: str) -> object:

@@ -14,6 +14,7 @@ from typing import ClassVar
 
 import msgspec
 
+from ..calls.services.outcomes import COME_BACK
 from ..calls.services.spec import MethodSpec
 from ..errors import (
     Cancelled,
@@ -140,7 +141,7 @@ def problem_of(error: BaseException, declared: DeclaredErrors) -> tuple[Problem,
     found = declared.find(error)
     if found is not None:
         name, status = found
-        return _declared_problem(error, name, status), []
+        return _for_proxies(_declared_problem(error, name, status), error)
     if not isinstance(error, CoterieError):
         return None
     nearest = next((cls for cls in type(error).__mro__ if cls in STATUSES), None)
@@ -149,9 +150,7 @@ def problem_of(error: BaseException, declared: DeclaredErrors) -> tuple[Problem,
 
 def coterie_problem(error: CoterieError, status: int) -> tuple[Problem, Headers]:
     """Return what a client is told of an error of Coterie, and headers for the response."""
-    if status == 503 and error.outcome is Outcome.UNKNOWN:  # After a 503, a proxy may repeat the request.
-        status = 502
-    return _problem(error, status, error.code), _retry_after(error) if status in {429, 503} else []
+    return _for_proxies(_problem(error, status, error.code), error)
 
 
 def http_problem(error: HttpError) -> Problem:
@@ -160,10 +159,15 @@ def http_problem(error: HttpError) -> Problem:
     return _problem(error, error.status, phrase.lower().replace(" ", "_").replace("-", "_"))
 
 
-def _retry_after(error: CoterieError) -> Headers:
+def _for_proxies(problem: Problem, error: BaseException) -> tuple[Problem, Headers]:
+    """Return a response that invites a proxy to repeat the call only if that has had no effect."""
+    if problem.status not in COME_BACK:
+        return problem, []
+    if not isinstance(error, CoterieError) or error.outcome is Outcome.UNKNOWN:
+        return msgspec.structs.replace(problem, status=502), []
     # The header has whole seconds. They are rounded up: a client that comes too early is refused again.
     seconds = _RETRY_AFTER_S if error.retry_after_s is None else max(1, math.ceil(error.retry_after_s))
-    return [(b"retry-after", b"%d" % min(seconds, 86400))]
+    return problem, [(b"retry-after", b"%d" % min(seconds, 86400))]
 
 
 def internal_problem(identifier: str) -> Problem:

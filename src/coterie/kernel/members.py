@@ -32,6 +32,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     http: str = ""
     """The base URL of its HTTP gateway, or empty."""
     services: tuple[str, ...] = ()
+    methods: int = 0
+    """A fingerprint of the methods of its services, and of their parameters."""
     workflows: tuple[str, ...] = ()
     """Each version by itself: `checkout` and `checkout@2`."""
     subscriptions: tuple[str, ...] = ()

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from ..calls.services import ServiceDeclarations
+from ..calls.services.outcomes import correct_outcome
 from ..gateway import Gateway, GatewayConfig, create_asgi
 from ..gateway.problems import PROBLEM_HEADERS, problem_of
 from ..gateway.sessions import resume_session
@@ -93,7 +94,7 @@ class MountedNode:
                 if self._gateway is None:
                     await self._start()
                 call = self._call
-            token = CURRENT.set(call)
+            token = CURRENT.set(msgspec.structs.replace(call, acted=False, changing=0))
             try:
                 await self._run(app, scope, receive, send)
             finally:
@@ -116,6 +117,7 @@ class MountedNode:
                 CURRENT.set(msgspec.structs.replace(CURRENT.get(), session=session))
             await app(scope, receive, sending)
         except Exception as error:
+            correct_outcome(error, self._app.errors, CURRENT.get())
             found = None if begun else problem_of(error, self._app.errors)
             if found is None:
                 raise

@@ -9,10 +9,11 @@ import httpx
 import pytest
 from admin_sample import Api, app, serving, stock
 
+from coterie import Overloaded
 from coterie.gateway.admin.registry import endpoints
 from coterie.node import Node, NodeConfig
 from coterie.ports.context import Principal
-from coterie.ports.store import Commit, Put
+from coterie.ports.store import Commit, Put, Store
 from coterie.security.api_keys import ApiKeys
 from coterie.security.audit import AuditLog
 
@@ -141,3 +142,19 @@ async def test_the_files_need_no_login_and_no_other_file_is_served() -> None:
         assert again.status_code == 304
         assert (await api.http.get("/console/..%2Fadmin.py")).status_code == 404
         assert (await api.post("about")).status_code == 401
+
+
+async def test_an_action_that_fails_midway_invites_no_repetition(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with serving(console=True) as (node, api):
+        store = node.runtime.ports.store
+        commit = type(store).commit
+
+        async def refusing(self: Store, given: Commit) -> int:
+            if any("stock" in put.key for put in given.puts):
+                raise Overloaded("the engine is busy")
+            return await commit(self, given)
+
+        monkeypatch.setattr(type(store), "commit", refusing)
+        reply = await api.post("put_entry", **WRITE)
+    assert (reply.status_code, reply.json()["outcome"]) == (502, "unknown")
+    assert "retry-after" not in reply.headers

@@ -33,6 +33,7 @@ from .policies import Policies
 from .replies import Replies, is_retained
 from .routing import Router
 from .spec import MethodSpec, ServiceSpec
+from .versions import offer_methods
 
 __all__ = ["BREAKERS", "PolicyMetrics", "ServiceBlock"]
 
@@ -187,6 +188,7 @@ class ServiceBlock(Block):
         self._listener = await runtime.ports.wire.listen(runtime.config.listen, handlers)
         runtime.address = advertised(self._listener.address, runtime.config.advertise)
         runtime.services = tuple(sorted(services))
+        offer_methods(runtime, services)
 
     async def _instance(self, spec: ServiceSpec) -> object:
         instance: object = spec.cls()

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable
+from traceback import walk_tb
 from typing import Any
 
-from ...errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
+from ...errors import CoterieError, DeadlineExceeded, NotRunning, Outcome, Parked, Unavailable
 from ...kernel.executions import OUTAGES
 from ...kernel.telemetry.logs import mark_logged
 from ...ports.context import CURRENT, Call
@@ -17,6 +18,7 @@ from .registry import ErrorRegistry
 from .spec import MethodSpec
 
 __all__ = [
+    "COME_BACK",
     "Redirect",
     "StreamCutoff",
     "came_through_a_handle",
@@ -27,6 +29,9 @@ __all__ = [
 
 _log = logging.getLogger("coterie.services")
 _OURS = __name__.partition(".")[0] + "."
+
+COME_BACK = frozenset({408, 421, 425, 429, 503})
+"""The statuses of HTTP after which proxies, browsers and libraries repeat a request by themselves."""
 
 
 class Redirect(Unavailable):
@@ -76,13 +81,24 @@ def correct_outcome(error: Exception, errors: ErrorRegistry, call: Call) -> None
 
     An error of a map or of another service says `not_applied` if that one operation had no effect. If a
     method lets such an error through, the method may have changed something before. A method that knows
-    better raises an error of its own `from` that one. A declared error keeps its outcome.
+    better raises an error of its own `from` that one. A declared error keeps its outcome, unless its status
+    would let a proxy repeat the call.
     """
-    if not isinstance(error, CoterieError) or error.outcome is Outcome.UNKNOWN or errors.find(error):
+    if not isinstance(error, CoterieError) or error.outcome is Outcome.UNKNOWN:
         return
-    is_bare_outage = isinstance(error, OUTAGES) and error.__cause__ is None  # It would be retried, or hidden.
-    if call.acted and (is_bare_outage or came_through_a_handle(error)):
+    declared = errors.find(error)
+    if not (call.acted or call.changing) or (declared and declared[1] not in COME_BACK):
+        return
+    is_retried = declared or isinstance(error, (*OUTAGES, NotRunning, Parked))  # By clients, or by proxies.
+    if (is_retried and error.__cause__ is None) or came_through_a_handle(error) or _is_from_outside(error):
         error.outcome = Outcome.UNKNOWN
+
+
+def _is_from_outside(error: BaseException) -> bool:
+    """Return whether `error` has not passed through the method, as when its reply could not be stored."""
+    return all(
+        frame.f_globals.get("__name__", "").startswith(_OURS) for frame, _ in walk_tb(error.__traceback__)
+    )
 
 
 def log_undeclared(error: BaseException, errors: ErrorRegistry, target: str, call: Call) -> None:

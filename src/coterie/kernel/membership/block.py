@@ -38,6 +38,8 @@ class MembershipBlock(Block):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self.followers: list[Callable[[Event], None]] = []
+        self.methods: int = 0
+        """What this node tells the others as `Member.methods`."""
         self.membership: Membership = Membership(
             runtime.ports.store,
             f"{runtime.app.name}/member/",
@@ -94,6 +96,7 @@ class MembershipBlock(Block):
             address=runtime.address,
             http=runtime.http_address,
             services=runtime.services,
+            methods=self.methods,
             workflows=runtime.workflows,
             subscriptions=runtime.subscriptions,
             schemas=tuple(runtime.schemas.items()),

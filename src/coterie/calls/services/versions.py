@@ -1,0 +1,65 @@
+"""Whether a node of another version could answer a call over HTTP that this one cannot read."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+
+from ...errors import InvalidArgument, Outcome, Unavailable
+from ...kernel import Runtime
+from ...kernel.members import MemberState
+from ...kernel.membership import MembershipBlock
+from ...kernel.questions import Question
+from ...ports.codec.descriptions import fingerprint
+from .spec import ServiceSpec
+
+__all__ = ["offer_methods", "refer_to_other_versions"]
+
+_READS = Question[tuple[str, bytes | None], bool]("reads")
+"""Whether a node has the method with a path such as `/Shop/buy`, and can read these arguments in JSON."""
+
+
+def offer_methods(runtime: Runtime, services: Mapping[str, ServiceSpec]) -> None:
+    """Let other nodes see whether this one has other methods than they have, and ask it about them."""
+    methods = {
+        f"/{service.name}/{method.name}": method.arguments_json
+        for service in services.values()
+        for method in service.methods.values()
+    }
+
+    def reads(call: tuple[str, bytes | None]) -> bool:
+        path, body = call
+        try:
+            if path in methods and body is not None:
+                methods[path].decode_json(body)
+        except (InvalidArgument, ValueError, RecursionError):
+            return False
+        return path in methods
+
+    _READS.answer(runtime, reads)
+    described = sorted((path, fingerprint(arguments.info)) for path, arguments in methods.items())
+    runtime.block(MembershipBlock).methods = zlib.crc32(repr(described).encode())
+
+
+async def refer_to_other_versions(runtime: Runtime | None, path: str, body: bytes | None = None) -> None:
+    """Raise `Unavailable`, not applied, if another version of this program could answer the call.
+
+    It asks one node of each other version, so usually none. Nodes that share no service with this one run
+    another part of the app, and a client that tries again would not reach them.
+    """
+    if runtime is None:
+        return
+    membership = runtime.block(MembershipBlock)
+    versions = {
+        member.methods: member
+        for member in membership.members
+        if member.state is MemberState.SERVING
+        and member.methods != membership.methods
+        and not set(member.services).isdisjoint(runtime.services)
+    }
+    if any((await _READS.ask_all(runtime, (path, body), members=versions.values())).answered.values()):
+        raise Unavailable(
+            f"this node cannot read this call of {path}, but nodes of another version can",
+            hint="try again, so that it reaches one of those",
+            outcome=Outcome.NOT_APPLIED,
+        )
