@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from itertools import dropwhile, takewhile
+from itertools import dropwhile, islice, takewhile
 from traceback import walk_stack
-from types import CodeType, FrameType, FunctionType, MethodType
+from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, TypeGuard
 
 from ...errors import InvalidArgument
@@ -33,6 +33,7 @@ __all__ = ["Captures", "words_of"]
 _GLANCE = 32
 """How many items from each end of a collection show whether it has changed."""
 _CONSTANTS = {"LOAD_CONST", "LOAD_SMALL_INT", "RETURN_CONST"}
+_MAX_HANDLERS = 200
 _RECENT = 4
 """So many objects are remembered although no function has changed them, since a digest takes time."""
 
@@ -58,6 +59,7 @@ class Captures:
         self._lasting: dict[int, object] = {}
         self._given = lasting
         self._modules: dict[int, Mapping[str, object]] = {}
+        self._closures: set[FunctionType] = set()
         self._recent: deque[_Object] = deque()
         self._opaque: dict[tuple[object, bytes], list[_Object]] = {}
 
@@ -126,12 +128,14 @@ class Captures:
 
     def _note_lasting(self, values: Iterable[object]) -> None:
         for value in values:
-            is_new, self._lasting[id(value)] = id(value) not in self._lasting, value
-            if type(value) is not FunctionType:
-                with suppress(Exception):  # A global may be a proxy for something that is not there.
-                    self._lasting.update({id(each): each for each in vars(value).values()})
-            elif is_new:
-                self._note_lasting(_closure_of(value).values())
+            self._lasting[id(value)] = value
+            with suppress(Exception):  # A global may be a proxy for something that is not there.
+                attributes = [*getattr(value, "__dict__", {}).values()]
+                self._lasting.update({id(each): each for each in attributes})
+                for function in () if type(value) is ModuleType else _closures_in([value, *attributes]):
+                    if function not in self._closures:
+                        self._closures.add(function)
+                        self._note_lasting(_closure_of(function).values())
 
     def _digest(self, value: Any, used: list[_Object], within: tuple[object, ...]) -> bytes:
         if (identity := getattr(type(value), "__coterie_identity__", None)) is not None:
@@ -188,6 +192,13 @@ def _closure_of(function: FunctionType) -> dict[str, object]:
         with suppress(ValueError):  # The variable has no value yet.
             values[name] = cell.cell_contents
     return {name: values[name] for name in _in_order_of_use(function.__code__) if name in values}
+
+
+def _closures_in(values: list[Any]) -> list[FunctionType]:
+    """Return the closures among `values` and their first items, such as those of a table of handlers."""
+    tables = [each.values() if type(each) is dict else each for each in values if type(each) in {dict, list}]
+    items = (*values, *(item for table in tables for item in islice(table, _MAX_HANDLERS)))
+    return [each for each in items if type(each) is FunctionType and each.__closure__]
 
 
 def _is_singleton(value: Any) -> TypeGuard[Callable[[], object]]:
