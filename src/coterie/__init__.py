@@ -39,7 +39,7 @@ from .errors import (
     TimedOut,
     Unavailable,
 )
-from .events import Event, Sliding, Topic, Tumbling
+from .events import Event, Hopping, Latest, SessionWindow, Sliding, Topic, Tumbling
 from .kernel.executions import once
 from .kernel.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
 from .kernel.secrets import Secret
@@ -106,11 +106,13 @@ __all__ = [
     "Handle",
     "Hedge",
     "HeuristicOutcome",
+    "Hopping",
     "Index",
     "InvalidArgument",
     "Item",
     "JobPolicy",
     "KeyReused",
+    "Latest",
     "Lease",
     "LeaseLost",
     "MapCache",
@@ -140,6 +142,7 @@ __all__ = [
     "RunStatus",
     "Secret",
     "Session",
+    "SessionWindow",
     "Signal",
     "Sliding",
     "SqlConnection",

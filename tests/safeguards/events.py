@@ -11,13 +11,25 @@ import pytest
 from msgspec.structs import replace
 
 from coterie import Conflict, CoterieError, Transaction, Unavailable
-from coterie.events import TopicBlock, View, block, checkpoints, delegation, outbox, progress, reading, relay
+from coterie.events import (
+    TopicBlock,
+    View,
+    block,
+    checkpoints,
+    delegation,
+    fetching,
+    outbox,
+    progress,
+    reading,
+    relay,
+)
 from coterie.events.checkpoints import Checkpoint
 from coterie.events.consumer import _Dispatcher
 from coterie.events.progress import Cursor, Lane, Progress
 from coterie.events.publishing import Publisher
 from coterie.events.sharing import SharedCommits
 from coterie.events.views.coordinator import Coordinator
+from coterie.events.views.operators import Operator
 from coterie.events.views.tables import CONTROL
 from coterie.events.views.windows import Activity, Window
 from coterie.kernel import Attempts, Journal
@@ -398,7 +410,32 @@ def hide_evictions(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(reading._Cache, "add", add_and_hide)
 
 
+@safeguard("events: looking into the outbox")
+def overtake_the_outbox(patch: pytest.MonkeyPatch) -> None:
+    """An event goes straight to the Log although an earlier one of its key waits in the outbox."""
+    patch.setattr(outbox.Outbox, "is_clear", _always(True))
+
+
+@safeguard("events: waiting for the parent")
+def begin_new_partitions_at_once(patch: pytest.MonkeyPatch) -> None:
+    """The events in an added partition overtake those of their keys in its parent."""
+    patch.setattr(Publisher, "parent_of", _always(None))
+
+
+@safeguard("events: knowing the stream")
+def trust_offsets(patch: pytest.MonkeyPatch) -> None:
+    """A group applies its offsets to a partition that has been replaced."""
+    for module in (checkpoints, fetching):
+        patch.setattr(module, "replaced_from", _always(None))
+
+
 # Views.
+
+
+@safeguard("views: an input that is ahead waits")
+def never_wait(patch: pytest.MonkeyPatch) -> None:
+    """A backlog fills the buffers."""
+    patch.setattr(Operator, "is_ahead", lambda *_: False)
 
 
 @safeguard("views: a standby stays behind")
@@ -454,8 +491,8 @@ def forget_closed_windows(patch: pytest.MonkeyPatch) -> None:
     """Each version closes each window."""
     fire = Coordinator._fire
 
-    async def fire_and_forget(coordinator: Coordinator, txn: Transaction, timers: Sequence[str]) -> bool:
-        fired = await fire(coordinator, txn, timers)
+    async def fire_and_forget(coordinator: Coordinator, txn: Transaction, *given: Any, **named: bool) -> bool:
+        fired = await fire(coordinator, txn, *given, **named)
         txn.delete(coordinator._tables.fired, CONTROL)
         return fired
 
@@ -468,7 +505,7 @@ def follow_the_fastest_partition(patch: pytest.MonkeyPatch) -> None:
     watermark = Window.watermark
 
     def of_the_fastest(window: Window, partitions: Sequence[Activity]) -> float:
-        return watermark(window, [max(partitions, key=lambda each: each.newest)])
+        return watermark(window, [max(partitions, key=lambda each: each.position.newest)])
 
     patch.setattr(Window, "watermark", of_the_fastest)
 

@@ -9,17 +9,19 @@ from .events import Event
 from .formats import CloudEvents, Format, Json, Raw
 from .schema_formats import Avro, Protobuf
 from .topic import Subscription, Topic
-from .views import Join, Sliding, Tumbling, View, ViewStatus
+from .views import Hopping, Latest, SessionWindow, Sliding, Tumbling, View, ViewStatus
 
 __all__ = [
     "Avro",
     "CloudEvents",
     "Event",
     "Format",
-    "Join",
+    "Hopping",
     "Json",
+    "Latest",
     "Protobuf",
     "Raw",
+    "SessionWindow",
     "Sliding",
     "Subscription",
     "Topic",

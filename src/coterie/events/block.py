@@ -8,9 +8,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from ..errors import Unavailable, Unsupported
-from ..kernel import Block, Declarations, NodeConfig, Requirement, Runtime, read_all
-from ..kernel.partitions.groups import Groups, Ownership, Unit, Worker, read_plan
+from ..errors import Unsupported
+from ..kernel import Block, Declarations, NodeConfig, Requirement, Runtime
+from ..kernel.partitions.groups import Groups, Ownership, Unit, Worker
 from ..kernel.telemetry import Counter, Family, Key, Meter, Reading, gauge
 from ..ports import Queue
 from ..ports.background import Background
@@ -30,7 +30,7 @@ from .publishing import IDS_S, Publisher
 from .queues import Inbox, sending_topic
 from .relay import Relay, sweep
 from .topic import Subscription, Topic
-from .views import View, coordinator_unit
+from .views import View, check_version, coordinator_unit
 
 __all__ = ["TopicBlock"]
 
@@ -55,8 +55,7 @@ def _external(
 
 def _unit(name: str, topic: Topic[Any], work: Callable[[Ownership], Worker], **options: Any) -> Unit:
     """Return a unit with the partitions of `topic`."""
-    growing = (lambda: topic.partitions) if topic.at else None
-    return Unit(name, topic.partitions, work, growing=growing, **options)
+    return Unit(name, topic.partitions, work, growing=lambda: topic.partitions, **options)
 
 
 class TopicBlock(Block):
@@ -69,7 +68,6 @@ class TopicBlock(Block):
         self._keys = Keys(runtime.app.name)
         self._publishers: dict[Topic[Any], Publisher] = {}
         self._native: dict[Subscription[Any], NativeGroup] = {}
-        self._log_clock = LogClock(runtime)
         self._groups: Groups | None = None
         self._lag: LagMetrics | None = None
         self._background = Background(runtime.ports.entropy.random)
@@ -114,8 +112,9 @@ class TopicBlock(Block):
                 for event in ("dead", "lost"):  # From 0, so that an alert sees the first one.
                     self._events.add((subscription.name, event), 0)
             self._native = {each: NativeGroup(runtime, each) for each in subscriptions if each.native}
+            log_clock = LogClock(runtime, runtime.ports.log)
             units = [
-                *(_unit(f"{RELAY}/{each.name}", each, partial(self._relay, each)) for each in topics),
+                *(self._relays(each, log_clock) for each in topics),
                 *(
                     _unit(
                         each.name,
@@ -136,17 +135,6 @@ class TopicBlock(Block):
             for subscription in subscriptions:
                 if subscription.delegates:
                     assist(runtime, Handler(runtime, subscription, self._events))
-        else:
-            await self._compare_partitions()
-
-    async def _compare_partitions(self) -> None:
-        """Tell the publishers of a caller how many partitions the nodes use."""
-        prefix = f"{self._keys.plans}{RELAY}/"
-        with suppress(Unavailable):  # The caller may never publish.
-            plans = {entry.key: entry.value for entry in await read_all(self.runtime.ports.store, prefix)}
-            for topic, publisher in self._publishers.items():
-                if plan := plans.get(prefix + topic.name):
-                    publisher.expect(len(read_plan(plan)))
 
     def _inboxes(self, topics: Iterable[Topic[Any]]) -> Iterable[Unit]:
         """Yield an inbox for each of these topics that has a subscriber. The others only send."""
@@ -160,8 +148,12 @@ class TopicBlock(Block):
                     partial(Inbox, self.runtime, publisher=self._publishers[topic], groups=groups),
                 )
 
-    def _relay(self, topic: Topic[Any], owner: Ownership) -> Worker:
-        return Relay(self.runtime, owner, topic, self._publishers[topic], self._log_clock)
+    def _relays(self, topic: Topic[Any], log_clock: LogClock) -> Unit:
+        publisher = self._publishers[topic]
+        relay = partial(Relay, self.runtime, topic=topic, publisher=publisher, log_clock=log_clock)
+        return Unit(
+            f"{RELAY}/{topic.name}", topic.partitions, relay, growing=lambda: publisher.routing.layout.base
+        )
 
     def _consume(self, subscription: Subscription[Any], owner: Ownership) -> Worker:
         handler = Handler(self.runtime, subscription, self._events)
@@ -174,8 +166,19 @@ class TopicBlock(Block):
 
     async def prepare(self) -> None:
         # Before the node joins: one that cannot start must not be given partitions.
+        await self.runtime.with_engine(self._prepare)
+
+    async def _prepare(self) -> None:
+        runtime = self.runtime
         for publisher in self._publishers.values():
-            await self.runtime.with_engine(publisher.create)
+            await publisher.create()
+        for view in runtime.app.declared(View).values():
+            await check_version(runtime, view)
+        for topic, publisher in self._publishers.items():
+            if publisher.routing.layout.partitions < topic.declared_partitions:
+                await publisher.create(grow=True)
+        for each in runtime.app.declared(Subscription).values():
+            await self._publishers[each.topic].fix_start(each.name, each.start)
 
     async def run(self) -> None:
         if self._groups is not None:

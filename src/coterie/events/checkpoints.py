@@ -26,7 +26,7 @@ from ..ports.store import Commit, Put
 from .events import encode, journal_of
 from .keys import Keys
 from .parked import PARKED, REPLAY, ParkedJournal
-from .positions import start_of
+from .positions import replaced_from, start_of
 from .progress import MAX_EVENTS, Cursor, Progress, read_cursor
 from .publishing import Publisher
 from .restored import forget_lost, offsets_of
@@ -119,23 +119,25 @@ class Checkpoint:
         """
         subscription, where = self._subscription, (publisher.name, self._owner.partition)
         entry = await self._store.get(self._key)
-        if entry is None:  # Decided once: "latest" would skip events if each owner asked again.
-            cursor = Cursor(await start_of(publisher.log, *where, subscription.start))
-        else:
-            cursor = self._saved = read_cursor(entry.value)
+        cursor = self._saved = None if entry is None else read_cursor(entry.value)
+        if cursor is None or not cursor.has_run:
+            await publisher.wait_for_parent(subscription.name, where[1])
+        cursor = cursor or Cursor(await start_of(publisher.log, *where, "earliest"))
         if cursor.rewound is not None:
             cursor = await forget_lost(self.journal, self._owner, cursor, cursor.rewound)
         handled = await self._handled()
         end = (await publisher.log.bounds(*where)).next
-        if max(cursor.position, max(handled, default=-1) + 1) > end:
+        new = await replaced_from(publisher.log, *where, cursor.marks)
+        if new is not None or max(cursor.position, max(handled, default=-1) + 1) > end:
+            new = end if new is None else new
             _log.error(
-                "%s: partition %d ends at offset %d, and the group has handled more. The topic has lost "
-                "events, or an older copy was restored. The group continues at its end",
-                subscription.name, where[1], end,
+                "%s: partition %d no longer has the events that the group has handled. It was created again, "
+                "or an older copy was restored. The group continues with the first new event, at offset %d",
+                subscription.name, where[1], new,
             )  # fmt: skip
-            cursor = await forget_lost(self.journal, self._owner, cursor, end)
+            cursor = await forget_lost(self.journal, self._owner, cursor, new)
             handled = await self._handled()
-        if entry is not None and cursor.committed < end:
+        if self._saved is not None and self._saved.has_run and cursor.committed < end:
             deaths, at = cursor.deaths
             self._deaths = (first + (deaths if at == cursor.committed else 0), cursor.committed)
             self.suspects_below = min(end, cursor.position + MAX_EVENTS) if self._deaths[0] >= SUSPECT else 0
@@ -212,7 +214,7 @@ class Checkpoint:
         )
 
     async def _write(self, cursor: Cursor) -> None:
-        if (cursor := replace(cursor, deaths=self._deaths)) != self._saved:
+        if (cursor := replace(cursor, deaths=self._deaths, has_run=True)) != self._saved:
             self._saved = None  # The commit may take effect although it fails.
             await self._owner.commit(Commit((Put(self._key, encode(cursor)),)))
             self._saved = cursor

@@ -19,10 +19,9 @@ from typing import NoReturn
 import msgspec
 from msgspec.structs import astuple, replace
 
-from ..errors import Conflict, Diverged, Overloaded, Parked
+from ..errors import Conflict, Diverged, Overloaded, Parked, TooLarge
 from ..kernel import Runtime
-from ..kernel.commits import fitting
-from ..kernel.executions import MANY_OUTAGES, OUTAGES, SUSPECT, Again, Failed, Tries, patiently
+from ..kernel.executions import MANY_OUTAGES, OUTAGES, SUSPECT, Again, Failed, Tries, is_outage, patiently
 from ..kernel.partitions.groups import Ownership
 from ..kernel.telemetry.logs import unexpected
 from ..ports.background import Background
@@ -31,11 +30,10 @@ from .checkpoints import Checkpoint, EventExecution, done_step
 from .delegation import AssistantDied, delegate
 from .events import journal_of
 from .fetching import Fetcher
-from .handling import Handler, Undecodable
+from .handling import Handler, Shorter, Undecodable
 from .progress import Lane, Progress, events_of
 from .publishing import Publisher
 from .sharing import Rerun, SharedCommits
-from .topic import BATCH_KEYS
 
 __all__ = ["Consumer"]
 
@@ -51,6 +49,8 @@ _CANCEL_S = 0.25
 """How long a cancelled handler is waited for. One that lives longer cannot commit any more."""
 _HOLD_S = 300.0
 """How long an event waits that has diverged or killed its nodes, if it cannot become a dead letter."""
+_STEADY = 16
+"""After so many batches of the size that a handler has asked for, it gets a larger one."""
 _HERE = ""
 """In place of an assistant's address: this node."""
 
@@ -74,6 +74,7 @@ class Consumer:
     async def run(self) -> None:
         """Handle events until cancelled. After an error, the next call starts from what the Store has."""
         await self._owner.settle()
+        await self._publisher.routing.current()  # Another node may have added the partition.
         checkpoint = Checkpoint(self._runtime, self._owner, self._handler.subscription)
         progress, still_open = await checkpoint.load(self._publisher, first=not self._has_loaded)
         self._has_loaded = True
@@ -98,6 +99,10 @@ class Consumer:
         self._finishing = True
         if self._dispatcher is not None:
             await self._dispatcher.finish(within_s)
+
+
+def _is_passing(error: BaseException) -> bool:
+    return is_outage(error) or type(error) is Conflict
 
 
 class _Worker(msgspec.Struct, eq=False):
@@ -146,8 +151,8 @@ class _Dispatcher:
         self._random = runtime.ports.entropy.random
         self._subscription = subscription
         self._most = subscription.most
-        if subscription.keys_each:
-            self._most = fitting(runtime.ports.store, each=subscription.keys_each, reserve=BATCH_KEYS)
+        self._fits = 0
+        """How many batches in a row the handler has taken whole."""
         self._checkpoint = checkpoint
         self._commits = subscription.transaction is not None
         self._shared: SharedCommits | None = None
@@ -172,6 +177,7 @@ class _Dispatcher:
         tasks = {
             "reading": self.fetcher.follow,
             "rereading": self.fetcher.resume,
+            "verifying": self.fetcher.keep_verifying,
             "saving": self._keep_saving,
         }
         if self._shared is not None:
@@ -360,6 +366,9 @@ class _Dispatcher:
         finally:
             self._handler.meter.ended(self._monotonic() - began)
         self._done(batch)
+        self._fits += 1
+        if self._fits > _STEADY:
+            self._most = min(self._subscription.most, 2 * self._most)
 
     async def _keep_together(self, lanes: Mapping[Lane, int]) -> None:
         """Before the first effect of a batch, let the cursor say which events it has."""
@@ -431,7 +440,14 @@ class _Dispatcher:
         if await self._checkpoint.resolve(events, error):
             self._done(lanes)
             return
-        if rerun:
+        if len(events) > 1 and self._subscription.gives == "stretch" and not _is_passing(error):
+            shorter = (
+                error
+                if isinstance(error, Shorter)
+                else Shorter(len(events) // 2, is_usual=type(error) is TooLarge)
+            )
+            self._most, self._fits, rerun = shorter.events, 0 if shorter.is_usual else _STEADY, True
+        if rerun or isinstance(error, Shorter):
             self._release(lanes)
             return
         self.progress.begun.add(events[-1].offset)
@@ -464,7 +480,7 @@ class _Dispatcher:
         await patiently(partial(self._checkpoint.write, self.progress), self._random)
 
     async def _judge(self, lane: Lane, scope: EventExecution, error: BaseException) -> Again | Failed:
-        if type(error) is Conflict and self._subscription.gives == "events":
+        if type(error) is Conflict and self._subscription.gives == "stretch":
             error = Overloaded(error.message)  # A view must not lose an event to contention.
         policy = self._subscription.retry
         if len(scope.events) > 1 and lane.batch is None:  # Each event gets its own attempts.

@@ -14,23 +14,23 @@ from typing import Any
 
 import msgspec
 
-from ..errors import Conflict, TooLarge
+from ..errors import Conflict, NotFound, TooLarge
 from ..kernel import Runtime, read_all
 from ..kernel.commits import erase
 from ..ports.log import Bounds, Record, Stored
 from ..ports.store import ABSENT, Check, Commit, Put
 from .events import ID, JOURNAL, OMITTED, ONLY, header, number_of
-from .keys import Keys
+from .keys import RELAY, Keys
+from .letters import CALL, FAILURE
 from .parked import BATCH, PARKED, REPLAY
 from .publishing import Publisher
 from .reading import Position
 from .topic import Subscription, Topic
+from .views import View
 
 __all__ = ["DeadLetter", "DeadLetters", "expendable_below", "records_within"]
 
 _PAGE = 200
-_FAILURE = frozenset({"topic", "group", "partition", "offset", "attempts", "error", "trace"})
-"""The headers that follow the event's own, which may have the same names."""
 
 
 class DeadLetter(msgspec.Struct, frozen=True):
@@ -77,7 +77,7 @@ class DeadLetters:
             async for stored in records_within(publisher, partition, bounds):
                 facts = dict(stored.record.headers)
                 marker = _marker(prefix, stored)
-                ours = facts.keys() >= _FAILURE and facts["topic"] == self._topic.name
+                ours = facts.keys() >= {*FAILURE} and facts["topic"] == self._topic.name
                 if ours and marker not in resolved:
                     id_ = f"{facts['partition']}:{facts['offset']}"
                     yield DeadLetter(id_, facts["group"], stored, facts.get(JOURNAL, ""), marker)
@@ -93,17 +93,26 @@ class DeadLetters:
         record = letter.stored.record
         if header(record, OMITTED):
             raise TooLarge(f"the event {letter.id} is too large to replay", hint="drop its dead letter")
+        if name := header(record, CALL):
+            if (view := self._runtime.app.declared(View).get(name)) is None:
+                raise NotFound(
+                    f"the app no longer has the view {name!r}", hint=f"drop the letter {letter.id}"
+                )
+            return await self._resolve(letter, view.retried(record))
         own = record.headers[: max(at for at, (name, _) in enumerate(record.headers) if name == "topic")]
         id_ = dict(own).get(ID) or f"{self._topic.name}/{letter.id.replace(':', '/')}"
-        headers = (
-            *(each for each in own if each[0] != ID),
-            (ONLY, f"{letter.group}@{letter.journal}".removesuffix("@")),
-        )
+        headers = tuple(each for each in own if each[0] != ID)
+        if letter.group == RELAY:  # The broker has refused it, so no group has had it.
+            publisher = publisher.sender
+        else:
+            headers += ((ONLY, f"{letter.group}@{letter.journal}".removesuffix("@")),)
         if restart:
             with suppress(Conflict):  # It is resolved already.
                 await self._erase_journal(letter, (PARKED, REPLAY, BATCH), Check(letter.marker, ABSENT))
         where = letter.partition if letter.journal else None
-        put, partition = publisher.stage(Record(record.value, record.key, headers), id_=id_, partition=where)
+        put, partition = await publisher.stage(
+            Record(record.value, record.key, headers), id_=id_, partition=where
+        )
         done = await self._resolve(letter, put)
         publisher.wake(partition)
         return done
@@ -154,13 +163,19 @@ def _marker(prefix: str, letter: Stored) -> str:
 
 
 async def expendable_below(runtime: Runtime, topic: Topic[Any], partition: int, expired: Bounds) -> int:
-    """Return up to which offset retention may delete: it keeps open letters whose work is half done."""
-    if any(each.dead_letter is topic for each in runtime.app.declared(Subscription).values()):
+    """Return up to which offset retention may delete: it keeps open letters.
+
+    If the program handles the letters itself, it only keeps those that have work half done.
+    """
+    groups = runtime.app.declared(Subscription).values()
+    if topic.holds_dead_letters or any(each.dead_letter is topic for each in groups):
         prefix = Keys(runtime.app.name).resolved(topic.name, partition)
         publisher = runtime.bindings[Publisher, topic]
+        signs = (JOURNAL, CALL) if any(each.topic is topic for each in groups) else ("trace",)
         async with aclosing(records_within(publisher, partition, expired)) as letters:
             async for each in letters:
-                if header(each.record, JOURNAL) and not await runtime.ports.store.get(_marker(prefix, each)):
+                is_kept = any(header(each.record, name) for name in signs)
+                if is_kept and not await runtime.ports.store.get(_marker(prefix, each)):
                     return each.offset
     return expired.next
 

@@ -14,7 +14,7 @@ from ..ports.codec import EncryptionKeys
 from ..state.strong import StrongMap, Transaction
 from .formats import Format
 from .topic import Subscription, Topic
-from .views import Join, Sliding, Source, Tumbling, View, fold_over
+from .views import Hopping, Latest, SessionWindow, Sliding, Source, Tumbling, View, fold_over, join_over
 
 __all__ = ["TopicDeclarations"]
 
@@ -55,11 +55,13 @@ class TopicDeclarations(Declarations):
         subscribe: Who | None = None,
         encrypt: EncryptionKeys | None = None,
         per_tenant: bool = False,
+        wait_for_groups: bool = False,
     ) -> Topic[E]:
         """Declare a topic of events of type `tp`, which are kept for `retention_s`.
 
         Events with the same `key` are handled in the order in which they were published. Up to `partitions`
-        nodes share the work of a group. That number cannot be changed later.
+        nodes share the work of a group. A later version of the program may raise that number.
+        With `wait_for_groups`, an event is kept for longer if a group has yet to handle it.
 
         With `at`, the topic belongs to programs that know nothing of Coterie: `kafka://host:9092/clicks`, or
         `nats://host:4222/shop.clicks`. Then its owner decides on partitions and retention, and events are
@@ -81,6 +83,7 @@ class TopicDeclarations(Declarations):
             format=format,
             encrypt=encrypt,
             per_tenant=per_tenant,
+            wait_for_groups=wait_for_groups,
         )
         for other in self.topics.values():
             if other.dead_letters.name == name or other.name == topic.dead_letters.name:
@@ -101,19 +104,21 @@ class TopicDeclarations(Declarations):
         fold: Callable[[V, E], V],
         initial: V,
         key: Callable[[E], str] | None = None,
-        window: Tumbling | Sliding | None = None,
+        window: Tumbling | Hopping | Sliding | SessionWindow | None = None,
         at: Callable[[E], datetime] | None = None,
         then: Callable[[Transaction, str, V], Awaitable[None] | None] | None = None,
         version: int = 1,
+        partial_rebuild: bool = False,
     ) -> View:
         """Keep the `fold` of each key's events in the map `into`. Each event counts exactly once.
 
         `key` defaults to the topic's key. A `window` goes by the time that `at` returns, or else by the time
-        of publishing. `then(txn, key, value)` commits together with each new value; with a `Tumbling` window,
-        once when the window closes. An event that is late, or for which a function raises, is dead-lettered.
+        of publishing. `then(txn, key, value)` commits together with each new value; with a window that is not
+        `Sliding`, once when that closes. What is late, or makes a function raise, becomes a dead letter.
 
-        Raise `version` whenever the computation changes. The nodes then rebuild the view from the events that
-        the topic still keeps, and replace the map's values once they have caught up.
+        Raise `version` whenever the computation changes. The nodes then rebuild the view from the topic, and
+        replace the map's values once they have caught up. If retention has deleted events that the results
+        depend on, they refuse to start, unless `partial_rebuild` allows that.
 
         Raises `InvalidConfiguration` if there is no key, or if the map already has a view, and
         `InvalidArgument` if `initial` is not of the map's type.
@@ -121,7 +126,7 @@ class TopicDeclarations(Declarations):
         _check_viewable(topic, into)
         sources = [Source(topic, key, at)]
         operator = fold_over(window)(sources, into, fold, into.encode(initial), then, window)
-        return self._declare_view(View(into.name, operator, into, version))
+        return self._declare_view(View(into.name, operator, into, version, partial_rebuild=partial_rebuild))
 
     def join(
         self,
@@ -129,7 +134,7 @@ class TopicDeclarations(Declarations):
         left: Topic[E],
         right: Topic[F],
         *,
-        window: Sliding,
+        window: Sliding | Latest,
         then: Callable[[Transaction, E, F], Awaitable[None] | None],
         unmatched: Callable[[Transaction, E], Awaitable[None] | None] | None = None,
         left_key: Callable[[E], str] | None = None,
@@ -137,15 +142,20 @@ class TopicDeclarations(Declarations):
         left_at: Callable[[E], datetime] | None = None,
         right_at: Callable[[F], datetime] | None = None,
         version: int = 1,
+        partial_rebuild: bool = False,
     ) -> View:
         """Call `then(txn, left, right)` for any two events with the same key less than a `window` apart.
 
+        With `Latest()`, `right` is a table: each left event is paired with the latest right one of its key,
+        as of its own time. The right event `None` deletes a key.
+
         `unmatched(txn, left)` gets each left event whose window closes without a partner. What both write and
-        publish happens exactly once. Keys, times, `version` and errors are as for `view`.
+        publish happens exactly once. Keys, times, versions and errors are as for `view`.
         """
         _check_viewable(left, right)
         sources = [Source(left, left_key, left_at), Source(right, right_key, right_at)]
-        return self._declare_view(View(name, Join(sources, window, then, unmatched), None, version))
+        operator = join_over(window)(sources, window, then, unmatched)
+        return self._declare_view(View(name, operator, None, version, partial_rebuild=partial_rebuild))
 
     def _declare_view(self, view: View) -> View:
         self.declare("view", view)

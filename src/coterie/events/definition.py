@@ -47,6 +47,7 @@ class TopicDefinition(Generic[E]):
         format: Format | None = None,  # noqa: A002
         encrypt: EncryptionKeys | None = None,
         per_tenant: bool = False,
+        wait_for_groups: bool = False,
         holds_dead_letters: bool = False,
     ) -> None:
         self.name: str = checked_name("a topic", name) + (_DEAD if holds_dead_letters else "")
@@ -57,11 +58,16 @@ class TopicDefinition(Generic[E]):
             raise InvalidConfiguration(f"format= takes a format such as Json(), not {format!r}")
         if at and (per_tenant or encrypt is not None):
             raise InvalidConfiguration(f"the external topic {name!r} cannot be encrypted or kept per tenant")
+        if at and wait_for_groups:
+            raise InvalidConfiguration(f"the retention of the external topic {name!r} cannot wait for groups")
         self.encrypt: EncryptionKeys | None = encrypt
         self.per_tenant: bool = per_tenant
         self.type: type[E] = tp
         self.codec: Codec[E] = codec_for(tp)
+        self.declared_partitions: int = partitions
         self.partitions: int = partitions
+        """How many it has, once it is used. Another version, or its external owner, may add some."""
+        self.wait_for_groups: bool = wait_for_groups
         self.retention_s: float = retention_s
         self.at: str = at
         """The URL of the topic, if it belongs to other programs."""

@@ -45,7 +45,9 @@ TIME = "coterie-time"
 """The header of a dead letter, and of its replay, that says when its event was published."""
 RESERVED = frozenset({JOURNAL, NUMBER, ONLY})
 """The headers that steer consumers. A program's own headers with these names are `escaped`."""
-_HIDDEN = RESERVED | {TOMBSTONE[0], SEEN, TIME}
+PARTITION = "coterie-partition"
+"""The header of a replayed dead letter that has to return to the partition of its journal."""
+_HIDDEN = RESERVED | {TOMBSTONE[0], PARTITION, SEEN, TIME}
 _LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 """Kafka's producers can set any timestamp, even one that `datetime` cannot hold."""
 

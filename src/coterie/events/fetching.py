@@ -12,6 +12,7 @@ from ..errors import NotFound
 from ..ports.log import Segment
 from .appending import size_of
 from .handling import Handler
+from .positions import replaced_from
 from .progress import MAX_BYTES, Progress
 from .publishing import Publisher
 
@@ -22,6 +23,7 @@ _log = logging.getLogger("coterie.topics")
 _FIRST_READ = 8
 _MAX_READ = 500
 _MIN_RETENTION_S = 1.0
+_VERIFY_S = 5.0
 
 
 class Fetcher:
@@ -41,6 +43,9 @@ class Fetcher:
         self._handler = handler
         self._fetched = fetched
         self._limit = _FIRST_READ
+        self._is_external = publisher.routing.is_external
+        self._has_followed = False
+        self._verified = progress.marks
         self._time = asyncio.get_running_loop().time
         self._safe_until = 0.0
         """Until then, retention cannot overtake `follow`: it has just seen the end of the partition."""
@@ -67,6 +72,9 @@ class Fetcher:
     async def follow(self) -> NoReturn:
         """Read new events, until cancelled."""
         progress = self._progress
+        if self._has_followed:  # After an outage, the engine may have lost its last events.
+            await self._verify()
+        self._has_followed = True
         while True:
             while not self._has_room(1):
                 self._room.clear()
@@ -83,6 +91,20 @@ class Fetcher:
             else:
                 self._safe_until = 0.0
                 await asyncio.sleep(0)  # An embedded engine reads without giving other tasks a turn.
+
+    async def keep_verifying(self) -> NoReturn:
+        """Raise `NotFound` when the partition is replaced. One of our own is checked after new events."""
+        while True:
+            await asyncio.sleep(_VERIFY_S)
+            marks = self._progress.marks
+            if marks and (self._is_external or marks != self._verified):
+                await self._verify()
+
+    async def _verify(self) -> None:
+        marks = self._progress.marks
+        if await replaced_from(self._log, *self._where, marks) is not None:
+            raise NotFound("the partition has been replaced")  # `Checkpoint.load` deals with it.
+        self._verified = self._progress.verified = marks[-1:]
 
     async def _wait(self) -> None:
         """Take the events that the engine pushes. Return when there are others, which have to be read."""

@@ -6,7 +6,6 @@ It does not know where events come from. Whoever reads a partition or a queue ke
 from __future__ import annotations
 
 import logging
-import traceback
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
@@ -17,28 +16,43 @@ from ..kernel import Operation, Runtime
 from ..kernel.executions import Again
 from ..kernel.membership import MembershipBlock
 from ..kernel.telemetry import Counter, Meter
-from ..kernel.telemetry.logs import redact, unexpected
+from ..kernel.telemetry.logs import unexpected
 from ..kernel.telemetry.tracing import UNTRACED, Span
 from ..ports.codec import UNREADABLE
 from ..ports.context import CURRENT, Call, Metadata, Principal
-from ..ports.log import Record, Stored
+from ..ports.log import Stored
 from ..ports.store import Put
 from .checkpoints import EventExecution
-from .events import JOURNAL, OMITTED, RESERVED, SEEN, TIME, encode, event_of, header, time_of
+from .events import JOURNAL, SEEN, event_of, header, time_of
+from .letters import letter_of
 from .topic import Subscription
 from .tracing import baggage_in, processing
 
-__all__ = ["Delivery", "Handler", "Undecodable"]
+__all__ = ["Delivery", "Handler", "Shorter", "Stretch", "Undecodable"]
 
 _log = logging.getLogger("coterie.topics")
-
-_MAX_LETTER_BYTES = 960_000
-_MAX_ERROR = 2000
-"""How many characters of an error, and of its traceback, a dead letter keeps."""
 
 
 class Undecodable(Exception):
     """The event is not of the topic's type, so another attempt cannot succeed."""
+
+
+class Stretch(msgspec.Struct, frozen=True):
+    """Events that follow each other in a partition, and their values."""
+
+    partition: int
+    events: Sequence[Stored]
+    values: Sequence[Any]
+
+
+class Shorter(Exception):
+    """The handler of a `Stretch` takes only so many `events` at once. That does not count as an attempt."""
+
+    def __init__(self, events: int, *, is_usual: bool = False) -> None:
+        super().__init__(f"the handler takes the first {events} events, and then the others")
+        self.events: int = events
+        self.is_usual: bool = is_usual
+        """Whether the next batches are likely to need the same size."""
 
 
 class Delivery(msgspec.Struct, frozen=True):
@@ -114,11 +128,8 @@ class Handler:
         try:
             if gives == "batch":
                 return [topic.decode(each.record) for each in execution.batch or events]
-            if gives == "events":
-                return [
-                    event_of(topic.decode(each.record), topic.name, partition, each, attempt)
-                    for each in events
-                ]
+            if gives == "stretch":
+                return Stretch(partition, events, [topic.decode(each.record) for each in events])
             value = topic.decode(events[0].record)
         except (InvalidArgument, *UNREADABLE) as error:
             raise self._undecodable(error) from error
@@ -155,26 +166,14 @@ class Handler:
         journal: int | None,
     ) -> None:
         """Publish an event as a dead letter. `commit` must write it together with the consumer's progress."""
-        subscription, record = self.subscription, event.record
-        facts = {
-            "topic": subscription.topic.name,  # First: a replay drops the headers from this one on.
-            "group": subscription.group,
-            "partition": str(partition),
-            "offset": str(event.offset),
-            "attempts": str(attempt),
-            "error": redact(f"{type(error).__name__}: {error}")[:_MAX_ERROR],
-            "trace": redact("".join(traceback.format_exception(error)))[-_MAX_ERROR:],
-        }
-        if journal is not None:
-            facts[JOURNAL] = str(journal)
-        kept = [each for each in record.headers if each[0] not in {*RESERVED, TIME}]
-        kept.append((TIME, str(round(time_of(event) * 1e6))))
+        subscription = self.subscription
         assert subscription.dead_letter is not None  # noqa: S101 - the consumer has looked
+        place = subscription.topic.name, subscription.group, partition, event.offset
+        further = {} if journal is None else {JOURNAL: str(journal)}
         publisher = subscription.dead_letter.binding()
-        letter = Record(record.value, record.key, (*kept, *facts.items()))
-        if (size := len(encode(letter))) > _MAX_LETTER_BYTES:  # Only other programs write such events.
-            letter = Record(b"", "", (*facts.items(), (OMITTED, f"{size} bytes")))
-        put, target = publisher.stage(letter)
+        put, target = await publisher.stage(
+            letter_of(event.record, time_of(event), place, attempt, error, **further)
+        )
         delivery = Delivery(subscription, partition, (event,), attempt, self._runtime.id)
         with self._runtime.operations.begin("dead_letter", subscription.name, delivery):
             await commit(put)

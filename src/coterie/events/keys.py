@@ -3,6 +3,8 @@
 group/...                               see `sharding.keys`; a unit is `<group>/<topic>`
 cursor/<group>/<topic>/<partition>      the progress of the group
 done/<group>/<topic>/<partition>/...    events beyond that whose handlers have committed
+layout/<topic>                          its number of partitions, and whether it uses its outbox
+split/<topic>/<partition>               the offset at which an added partition has left its parent
 out/<topic>/<partition>/<time>/<id>     events that a commit has published, on their way to the Log
 later/<topic>/<partition>/<time>/<id>   events that are to be published later
 relay/<topic>/<partition>               which of them are being written to the Log
@@ -16,12 +18,14 @@ from __future__ import annotations
 from ..kernel.names import quoted
 from ..kernel.partitions.keys import MOSTLY_IDLE, GroupKeys
 
-__all__ = ["INBOX", "RELAY", "Keys"]
+__all__ = ["INBOX", "RELAY", "SENDING", "Keys"]
 
 RELAY: str = MOSTLY_IDLE
 """The group that looks after the partitions themselves. No other group can have this name."""
 INBOX = "-inbox"
 """The group that takes messages from a queue of another program."""
+SENDING = ":out"
+"""Ends the name of the topic that takes what is published to such a queue."""
 
 
 class Keys(GroupKeys):
@@ -41,6 +45,14 @@ class Keys(GroupKeys):
     def done(self, unit: str, partition: int) -> str:
         """Return what the keys of handled events begin with."""
         return f"{self.journals}{unit}/{partition:04}/"
+
+    def layout(self, topic: str) -> str:
+        """Return the key of the layout of a topic."""
+        return f"{self.all}layout/{topic}"
+
+    def split(self, topic: str, partition: int) -> str:
+        """Return the key that says where the parent of an added partition ended."""
+        return f"{self.all}split/{topic}/{partition:04}"
 
     def outbox(self, topic: str, partition: int) -> str:
         """Return what the keys of events on their way to the Log begin with."""

@@ -22,14 +22,16 @@ class LogClock:
     Retention needs it: a single node whose own clock is ahead would delete events that nobody has handled.
     """
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, log: Log) -> None:
+        self._log = log
         self._topic = f"{runtime.app.name}:clock"
         self._monotonic = runtime.ports.clock.monotonic
         self._reading = asyncio.Lock()
         self._time, self._read_at = 0.0, -math.inf
 
-    async def time(self, log: Log) -> float:
+    async def time(self) -> float:
         """Return the seconds since 1970, or a little less. Raises the errors of the Log."""
+        log = self._log
         async with self._reading:
             if self._monotonic() - self._read_at > _VALID_S:
                 await log.create(self._topic, 1)

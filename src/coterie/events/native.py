@@ -104,7 +104,8 @@ class NativeConsumer:
         """Move the cursor past the events that other programs have handled."""
         if (offset := await self._group.member.committed(self._owner.partition)) is not None:
             await self._owner.settle()
-            cursor = _advanced(await self._cursor() or Cursor(0), offset)
+            ours = await self._cursor()  # Where a new group begins does not count: this one is not new.
+            cursor = _advanced(ours if ours and ours.has_run else Cursor(0), offset)
             await self._owner.commit(Commit((Put(self._key, encode(cursor)),)))
             self._copied = offset
         self._adopted = True
@@ -125,7 +126,7 @@ class NativeConsumer:
 def _advanced(cursor: Cursor, offset: int) -> Cursor:
     """Return `cursor` with all events below `offset` done."""
     if offset >= cursor.position:
-        return Cursor(offset, number=cursor.number)
+        return Cursor(offset, number=cursor.number, has_run=cursor.has_run, marks=cursor.marks)
     replace = msgspec.structs.replace
     parked = {key: replace(each, offset=max(each.offset, offset)) for key, each in cursor.parked.items()}
     return replace(cursor, open=tuple(each for each in cursor.open if each >= offset), parked=parked)

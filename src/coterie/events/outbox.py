@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from functools import partial
 
@@ -17,7 +17,7 @@ from ..kernel.timers import timer_key
 from ..ports.background import Background
 from ..ports.log import Record
 from ..ports.store import Put
-from .events import ID, encode, with_header
+from .events import ID, encode, read_outgoing, with_header
 from .keys import RELAY, Keys
 
 __all__ = ["Outbox"]
@@ -32,6 +32,7 @@ _FULL_S = 0.5
 """How often a full outbox is measured."""
 _PAGE = 250
 _WAKE_S = 1.0
+_PAUSES_S = [0.001 * 2**n for n in range(9)]
 _MAX_DELAY_S = 10 * 366 * 86400.0
 
 
@@ -50,6 +51,8 @@ class Outbox:
         self._added: defaultdict[int, float] = defaultdict(float)
         self._measuring: set[int] = set()
         self._full: set[int] = set()
+        self._stalled: dict[int, str] = {}
+        """By partition, the last event that no relay has moved in time. It is not waited for again."""
         self._waking: dict[int, bool] = {}
         """The partitions whose relays are being woken, and whether that has to be done once more."""
         _RELAY.about(topic).answer(runtime, self._woken)
@@ -85,6 +88,23 @@ class Outbox:
         if not issubclass(type(after_s), int | float) or not 0 <= after_s <= _MAX_DELAY_S:
             raise InvalidArgument(f"an event is published after 0 s to 10 years, not {after_s!r} s")
         return await self._runtime.bindings[ClusterClock].after(after_s) if after_s else None
+
+    async def is_clear(self, partition: int, keys: Container[str]) -> bool:
+        """Wait a moment for the events with these keys to reach the Log, and return whether they have."""
+        prefix, waiting = self._keys.outbox(self._topic, partition), None
+        pauses = iter(_PAUSES_S)
+        while True:
+            page = await self._store.scan(prefix, limit=_PAGE)
+            if not page.more:
+                if waiting is None:  # Those that come later are not earlier.
+                    waiting = {each.key for each in page.entries if read_outgoing(each.value).key in keys}
+                if waiting.isdisjoint(each.key for each in page.entries):
+                    return True
+            if self._stalled.get(partition) == page.entries[0].key or not (pause_s := next(pauses, 0)):
+                self._stalled[partition] = page.entries[0].key
+                return False
+            self.wake(partition)
+            await asyncio.sleep(pause_s)
 
     def _admit(self, partition: int, size: int) -> None:
         if partition in self._full:

@@ -3,21 +3,35 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+import zlib
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Any, Literal, TypeAlias
 
+import msgspec
+
 from ..errors import InvalidArgument, InvalidConfiguration
 from ..ports import Log
+from ..ports.log import Stored
 from .definition import TopicDefinition
 
-__all__ = ["Start", "checked_start", "count_events", "find_time", "parse_start", "start_of"]
+__all__ = [
+    "Mark",
+    "Start",
+    "checked_start",
+    "count_events",
+    "find_time",
+    "parse_start",
+    "replaced_from",
+    "start_of",
+]
 
 Start: TypeAlias = Literal["earliest", "latest"] | datetime | int | Mapping[int, int]
 """Where reading begins: at the oldest event, after the latest, at a time, at the same offset in every
 partition, or at an offset for each partition. A partition that is not named begins at its oldest event."""
 
 _SAMPLE = 2000
+_SAME_TIME_S = 0.0005
 
 
 def checked_start(start: Start, topic: TopicDefinition[Any]) -> Start:
@@ -31,9 +45,9 @@ def checked_start(start: Start, topic: TopicDefinition[Any]) -> Start:
             raise InvalidConfiguration(
                 f'start is "earliest", "latest", a time, an offset or offsets by partition, not {start!r}'
             )
-        if max(offsets, default=0) >= topic.partitions and not topic.at:
+        if max(offsets, default=0) >= topic.declared_partitions and not topic.at:
             raise InvalidConfiguration(
-                f"{topic!r} has partitions 0 to {topic.partitions - 1}, not {max(offsets)}"
+                f"{topic!r} has partitions 0 to {topic.declared_partitions - 1}, not {max(offsets)}"
             )
     return start
 
@@ -47,6 +61,38 @@ async def start_of(log: Log, topic: str, partition: int, start: Start) -> int:
         return bounds.first if start == "earliest" else bounds.next
     offset = start if isinstance(start, int) else start.get(partition, 0)
     return min(bounds.next, offset or bounds.first)  # Not every engine's offsets begin at 0.
+
+
+class Mark(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A record that was read. If another is at its offset later, the partition is no longer the same."""
+
+    offset: int
+    time: float
+    checksum: int
+
+    @classmethod
+    def of(cls, stored: Stored) -> Mark:
+        """Return the mark of a record."""
+        return cls(stored.offset, stored.time, zlib.crc32(stored.record.value))
+
+
+async def replaced_from(log: Log, topic: str, partition: int, marks: Iterable[Mark]) -> int | None:
+    """Return None if a partition is the one that has had `marks`, and else the offset of its new records.
+
+    It may have been deleted and created again, or restored from an older copy.
+    """
+    for mark in marks:
+        found = (await log.read(topic, partition, mark.offset, limit=1)).records
+        if found and (now := Mark.of(found[0])).offset == mark.offset:
+            is_same = now.checksum == mark.checksum and abs(now.time - mark.time) < _SAME_TIME_S
+        else:  # It may just have been deleted. But then nothing before it is newer.
+            oldest = (await log.read(topic, partition, 0, limit=1)).records
+            is_same = not any(
+                each.offset < mark.offset and each.time > mark.time + _SAME_TIME_S for each in oldest
+            )
+        if not is_same:
+            return await find_time(log, topic, partition, mark.time + _SAME_TIME_S)
+    return None
 
 
 async def count_events(log: Log, topic: str, partition: int, start: int, end: int) -> int:

@@ -21,6 +21,7 @@ from ..ports.codec import record_decoder
 from ..ports.log import Segment, Stored
 from .appending import size_of
 from .events import ONLY, header, journal_of, number_of
+from .positions import Mark
 
 __all__ = ["Batch", "Cursor", "Lane", "Parked", "Progress", "events_of", "read_cursor"]
 
@@ -62,6 +63,10 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     """The offsets of each `Batch`."""
     waiting: int = 0
     """How many handlers have had an effect, and have met nothing but outages for long."""
+    has_run: bool = False
+    """Whether a consumer has written it. Until then, it only says where to begin."""
+    marks: tuple[Mark, ...] = ()
+    """See `Progress.marks`."""
 
     @property
     def committed(self) -> int:
@@ -147,6 +152,9 @@ class Progress:
         """No handler has seen a parked event at this offset or above."""
         self.begun: set[int] = set()
         """The offsets of the events whose executions may have a journal."""
+        self.verified: tuple[Mark, ...] = cursor.marks[-1:]
+        """A record that was still there when the partition was last checked."""
+        self._last: Stored | None = None
         self._bytes = 0
         self._number = cursor.number
         self._lanes: dict[str | int, Lane] = {}
@@ -161,6 +169,13 @@ class Progress:
     def load(self) -> float:
         """How full the memory for events is: 1 at the limit."""
         return max(self.count / MAX_EVENTS, self._bytes / MAX_BYTES)
+
+    @property
+    def marks(self) -> tuple[Mark, ...]:
+        """What `position` belongs to: `verified`, and the last record. That may be of a new stream."""
+        return (
+            self.verified if self._last is None else (*dict.fromkeys((*self.verified, Mark.of(self._last))),)
+        )
 
     def cursor(self) -> Cursor:
         """Return what another consumer needs to continue from here."""
@@ -177,6 +192,7 @@ class Progress:
             retrying=retrying,
             batches=tuple(sorted({lane.batch.offsets for lane in self._lanes.values() if lane.batch})),
             waiting=sum(lane.waiting for lane in self.stuck.values()),
+            marks=self.marks,
         )
 
     # Events come in.
@@ -195,6 +211,9 @@ class Progress:
             else:
                 self.add(event)
         self.position = max(self.position, segment.next_offset)
+        if segment.records:
+            self._last = segment.records[-1]
+            self.verified = self.verified or (Mark.of(self._last),)
 
     def _screen(self, event: Stored, last: int) -> tuple[bool, int]:
         """Return whether an event is for this group and no duplicate, and the greatest outbox number."""

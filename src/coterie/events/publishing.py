@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import zlib
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
-from ..errors import Conflict, CoterieError, InvalidArgument, LeaseLost, Outcome
+from ..errors import Conflict, CoterieError, InvalidConfiguration, LeaseLost, Outcome, Unavailable
 from ..kernel import Operations, Retention, Runtime
 from ..kernel.commits import EXECUTION_KEYS, fitting
 from ..kernel.executions import PLAIN, Step, begin_step
@@ -22,16 +25,17 @@ from ..ports.external import ExternalTopic
 from ..ports.log import Bounds, Record, validate_records
 from ..ports.store import ABSENT, Check, Commit, Put
 from ..ports.usage import Usage
-from ..state.strong.fencing import commit_fenced
+from ..state.strong.fencing import commit_fenced, unapplied
 from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
 from .definition import TopicDefinition
-from .events import with_header
+from .events import PARTITION, encode, with_header
 from .external import ExternalLog
 from .keys import Keys
 from .outbox import Outbox
 from .positions import Start, count_events, start_of
 from .progress import Cursor, read_cursor
 from .reading import Tail
+from .routing import APPEND_S, GrownLog, Layout, Routing
 
 __all__ = ["IDS_S", "Publication", "Publisher"]
 
@@ -41,6 +45,7 @@ IDS_S = 86400.0
 _MAX_CHUNK_BYTES = 4 * 1024 * 1024
 """So much of `publish_many` is in memory at a time."""
 _SMALL_BYTES = 16 * 1024
+_POLL_S = 0.5
 
 
 class Publication(msgspec.Struct, frozen=True):
@@ -73,10 +78,11 @@ class Publisher:
     ) -> None:
         log = runtime.ports.log if external is None else ExternalLog(runtime, keys, topic, external)
         assert log is not None  # noqa: S101 - the block has seen to it
-        self.log: Log = log
         self.name: str = f"{runtime.app.name}.{topic.name}"
         """What the Log calls the topic."""
-        self.tail: Tail[Any] = Tail(topic, log, self.name, self.create, runtime.ports.entropy.random)
+        self.routing: Routing = Routing(runtime, topic, log, self.name, is_external=external is not None)
+        self.log: Log = log if external is not None else GrownLog(log, self.routing)
+        self.tail: Tail[Any] = Tail(topic, self, runtime.ports.entropy.random)
         self.sender: Publisher = sender or self
         """Takes what the program publishes. For a topic on a queue, it is one that writes to the queue."""
         self.operations: Operations = runtime.operations
@@ -92,29 +98,19 @@ class Publisher:
         self._external = log if isinstance(log, ExternalLog) else None
         self._observed = runtime.operations.observed("publish")
         self._appenders: dict[int, Appender] = {}
-        self._turn = runtime.ports.entropy.randbelow(topic.partitions)
+        self._turn = runtime.ports.entropy.randbelow(topic.declared_partitions)
         self._created = False
-        self._mismatch = ""
-        """What is wrong with the declared number of partitions, if anything."""
 
-    async def create(self) -> None:
-        """Create the topic in the Log, if it is not there."""
+    async def create(self, *, grow: bool = False) -> None:
+        """Create the topic in the Log, if it is not there. See `Routing.create`."""
         try:
-            await self.log.create(self.name, self._topic.partitions)
+            await self.routing.create(grow=grow)
         except Conflict as error:
-            raise self._wrong_partitions(str(error)) from error
+            raise InvalidConfiguration(
+                f"the Store and the Log disagree about {self._topic!r}: {error}",
+                hint="do both belong to this app, and to the same backup?",
+            ) from error
         self._created = True
-
-    def expect(self, partitions: int) -> None:
-        """Note how many partitions the nodes relay. A transaction cannot wait for the Log to say it."""
-        if partitions != self._topic.partitions and self._external is None:
-            self._mismatch = f"the nodes use {partitions}"
-
-    def _wrong_partitions(self, reason: str) -> InvalidArgument:
-        return InvalidArgument(
-            f"{self._topic!r} is declared with {self._topic.partitions} partitions: {reason}",
-            hint="the number of partitions cannot be changed: declare a new topic",
-        )
 
     async def close(self) -> None:
         """Stop the work in the background."""
@@ -126,14 +122,12 @@ class Publisher:
         yield Usage("publisher", name, max((each.load for each in self._appenders.values()), default=0), 1)
         yield Usage("outbox", name, int(self.outbox.full), 1)
 
-    def partition_of(self, key: str) -> int:
-        """Return the partition of a key. Events without a key go to each partition in turn."""
+    def _lane_of(self, key: str, lanes: int) -> int:
+        """Return which of so many queues or outboxes an event takes. Without a key, they take turns."""
         if self._external is not None:
             return self._external.partition_of(key)
-        if key:
-            return zlib.crc32(key.encode()) % self._topic.partitions
-        self._turn = (self._turn + 1) % self._topic.partitions
-        return self._turn
+        self._turn += 1
+        return (zlib.crc32(key.encode()) if key else self._turn) % lanes
 
     def publish(
         self, record: Record, id_: str = "", after_s: float = 0.0, known_as: object = None
@@ -153,14 +147,7 @@ class Publisher:
             parts = chunks(
                 records, size_of, MAX_APPEND_BYTES // 2, fitting(self._store, reserve=EXECUTION_KEYS)
             )
-        published = False
-        try:
-            for part in parts:
-                await self._publish(part, "", 0.0, list(islice(events, len(part))))
-                published = True
-        except CoterieError as error:
-            error.outcome = Outcome.UNKNOWN if published else error.outcome
-            raise
+        await _in_turn(self._publish(part, "", 0.0, list(islice(events, len(part)))) for part in parts)
 
     async def _publish(self, records: Sequence[Record], id_: str, after_s: float, known_as: object) -> None:
         topic = self._topic
@@ -171,11 +158,7 @@ class Publisher:
                 if id_:
                     await self.publish_once(records[0], id_=id_, after_s=after_s, step=step)
                 elif after_s or step is not PLAIN:
-                    due = await self.outbox.due(after_s)
-                    puts, partitions = zip(*[self.stage(record, due) for record in records], strict=True)
-                    await step.commit(Commit(puts), partial(commit_fenced, self._store, fence=None))
-                    for partition in set(partitions):
-                        self.wake(partition)
+                    await self._commit(records, await self.outbox.due(after_s), step)
                 else:
                     CURRENT.get().acted = True
                     await self._append_all(records)
@@ -185,7 +168,7 @@ class Publisher:
     def _queue(self, record: Record) -> Appender:
         if len(record.value) > _SMALL_BYTES:  # Here, or the Log would refuse all events of the same append.
             validate_records((record,), self.log.guarantees)
-        partition = self.partition_of(record.key)
+        partition = self._lane_of(record.key, self._topic.declared_partitions)
         appender = self._appenders.get(partition)
         if appender is None:
             name, most = f"partition {partition} of {self._topic!r}", self.log.guarantees.max_append_records
@@ -200,10 +183,37 @@ class Publisher:
             error.outcome = Outcome.UNKNOWN if len(records) > 1 else error.outcome
             raise
 
-    async def _append(self, partition: int, records: Sequence[Record]) -> None:
-        if not self._created:  # This also checks the number of partitions.
+    async def _append(self, lane: int, records: Sequence[Record]) -> None:
+        """Append the records of a queue to their partitions, behind those of their keys in the outbox."""
+        if not self._created:
             await self.create()
-        await self.append(partition, records)
+        keys = {each.key for each in records} - {""}
+        layout = await self.routing.current() if keys else self.routing.layout
+        if keys and layout.has_outbox:
+            for outbox in {lane} if self._external else {self._lane_of(key, layout.base) for key in keys}:
+                if not await unapplied(self.outbox.is_clear(outbox, keys)):
+                    parts = chunks(records, size_of, MAX_APPEND_BYTES, fitting(self._store))
+                    await _in_turn(self._commit(part, None, PLAIN) for part in parts)
+                    return
+            layout = await self.routing.current()
+        began, parts_by = self._clock.monotonic(), defaultdict[int, list[Record]](list)
+        if self._external or layout.partitions == layout.base == self._topic.declared_partitions:
+            await self.append(lane, records)
+        else:
+            for each in records:
+                parts_by[layout.partition_of(each.key) if each.key else layout.place(lane)].append(each)
+            await _in_turn(self.append(*each) for each in parts_by.items())
+        if keys and not self._external and self._clock.monotonic() - began > APPEND_S:
+            await self._check_in_order(layout)
+
+    async def _check_in_order(self, routed_by: Layout) -> None:
+        """After a slow append: raise if it may have landed behind a split."""
+        with suppress(CoterieError):
+            if (await self.routing.current()).partitions == routed_by.partitions:
+                return
+        raise Unavailable(
+            f"{self._topic!r} was slow to store an event, so later ones of its key may overtake it"
+        )
 
     async def append(self, partition: int, records: Sequence[Record]) -> None:
         """Append records to the Log, and count them for the metrics."""
@@ -220,22 +230,32 @@ class Publisher:
 
     # Through the outbox.
 
-    def stage(
+    async def stage(
         self, event: Record, due: float | None = None, id_: str = "", partition: int | None = None
     ) -> tuple[Put, int]:
-        """Return the write that publishes an event, and its partition. `wake` that after the commit."""
-        if self._mismatch:
-            raise self._wrong_partitions(self._mismatch)
-        # With room for the headers that it will get: a record that the Log refuses would block the relay.
-        validate_records((with_header(event, id_, " " * 64),), self.log.guarantees)
-        partition = self.partition_of(event.key) if partition is None else partition
-        return self.outbox.put(partition, event, id_, due), partition
+        """Return the write that publishes an event, and its outbox. `wake` that after the commit.
+
+        The event goes to `partition` if that is given, whatever its key is.
+        """
+        # With room for the headers that it will get.
+        validate_records((with_header(event, id_, " " * 128),), self.log.guarantees)
+        base = (await self.routing.with_outbox()).base
+        if partition is not None and self._external is None:
+            event = with_header(event, PARTITION, str(partition))
+        outbox = self._lane_of(event.key, base) if partition is None else partition % base
+        return self.outbox.put(outbox, event, id_, due), outbox
+
+    async def _commit(self, records: Sequence[Record], due: float | None, step: Step) -> None:
+        puts, outboxes = zip(*[await self.stage(record, due) for record in records], strict=True)
+        await step.commit(Commit(puts), partial(commit_fenced, self._store, fence=None))
+        for outbox in set(outboxes):
+            self.wake(outbox)
 
     async def publish_once(
         self, event: Record, *, id_: str, after_s: float = 0.0, step: Step = PLAIN
     ) -> bool:
         """Publish an event; return false instead if one with this id was published within the last day."""
-        put, partition = self.stage(event, await self.outbox.due(after_s), id_)
+        put, partition = await self.stage(event, await self.outbox.due(after_s), id_)
         known = self._keys.id(self._topic.name, id_)
         while True:
             commit = Commit((put, Put(known, b"", await self._ids.lease())), (), (Check(known, ABSENT),))
@@ -251,6 +271,53 @@ class Publisher:
                 return True
 
     # For readers.
+
+    async def parent_of(self, partition: int) -> tuple[int, int] | None:
+        """Return the parent of an added partition, and the offset of their split. It waits for the split."""
+        layout = self.routing.layout
+        if self._external is not None or (parent := layout.parent_of(partition)) is None:
+            return None
+        while (offset := await self.routing.split(partition)) is None:
+            self.wake(partition % layout.base)
+            await asyncio.sleep(_POLL_S)
+        return parent, offset
+
+    async def wait_for_parent(self, unit: str, partition: int) -> None:
+        """Wait until a group has handled the earlier events of the keys that have moved to a partition."""
+        if (split := await self.parent_of(partition)) is not None:
+            moved = replace(self.routing.layout, partitions=partition + 1)
+            while await self._owes(unit, *split, lambda key: moved.partition_of(key) == partition):  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)  # Another node may have the parent.
+
+    async def _owes(self, unit: str, partition: int, end: int, concerns: Callable[[str], bool]) -> bool:
+        """Return whether a group has yet to handle an event below `end` whose key `concerns` the caller."""
+        cursor = (await self.backlog(unit, partition)).cursor
+        if not cursor.has_run or await self.count(partition, cursor.position, end):
+            return True
+        for offset in takewhile(end.__gt__, cursor.open):
+            found = (await self.log.read(self.name, partition, offset, limit=1)).records
+            if found and found[0].record.key and concerns(found[0].record.key):
+                return True
+        return any(rest.offset < end and concerns(key) for key, rest in cursor.parked.items())
+
+    async def fix_start(self, unit: str, start: Start) -> None:
+        """Decide where a new group begins. Partitions that are added later are read from their beginning."""
+        first = self._keys.cursor(unit, 0)
+        if start == "earliest" or await self._store.get(first) is not None:
+            return
+
+        async def fix(partition: int) -> None:
+            key, offset = (
+                self._keys.cursor(unit, partition),
+                await start_of(self.log, self.name, partition, start),
+            )
+            with suppress(Conflict):  # Another node was first.
+                await self._store.commit(
+                    Commit((Put(key, encode(Cursor(offset))),), (), (Check(key, ABSENT),))
+                )
+
+        await asyncio.gather(*map(fix, range(1, self._topic.partitions)))
+        await fix(0)  # It says that all are fixed.
 
     async def count(self, partition: int, start: int, end: int) -> int:
         """Return about how many events lie between two offsets."""
@@ -268,5 +335,18 @@ class Publisher:
 
     async def lag(self, unit: str, start: Start) -> int:
         """Return how many events a group has yet to handle, about."""
+        await self.routing.current()
         backlog = partial(self.backlog, unit, start=start)
         return sum(each.lag for each in await asyncio.gather(*map(backlog, range(self._topic.partitions))))
+
+
+async def _in_turn(writes: Iterable[Awaitable[object]]) -> None:
+    """Await one write after the other. Once one has succeeded, the outcome of an error is unknown."""
+    has_written = False
+    try:
+        for write in writes:
+            await write
+            has_written = True
+    except CoterieError as error:
+        error.outcome = Outcome.UNKNOWN if has_written else error.outcome
+        raise

@@ -28,7 +28,7 @@ from ..ports.queue import Message, Queue
 from ..ports.store import ABSENT, Check, Commit, Put
 from .appending import MAX_APPEND_BYTES, chunks, size_of
 from .events import ID, encode, escaped, header
-from .keys import Keys
+from .keys import SENDING, Keys
 from .publishing import IDS_S, Publisher
 from .topic import Subscription, Topic
 
@@ -174,7 +174,9 @@ class Inbox:
 
     async def _commit(self, pending: Mapping[str, Message]) -> None:
         lease, stage = await self._ids.lease(), self._publisher.stage
-        staged = [stage(await self._event(each.record), id_=self._id(each)) for each in pending.values()]
+        staged = [
+            await stage(await self._event(each.record), id_=self._id(each)) for each in pending.values()
+        ]
         puts = (*(put for put, _ in staged), *(Put(key, b"", lease) for key in pending))
         await self._owner.commit(Commit(puts, (), tuple(Check(key, ABSENT) for key in pending)))
         self._taken += len(staged)
@@ -202,7 +204,7 @@ class Inbox:
 def sending_topic(runtime: Runtime, topic: Topic[Any], queue: Queue) -> tuple[Topic[Any], ExternalTopic]:
     """Return the internal topic that takes what is published to `topic`, and what sends that to `queue`."""
     sending = copy.copy(topic)
-    sending.name, sending.partitions = f"{topic.name}:out", 1
+    sending.name, sending.partitions, sending.declared_partitions = topic.name + SENDING, 1, 1
     return sending, _Sender(runtime, queue)
 
 

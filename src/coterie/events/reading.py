@@ -11,10 +11,10 @@ import asyncio
 import logging
 from bisect import bisect_left
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from ..errors import InvalidArgument
 from ..kernel.executions import OUTAGES
@@ -26,6 +26,7 @@ from .appending import size_of
 from .definition import TopicDefinition
 from .events import ONLY, SEEN, Event, event_of, header, number_of
 from .positions import Start, start_of
+from .routing import Routing
 
 __all__ = ["Gap", "Position", "Reader", "Tail"]
 
@@ -36,6 +37,7 @@ _PAGE = 200
 _PAGE_BYTES = 256 * 1024
 """The most records that are read at once or cached for a partition, and roughly their most bytes."""
 _RETRY_S = 0.5
+_GROW_S = 2.0
 
 
 class Position(NamedTuple):
@@ -77,22 +79,29 @@ class _Cache:
             del self.records[:-keep]
 
 
-class Tail(Generic[E]):
-    """Follows the end of a topic while it has readers. `log` calls it `name`, and `create` adds it there."""
+class Source(Protocol):
+    """What a `Tail` needs of the publisher of its topic."""
 
-    def __init__(
-        self,
-        topic: TopicDefinition[E],
-        log: Log,
-        name: str,
-        create: Callable[[], Awaitable[None]],
-        random: Callable[[], float],
-    ) -> None:
+    log: Log
+    name: str
+    routing: Routing
+
+    async def create(self) -> None: ...
+
+    async def parent_of(self, partition: int) -> tuple[int, int] | None: ...
+
+
+class Tail(Generic[E]):
+    """Follows the end of a topic while it has readers."""
+
+    def __init__(self, topic: TopicDefinition[E], source: Source, random: Callable[[], float]) -> None:
         self.topic: TopicDefinition[E] = topic
         self.caches: list[_Cache] = []
-        self._log = log
-        self._name = name
-        self._create = create
+        self.parents: dict[int, tuple[int, int] | None] = {}
+        """For each partition that was added: its parent, and the offset of their split."""
+        self._source = source
+        self._log = source.log
+        self._name = source.name
         self._readers: list[Reader[E]] = []
         self._largest = 1
         """The bytes of the largest recent record. It halves with each read, so that pages grow again."""
@@ -100,7 +109,7 @@ class Tail(Generic[E]):
 
     async def positions(self, start: Start) -> list[Position]:
         """Return where `start` is in each partition."""
-        await self._create()
+        await self._source.create()
         find = partial(start_of, self._log, self._name, start=start)
         return [Position(each) for each in await asyncio.gather(*map(find, range(self.topic.partitions)))]
 
@@ -112,8 +121,9 @@ class Tail(Generic[E]):
         owner = tenant_prefix(self.topic, tenant) if self.topic.per_tenant else ""
         positions = start if isinstance(start, list) else await self.positions(start)
         ends = positions if start == "latest" else await self.positions("latest")
-        if self.topic.at and not self.caches:
-            self._background.every(f"looking for new partitions of {self.topic.name}", _RETRY_S, self._grow)
+        await self._find_parents(len(ends))
+        if not self.caches:
+            self._background.every(f"looking for new partitions of {self.topic.name}", _GROW_S, self._grow)
         for end in ends[len(self.caches) :]:
             self._add_partition(end.offset)
         reader = Reader(self, positions, ends, key, owner)
@@ -132,9 +142,15 @@ class Tail(Generic[E]):
         follow = partial(self._follow, partition, self.caches[partition])
         self._background.run(f"reading partition {partition} of {self.topic.name}", follow)
 
+    async def _find_parents(self, partitions: int) -> None:
+        for partition in range(len(self.parents), partitions):
+            self.parents[partition] = await self._source.parent_of(partition)
+
     async def _grow(self) -> None:
-        """Follow the partitions that the owner of an external topic adds."""
-        while len(self.caches) < self.topic.partitions:
+        """Follow the partitions that have been added."""
+        count = (await self._source.routing.current()).partitions
+        await self._find_parents(count)
+        while len(self.caches) < count:
             self._add_partition(0)
         for reader in self._readers:
             if added := len(self.caches) - len(reader.positions):
@@ -256,6 +272,14 @@ class Reader(Generic[E]):
         self.positions[partition] = Position(self._page[0].offset if self._page else self._page_end, number)
         return found
 
+    def _has_turn(self, partition: int) -> bool:
+        """Return whether the earlier events of the keys of a partition have been read."""
+        if (split := self._tail.parents[partition]) is None:
+            return True
+        parent, offset = split
+        read = max(self.positions[parent].offset, self._empty_until.get(parent, 0))
+        return read >= offset and self._has_turn(parent)
+
     async def _fetch(self) -> Gap | None:
         """Get a page from the next partition that has unread records."""
         await asyncio.sleep(0)  # Some engines answer without waiting. A long backlog must not block the loop.
@@ -263,7 +287,7 @@ class Reader(Generic[E]):
             partition = self._partition = (self._partition + 1) % len(self.positions)
             offset, number = self.positions[partition]
             end = self._tail.caches[partition].end
-            if max(offset, self._empty_until.get(partition, 0)) < end:
+            if max(offset, self._empty_until.get(partition, 0)) < end and self._has_turn(partition):
                 segment, first = await self._tail.page(partition, offset)
                 if first:
                     self.positions[partition] = Position(first, number)

@@ -1,5 +1,7 @@
 """`Relay`: moves the events of one partition from the outbox to the Log, and enforces retention.
 
+It also serves the partitions that were split from its own: see `routing`.
+
 Each event gets a rising number in a commit before it is appended. If the relay dies after that, the
 next one appends the same events again under the same numbers, and readers skip what is not above the last
 number that they have seen. So they also skip an append that comes late, from a relay that was replaced.
@@ -11,12 +13,16 @@ backup, or replaced, while the Log stays. Otherwise readers would take new event
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NoReturn
 
 import msgspec
+from msgspec.structs import replace
 
+from ..errors import InvalidArgument
 from ..kernel import Runtime
 from ..kernel.clock import ClusterClock
 from ..kernel.commits import fitting, in_parts
@@ -24,19 +30,22 @@ from ..kernel.partitions.groups import Ownership
 from ..kernel.timers import Timers
 from ..ports.background import wait_at_most
 from ..ports.codec import record_decoder
-from ..ports.log import Bounds
+from ..ports.log import Record
 from ..ports.store import Commit, Entry, Put
 from .appending import MAX_APPEND_BYTES, chunks
-from .dead_letters import expendable_below
-from .events import NUMBER, encode, read_outgoing, with_header
-from .keys import Keys
+from .events import NUMBER, PARTITION, encode, header, number_of, read_outgoing, with_header
+from .keys import RELAY, SENDING, Keys
+from .letters import letter_of
 from .log_clock import LogClock
 from .outbox import Outbox
-from .positions import find_time
 from .publishing import Publisher
+from .retention import trim
+from .routing import APPEND_S, Layout
 from .topic import Topic
 
 __all__ = ["Relay", "sweep"]
+
+_log = logging.getLogger("coterie.topics")
 
 _SWEEP_S = 5.0
 _TRIM_S = 60.0
@@ -47,6 +56,8 @@ class _Plan(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     first: int = 1
     keys: tuple[str, ...] = ()
+    partitions: int = 0
+    """How many the topic had then. Each copy of an event has to go to the same one."""
 
     @property
     def next(self) -> int:
@@ -72,14 +83,16 @@ class Relay:
         self._cluster_clock = runtime.bindings[ClusterClock]
         self._log_clock = log_clock
         self._owner = owner
+        self._keys = keys
         self._outbox = keys.outbox(topic.name, owner.partition)
         self._later = Timers(self._store, self._cluster_clock, keys.later(topic.name, owner.partition))
         self._relay = keys.relay(topic.name, owner.partition)
         self._most = fitting(self._store, reserve=2)
         """How many events are moved at once. The next commit deletes them, beside its plan and its check."""
         self._told = asyncio.Event()
-        trims = publisher.log is runtime.ports.log
-        self._trim_at = -math.inf if trims else math.inf
+        self._split_below = 0
+        """It has noted the splits of the partitions below this one."""
+        self._trim_at = math.inf if publisher.routing.is_external else -math.inf
         """By the monotonic clock."""
 
     async def finish(self, within_s: float) -> None:
@@ -96,6 +109,7 @@ class Relay:
 
     async def _run(self) -> NoReturn:
         await self._owner.settle()
+        await self._publisher.routing.current()
         entry = await self._store.get(self._relay)
         plan = _Plan() if entry is None else _read_plan(entry.value)
         if plan.keys:  # The last relay may have died before it had appended them.
@@ -107,21 +121,24 @@ class Relay:
         while True:
             self._told.clear()
             waiting, (due, next_due) = await asyncio.gather(self._waiting(), self._later.due(self._most))
+            layout = await self._publisher.routing.current()  # Not earlier: it must be as new as the events.
             for part in chunks(waiting + due, lambda each: len(each.value), MAX_APPEND_BYTES, self._most):
                 plan = await self._next_plan(plan, part)
                 await self._append(plan, part)
             if plan.keys:
                 plan = await self._next_plan(plan, ())
+            await self._split(layout)
             if (now := self._clock.monotonic()) >= self._trim_at:
                 self._trim_at = now + min(_TRIM_S, self._topic.retention_s)
-                await self._trim()
+                for partition in self._partitions(layout):
+                    await trim(self._runtime, self._topic, partition, self._log_clock)
             due_in_s = next_due - self._cluster_clock.time()
             await wait_at_most(self._told, min(_TRIM_S, max(0.0, due_in_s), self._trim_at - now))
 
     async def _next_plan(self, appended: _Plan, entries: Sequence[Entry]) -> _Plan:
         """Number `entries`, and delete the events of the last plan from the outbox."""
         first = max(appended.next, int(self._clock.time() * 1e6))
-        plan = _Plan(first, tuple(entry.key for entry in entries))
+        plan = _Plan(first, tuple(entry.key for entry in entries), self._publisher.routing.layout.partitions)
         await self._owner.commit(Commit((Put(self._relay, encode(plan)),), appended.keys))
         return plan
 
@@ -139,26 +156,67 @@ class Relay:
 
     async def _append(self, plan: _Plan, entries: Sequence[Entry]) -> None:
         numbers = {key: plan.first + place for place, key in enumerate(plan.keys)}
-        records = [
-            with_header(read_outgoing(entry.value), NUMBER, str(numbers[entry.key])) for entry in entries
-        ]
+        parts: defaultdict[int, list[tuple[str, Record]]] = defaultdict(list)
+        for entry in entries:
+            record = with_header(read_outgoing(entry.value), NUMBER, str(numbers[entry.key]))
+            parts[self._partition_of(record, plan)].append((entry.key, record))
         # Topics of others take one record at a time. That is safe, since each comes after the last one.
         together = self._publisher.log.guarantees.max_append_records
-        for first in range(0, len(records), together):
-            part = records[first : first + together]
-            await self._publisher.append(self._owner.partition, part)
+        for partition, records in parts.items():
+            for first in range(0, len(records), together):
+                await self._offer(partition, dict(records[first : first + together]))
 
-    async def _trim(self) -> None:
-        """Delete the events that have expired by both this node's clock and the engine's."""
-        log, where = self._publisher.log, (self._publisher.name, self._owner.partition)
-        bounds, retention_s = await log.bounds(*where), self._topic.retention_s
-        oldest = (await log.read(*where, bounds.first, limit=1)).records if bounds.first < bounds.next else ()
-        if oldest and oldest[0].time < self._clock.time() - retention_s:
-            now = min(self._clock.time(), await self._log_clock.time(log))
-            expired = Bounds(bounds.first, await find_time(log, *where, now - retention_s))
-            offset = await expendable_below(self._runtime, self._topic, self._owner.partition, expired)
-            if offset > bounds.first:
-                await log.trim(*where, offset)
+    def _partition_of(self, record: Record, plan: _Plan) -> int:
+        own, layout = self._owner.partition, self._publisher.routing.layout
+        if self._publisher.routing.is_external or plan.partitions <= layout.base:
+            return own
+        if given := header(record, PARTITION):
+            return int(given)
+        layout = replace(layout, partitions=plan.partitions)
+        return (
+            layout.partition_of(record.key)
+            if record.key
+            else layout.place(own + layout.base * number_of(record))
+        )
+
+    async def _offer(self, partition: int, records: Mapping[str, Record]) -> None:
+        """Append records, given by their keys in the outbox. One that is refused becomes a dead letter."""
+        try:
+            await self._publisher.append(partition, [*records.values()])
+        except InvalidArgument as error:
+            if self._topic.holds_dead_letters:
+                raise
+            for key, record in records.items():
+                await (
+                    self._give_up(key, record, error)
+                    if len(records) == 1
+                    else self._offer(partition, {key: record})
+                )
+
+    async def _give_up(self, key: str, record: Record, error: InvalidArgument) -> None:
+        letters = self._runtime.bindings[Publisher, self._topic.dead_letters]
+        place = self._topic.name.removesuffix(SENDING), RELAY, self._owner.partition, number_of(record)
+        put, outbox = await letters.stage(letter_of(record, self._clock.time(), place, 1, error))
+        await self._owner.commit(Commit((put,), (key,)))
+        letters.wake(outbox)
+        _log.error(
+            "the broker refuses an event of %r, so it went to the dead letters: %s", self._topic, error
+        )
+
+    def _partitions(self, layout: Layout) -> range:
+        """Return its own partition, and those that descend from it."""
+        return range(self._owner.partition, layout.partitions, layout.base)
+
+    async def _split(self, layout: Layout) -> None:
+        """Note where the parents of new partitions end, once nobody appends there by an older layout."""
+        added = [each for each in self._partitions(layout)[1:] if each >= self._split_below]
+        if new := [each for each in added if await self._publisher.routing.split(each) is None]:
+            await asyncio.sleep(1.25 * APPEND_S)
+        for partition in new:
+            bounds = await self._publisher.log.bounds(self._publisher.name, layout.parent_of(partition) or 0)
+            put = Put(self._keys.split(self._topic.name, partition), encode(bounds.next))
+            await self._owner.commit(Commit((put,)))
+        self._split_below = layout.partitions
 
 
 def _order(entry: Entry) -> tuple[int, str]:

@@ -29,7 +29,6 @@ from ..errors import (
     InvalidConfiguration,
 )
 from ..kernel import checked_function, checked_name
-from ..kernel.commits import EXECUTION_KEYS
 from ..kernel.executions import RetryPolicy, recording
 from ..kernel.telemetry.tracing import UNTRACED
 from ..kernel.tenancy import tenant_prefix
@@ -41,7 +40,7 @@ from ..ports.log import Record
 from ..ports.ranges import Range
 from ..ports.store import Put, validate_key
 from ..state.strong import Transaction, Transactional
-from ..state.strong.draft import Chore, Draft
+from ..state.strong.transactions import Staged
 from .definition import TopicDefinition
 from .events import SEEN, Event, escaped, with_header
 from .formats import Format, MessagePack, Pending, when_ready
@@ -50,16 +49,14 @@ from .progress import Order
 from .publishing import Publisher
 from .tracing import producing, with_baggage, with_context
 
-__all__ = ["BATCH_KEYS", "Options", "Subscribing", "Subscription", "Topic"]
+__all__ = ["Options", "Subscribing", "Subscription", "Topic"]
 
 E = TypeVar("E")
 E_co = TypeVar("E_co", covariant=True)
 
-Gives: TypeAlias = Literal["value", "event", "batch", "events"]
-"""What a handler gets: a value, an `Event`, a list of values, or `Event`s in the order of their partition."""
+Gives: TypeAlias = Literal["value", "event", "batch", "stretch"]
+"""What a handler gets: a value, an `Event`, a list of values, or a `Stretch` of a partition."""
 
-BATCH_KEYS = EXECUTION_KEYS + 10
-"""How many keys of a commit a batch leaves for what it needs once, such as the position of a view."""
 _MAX_AT_ONCE = 1000
 
 
@@ -107,32 +104,18 @@ class Topic(TopicDefinition[E]):
         """The topic, and that of its dead letters."""
         return self, self.dead_letters
 
-    def staged(
-        self, event: E, key: str | bytes | None, headers: GivenHeaders
-    ) -> tuple[Put, Callable[[], None]]:
-        """Return the write that publishes an event, and what to call when it is committed."""
-        return self._stage(self._created(event, key, headers), None)
-
-    def delayed(self, event: E, after_s: float, key: str | bytes | None, headers: GivenHeaders) -> Chore:
-        """Return what adds a delayed event to a transaction, once the cluster's clock has said the time."""
-        record = self._created(event, key, headers)
-
-        async def add(draft: Draft) -> None:
-            draft.events.append(self._stage(record, await self.binding().sender.outbox.due(after_s)))
-
-        return add
-
-    def _created(self, event: E, key: str | bytes | None, headers: GivenHeaders) -> Record:
-        record = self._authorized(self.outgoing(event, key, headers))
+    def staged(self, event: E, after_s: float, key: str | bytes | None, headers: GivenHeaders) -> Staged:
+        """Check an event for a transaction or an actor, and return what makes its write."""
+        record, publisher = self._authorized(self.outgoing(event, key, headers)), self.binding().sender
         if (span := producing("create", self.name)) is not None:
             record = with_context(span, record)
             span.end()
-        return record
 
-    def _stage(self, record: Record, due: float | None) -> tuple[Put, Callable[[], None]]:
-        publisher = self.binding().sender
-        put, partition = publisher.stage(record, due)
-        return put, partial(publisher.wake, partition)
+        async def write() -> tuple[Put, Callable[[], None]]:
+            put, partition = await publisher.stage(record, await publisher.outbox.due(after_s))
+            return put, partial(publisher.wake, partition)
+
+        return Staged(len(record.value), write)
 
     async def publish(
         self,
@@ -360,7 +343,6 @@ class Subscription(Generic[E]):
         ordered: bool = True,
         concurrency: int = 1,
         most: int = 1,
-        keys_each: int = 0,
         within_s: float = 0.0,
     ) -> None:
         checked_function(f"the handler of {topic!r}", handler, "event")
@@ -372,9 +354,9 @@ class Subscription(Generic[E]):
         Range(1, _MAX_AT_ONCE, unit="events at once").whole(f"concurrency {of}", concurrency)
         self.start: Start = checked_start(start, topic)
         self.gives: Gives = gives
-        self.batches: bool = gives in {"batch", "events"}
+        self.batches: bool = gives in {"batch", "stretch"}
         self.ordered: bool = ordered
-        self.order: Order = "partition" if gives == "events" else "key" if ordered else "none"
+        self.order: Order = "partition" if gives == "stretch" else "key" if ordered else "none"
         self.delegates: bool = not ordered
         """Whether nodes without a partition help the owners."""
         self.concurrency: int = 1 if self.batches else concurrency
@@ -385,8 +367,6 @@ class Subscription(Generic[E]):
         self.handover_s: float = Range(0).number(f"handover_s {of}", handover_s)
         self.native: bool = native
         self.most: int = Range(1, _MAX_AT_ONCE, unit="events").whole(f"most {of}", most)
-        self.keys_each = keys_each
-        """If not 0, a batch is as large as one commit allows, given that each event takes so many keys."""
         self.within_s: float = Range(0, 60).number(f"within_s {of}", within_s)
         self.handler: Callable[..., Awaitable[None]] = handler
         self.transaction: Transactional[[Any], None] | None = None

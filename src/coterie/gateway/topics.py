@@ -253,7 +253,7 @@ def _id(positions: Sequence[Position]) -> str:
 
 def _positions(id_: str, topic: Topic[Any]) -> list[Position]:
     found = [_POSITION.fullmatch(each) for each in id_.split(".")]
-    fewest = 1 if topic.at else topic.partitions  # The owner of an external topic may add partitions.
+    fewest = 1 if topic.at else topic.binding().routing.layout.base  # Partitions may have been added since.
     if not all(found) or not fewest <= len(found) <= topic.partitions:
         raise InvalidArgument(
             f"{id_[:100]!r} is not the id of a message of the topic {topic.name!r}",

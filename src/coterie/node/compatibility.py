@@ -294,9 +294,9 @@ def _topic(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[Change]:
     if before.path != after.path or before.scheme.rstrip("s") != after.scheme.rstrip("s"):  # s: with TLS
         reason = "it has moved, and the offsets of its groups belong to the old place: declare a new topic"
         yield Change(Verdict.BREAKS, what, reason)
-    elif old.partitions != new.partitions and not new.at:
-        reason = f"it has {old.partitions} partitions, and that cannot change: declare a new topic"
-        yield Change(Verdict.BREAKS, what, reason)
+    elif old.declared_partitions != new.declared_partitions and not new.at:
+        most = max(old.declared_partitions, new.declared_partitions)
+        yield Change(Verdict.COMPATIBLE, what, f"it will have {most} partitions: their number can only grow")
     elif old.at != new.at:
         yield Change(Verdict.COMPATIBLE, what, "its URL has changed: it must lead to the same brokers")
     if (was := type(old.format).__name__) != type(new.format).__name__:
@@ -331,13 +331,11 @@ def _views(old: App, new: App) -> Iterator[Change]:
     for name in old.views.keys() & new.views.keys():
         before, after, what = old.views[name], new.views[name], f"the view {name!r}"
         read, reads = ([each.topic.name for each in view.subscriptions] for view in (before, after))
-        was, now = (
-            each and (type(each), each.seconds) for each in (before.operator.window, after.operator.window)
-        )
+        was, now = (each.operator.window and each.operator.window.shape for each in (before, after))
         if read != reads:
             yield Change(Verdict.BREAKS, what, "it reads other topics: declare a new view next to it")
         elif before.version != after.version:
-            reason = f"version {after.version} is rebuilt, from only those events that are still kept"
+            reason = f"version {after.version} is rebuilt, and refuses to start if it lacks events for that"
             yield Change(Verdict.COMPATIBLE, what, reason)
         elif was != now:
             yield Change(Verdict.BREAKS, what, "its state is for another window: raise its version")

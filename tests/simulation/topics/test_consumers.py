@@ -166,24 +166,6 @@ async def test_retention_overtakes_a_running_consumer(caplog: pytest.LogCaptureF
 
 
 @virtual
-async def test_another_number_of_partitions_is_refused_and_the_others_continue() -> None:
-    app, numbers, _ = declare()
-    events = collect(numbers)
-    changed, wider, _ = declare(partitions=4)
-    async with FaultyCluster(app) as cluster:
-        await asyncio.sleep(1)
-        cluster.app = changed
-        with pytest.raises(InvalidArgument, match="declared with 4 partitions"):
-            await cluster.add()
-        async with cluster.caller():
-            for id_ in ("", "through the outbox"):
-                with pytest.raises(InvalidArgument, match="declared with 4 partitions"):
-                    await wider.publish(1, id=id_)
-        await numbers.publish(2)
-        await until(lambda: values(events) == [2])
-
-
-@virtual
 async def test_a_new_group_starts_at_an_offset_and_latest_is_decided_once() -> None:
     app, numbers, _ = declare()
     async with FaultyCluster(app) as cluster:
@@ -377,7 +359,8 @@ async def test_parked_events_that_were_handled_stay_so_when_two_owners_die() -> 
         mended.set()
         await asyncio.sleep(5)
         cluster.fault = lambda _: None
-        cluster.log.read = lambda *_, **__: asyncio.Event().wait()  # The second does not get to read them.
+        read = cluster.log.read  # The second may look at single events, but does not get to read them all.
+        cluster.log.read = lambda *at, limit: read(*at, limit=1) if limit == 1 else asyncio.Event().wait()
         await cluster.replace()
         await asyncio.sleep(5)
         del cluster.log.read
@@ -403,7 +386,7 @@ async def test_an_assistant_whose_answer_is_lost_has_handled_its_event(fault: st
         await asyncio.sleep(2)
         await cluster.add()
         await asyncio.sleep(1)
-        cluster.once("copies", (fault, 0))
+        cluster.once("/out/copies", (fault, 0))
         await numbers.publish_many(range(2))
         await asyncio.sleep(20)
     assert (seen, sorted(values(events))) == (["post-2", "post-1"], [0, 1])

@@ -45,10 +45,7 @@ async def restore_an_older_log(*, saved: bool) -> None:
         await orders.publish_many(range(10))
         await until_sold(10)
         await (cluster.stop if saved else cluster.kill)(0)
-        records = [each.record for each in (await cluster.log.read("shop.orders", 0, 0)).records]
-        await cluster.log.delete("shop.orders")
-        await cluster.log.create("shop.orders", 1)
-        await cluster.log.append("shop.orders", 0, records[:3])
+        del cluster.log._partition("shop.orders", 0).records[3:]
         await cluster.add()
         await asyncio.sleep(5)
         await orders.publish_many(range(10, 20))
@@ -61,7 +58,7 @@ async def test_a_group_continues_when_an_older_log_was_restored(
     saved: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     await restore_an_older_log(saved=saved)
-    assert "partition 0 ends at offset 3, and the group has handled more" in caplog.text
+    assert "continues with the first new event, at offset 3" in caplog.text
     with without("events: forgetting what was rewound or lost"), pytest.raises(TimeoutError):
         await restore_an_older_log(saved=saved)
 

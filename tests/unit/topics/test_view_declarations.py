@@ -33,7 +33,7 @@ def joining(window: Any, right: str = "b") -> App:
         (lambda: viewing(at=str), "at= but no window"),
         (lambda: viewing(initial="0"), "int"),
         (lambda: viewing(version=0), "version of a view"),
-        (lambda: viewing(window=60), r"Tumbling\(seconds\) or Sliding"),
+        (lambda: viewing(window=60), r"Tumbling, Hopping, Sliding or"),
         (lambda: Tumbling(0), "seconds of a window"),
         (lambda: Tumbling(1, keep_s=float("inf")), "keep_s of a window"),
         (lambda: Sliding(1, late_s=float("nan")), "late_s of a window"),
@@ -49,9 +49,9 @@ def test_a_mistake_is_refused(declare: Callable[[], object], message: str) -> No
 
 def test_a_join_refuses_more_events_than_it_may_buffer() -> None:
     join, cell = joining(Sliding(5, most=1)).views["pairs"].operator, Cell()
-    join.add(cell, Input(0, "k", 0, "k"))
+    join.add(cell, [Input(0, "k", 0, 0, "k")], 0)
     with pytest.raises(CoterieError, match="already holds 1 events"):
-        join.add(cell, Input(0, "k", 0, "k"))
+        join.add(cell, [Input(0, "k", 0, 0, "k")], 0)
 
 
 @pytest.mark.parametrize(

@@ -3,9 +3,23 @@
 `operators` computes, `view` applies events, and `coordinator` closes windows and switches versions.
 """
 
-from .coordinator import coordinator_unit
-from .operators import Join, Source, fold_over
-from .view import View, ViewStatus
-from .windows import Sliding, Tumbling
+from .coordinator import check_version, coordinator_unit
+from .operators import Source, fold_over, join_over
+from .view import View, ViewStatus, is_group_of_view
+from .windows import Hopping, Latest, SessionWindow, Sliding, Tumbling
 
-__all__ = ["Join", "Sliding", "Source", "Tumbling", "View", "ViewStatus", "coordinator_unit", "fold_over"]
+__all__ = [
+    "Hopping",
+    "Latest",
+    "SessionWindow",
+    "Sliding",
+    "Source",
+    "Tumbling",
+    "View",
+    "ViewStatus",
+    "check_version",
+    "coordinator_unit",
+    "fold_over",
+    "is_group_of_view",
+    "join_over",
+]

@@ -13,28 +13,34 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeAlias
 
 from msgspec.structs import replace
 
-from ...errors import TooLarge
+from ...errors import Conflict, InvalidConfiguration
 from ...kernel import Runtime
-from ...kernel.commits import fitting
+from ...kernel.clock import ClusterClock
+from ...kernel.executions import is_cancelled, is_outage
 from ...kernel.membership import MembershipBlock
 from ...kernel.partitions.groups import Unit
-from ...ports.context import CURRENT, Call
+from ...kernel.telemetry.logs import unexpected
+from ...ports import context
+from ...ports.log import Record
 from ...state.strong import StrongMap, Transaction, Transactional
 from ...state.strong.batches import in_batches
+from ..events import ONLY, encode
 from ..keys import RELAY, Keys
+from ..letters import CALL, letter_of
 from ..progress import read_cursor
-from ..topic import BATCH_KEYS, Subscription
-from .tables import CONTROL, Control, Position, read_timer, versioned
-from .view import View, run_callbacks
-from .windows import Activity, Window
+from ..topic import Subscription
+from .operators import Call
+from .tables import CONTROL, Control, Timer, due_of, versioned
+from .view import CALL_KEYS, CELL_KEYS, View, room_in
+from .windows import Activity, Aligned, Position, Window
 
-__all__ = ["coordinator_unit"]
+__all__ = ["check_version", "coordinator_unit"]
 
 _log = logging.getLogger("coterie.topics")
 
@@ -43,11 +49,47 @@ _NEARLY = 1000
 """A standby may stop the live version when it is at most so many events behind in each partition."""
 _MAX_TIMERS = 500
 """How many timers fire before the coordinator looks at the versions again."""
+_TIMEOUT_S = 60.0
+"""How long the functions of the program may take for the timers of one commit."""
+_SAMPLE_S = 5.0
+_CALLS_S = 5.0
+"""How often it looks for calls whose dead letters have been replayed."""
+
+_Timers: TypeAlias = Sequence[tuple[str, Timer]]
 
 
 def coordinator_unit(runtime: Runtime, view: View) -> Unit:
     """Return the work that one of the nodes does for a version of a view."""
     return Unit(f"{_unit_prefix(view)}{view.version}", 1, lambda _owner: Coordinator(runtime, view))
+
+
+async def check_version(runtime: Runtime, view: View) -> None:
+    """Raise `InvalidConfiguration` if a version cannot run here, or would replace results by worse ones."""
+    window, tables = view.operator.window, view.tables
+    if isinstance(window, Aligned):
+        most = room_in(runtime.ports.store) // (CELL_KEYS + len(view.operator.timers(0)))
+        if window.seconds > most * window.step_s:
+            raise InvalidConfiguration(
+                f"on this engine, an event of {view!r} can be in up to {most} windows",
+                hint="raise every_s, or use a Sliding window",
+            )
+    live = (await tables.control.get(CONTROL, Control(view.version))).live
+    positions = (
+        [each async for each in tables.positions.scan(versioned(live))] if live != view.version else []
+    )
+    for item in positions:
+        topic, _, number = item.key.removeprefix(versioned(live)).rpartition("/")
+        for group in (each for each in view.subscriptions if each.topic.name == topic):
+            cursor, bounds, _ = await group.topic.binding().backlog(group.name, int(number))
+            needed = cursor.committed if cursor.has_run else item.value.first
+            if needed >= min(bounds.first, item.value.offset):
+                continue
+            lack = f"retention has deleted events of {group.topic!r} that version {live} has counted"
+            if not view.partial_rebuild and group.topic.retention_s < view.operator.memory_s:
+                hint = "keep the version, or pass partial_rebuild=True to replace the results all the same"
+                raise InvalidConfiguration(f"{view!r} cannot be rebuilt: {lack}", hint=hint)
+            _log.warning("%r is rebuilt although %s: its oldest results will be incomplete", view, lack)
+            return
 
 
 def _unit_prefix(view: View) -> str:
@@ -61,16 +103,19 @@ class Coordinator:
         self._runtime = runtime
         self._store = runtime.ports.store
         self._clock = runtime.ports.clock
-        self._batch = fitting(runtime.ports.store, each=view.keys_each, reserve=BATCH_KEYS)
+        self._batch = room_in(runtime.ports.store) // (CELL_KEYS + 1 + CALL_KEYS * bool(view.operator.then))
         self._keys = Keys(runtime.app.name)
         self._view = view
         self._tables = view.tables
-        self._moved: dict[str, tuple[int, float]] = {}
-        """The offset of each partition, and since when it has had it, by the monotonic clock."""
+        self._moved: dict[str, tuple[Position, float]] = {}
+        """The position of each partition, and since when it has had it, by the monotonic clock."""
+        self._calls_at = 0.0
+        self._ends: dict[str, tuple[int, float]] = {}
+        """Where each silent partition with a backlog ended, and when that was."""
 
     @property
     def _partitions(self) -> dict[str, tuple[Subscription[Any], int]]:
-        """The partitions that the view reads, by name. The owner of an external topic can add some."""
+        """The partitions that the view reads, by name. Their number can grow."""
         return {
             f"{each.topic.name}/{partition}": (each, partition)
             for each in self._view.subscriptions
@@ -79,7 +124,7 @@ class Coordinator:
 
     async def run(self) -> NoReturn:
         """Work until cancelled."""
-        CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
+        context.CURRENT.set(context.Call(self._runtime.name, self._runtime.bindings))
         self._moved.clear()  # An outage does not count as silence.
         window = self._view.operator.window
         while True:
@@ -138,7 +183,7 @@ class Coordinator:
             return
         txn.put(self._tables.control, CONTROL, replace(after, epoch=before.epoch + 1))
         if after.live != before.live:  # Windows that the previous version has closed stay closed.
-            await self._advance(txn, read_timer(await txn.get(self._tables.fired, CONTROL, ""))[0])
+            await self._advance(txn, due_of(await txn.get(self._tables.fired, CONTROL, "")))
 
     async def _replace_results(self) -> None:
         """Make the map show the results of this version, and no others."""
@@ -171,82 +216,172 @@ class Coordinator:
 
     async def _fire_timers(self, window: Window) -> bool:
         """Fire the timers that the watermark has passed; return whether more may be due."""
-        view = self._view
-        first = await self._timers(1)
-        if not first:
+        held = await self._call_apart()
+        if len(held) >= _MAX_TIMERS or not (first := await self._timers(1)):
             return False
-        due, watermark = read_timer(first[0])[0], await self._tables.watermarks.get(view.own(), 0.0)
+        due, watermark = due_of(first[0][0]), await self._tables.watermarks.get(self._view.own(), 0.0)
         if watermark < due:
             watermark = await self._watermark(window, due)
             if watermark < due:
                 return False
             # From this commit on, no event can set an earlier timer. So timers fire in their order.
             await Transactional(self._advance)(watermark)
-        timers = [each for each in await self._timers(_MAX_TIMERS) if read_timer(each)[0] <= watermark]
-        fired, size = 0, self._batch
-        while fired < len(timers):
-            try:
-                if not await Transactional(self._fire)(timers[fired : fired + size]):
-                    return False
-                fired += size
-            except TooLarge:
-                if size == 1:
-                    raise
-                size //= 2
-        return len(timers) == _MAX_TIMERS
+        timers = [each for each in await self._timers(_MAX_TIMERS) if due_of(each[0]) <= watermark]
+        return await self._fire_all(timers, held) and len(timers) == _MAX_TIMERS
 
-    async def _timers(self, limit: int) -> list[str]:
+    async def _timers(self, limit: int) -> _Timers:
         prefix = self._view.own()
-        return [item.key.removeprefix(prefix) async for item in self._tables.timers.scan(prefix, limit=limit)]
+        found = self._tables.timers.scan(prefix, limit=limit)
+        return [(item.key.removeprefix(prefix), item.value) async for item in found]
+
+    async def _fire_all(self, timers: _Timers, held: set[str]) -> bool:
+        """Fire timers in their order; return whether all could. The calls of one that fails are set apart."""
+        while timers:
+            size = self._batch
+            while isinstance(fired := await _tried(self._fire, timers[:size], held), BaseException):
+                if min(size, len(timers)) == 1:
+                    self._calls_at = 0.0
+                    fired = await Transactional(self._fire)(timers[:1], held, apart=True)
+                    break
+                size = min(size, len(timers)) // 2
+            if not fired:
+                return False
+            timers = timers[size:]
+        return True
+
+    async def _call_apart(self) -> set[str]:
+        """Make the calls that were set apart, or give them up. Return the keys that wait for an outage."""
+        held, now = set[str](), self._clock.monotonic()
+        if now < self._calls_at:
+            return held
+        waiting = [item async for item in self._tables.calls.scan(limit=_MAX_TIMERS)]
+        self._calls_at = now if waiting else now + _CALLS_S
+        for name, call in ((item.key, call) for item in waiting for call in item.value):
+            if call.key in held or (error := await _tried(self._call_first, name, None)) is True:
+                continue
+            if error is False or is_outage(error) or type(error) is Conflict:
+                held.add(call.key)
+            else:
+                await Transactional(self._call_first)(name, error)
+                text = "%r: a call for the key %r went to the dead letters: %r"
+                _log.error(text, self._view, call.key, error, exc_info=unexpected(error))
+        return held
+
+    async def _call_first(self, txn: Transaction, name: str, error: BaseException | None) -> bool:
+        """Make the first call of a timer, or give it up for `error`. Return False in a standby."""
+        view, table = self._view, self._tables.calls
+        if (await txn.get(self._tables.control, CONTROL, Control(0))).live != view.version:
+            return False
+        if calls := await txn.get(table, name):
+            await (view.call(txn, calls[:1]) if error is None else self._give_up(txn, calls[0], error))
+            if calls[1:]:
+                txn.put(table, name, calls[1:])
+            else:
+                txn.delete(table, name)
+        return True
+
+    async def _give_up(self, txn: Transaction, call: Call, error: BaseException) -> None:
+        group, now = self._view.subscriptions[0], self._clock.time()
+        place = group.topic.name, group.group, 0, int(now * 1e6)  # It has no offset, and needs an id.
+        # It holds no event, so it is for no subscriber of the dead letters.
+        letter = letter_of(
+            Record(encode(call), call.key), now, place, 1, error, **{CALL: self._view.name, ONLY: RELAY}
+        )
+        publisher = (group.dead_letter or group.topic).binding()
+        put, outbox = await publisher.stage(letter)
+        txn.draft.events.append((put, partial(publisher.wake, outbox)))
 
     async def _watermark(self, window: Window, due: float) -> float:
         """Return the watermark, or any time before `due` if it has not reached that."""
         now, partitions = self._clock.monotonic(), {}
-        for name, position in (await self._positions(self._view.version)).items():
-            if name not in self._moved or self._moved[name][0] != position.offset:
-                self._moved[name] = position.offset, now
-            partitions[name] = Activity(position.newest, now - self._moved[name][1])
+        positions = await self._positions(self._view.version)
+        for name, position in positions.items():
+            if name not in self._moved or self._moved[name][0] != position:
+                self._moved[name] = position, now
+                self._ends.pop(name, None)
+            if not await self._waits_for_parent(name, positions):
+                partitions[name] = Activity(position, now - self._moved[name][1])
         if window.watermark(partitions.values()) < due:
             return 0.0
         for name, each in partitions.items():
             if each.silent_s > window.idle_s and await self._has_backlog(name):
-                partitions[name] = Activity(each.newest, 0.0)
-        return min(window.watermark(partitions.values()), self._clock.time() - window.late_s)
+                partitions[name] = Activity(each.position, 0.0)
+        real_time = await self._runtime.bindings[ClusterClock].now()
+        return min(window.watermark(partitions.values()), real_time - window.late_s)
+
+    async def _waits_for_parent(self, name: str, positions: Mapping[str, Position]) -> bool:
+        """Return whether a partition was added, and its parent has yet to get to the split."""
+        subscription, partition = self._partitions[name]
+        routing = subscription.topic.binding().routing
+        if positions[name].offset or (parent := routing.layout.parent_of(partition)) is None:
+            return False
+        of_parent = f"{subscription.topic.name}/{parent}"
+        split = await routing.split(partition) or 0
+        is_before = positions[of_parent].offset < split and await self._behind(of_parent, split) > 0
+        return is_before or await self._waits_for_parent(of_parent, positions)
 
     async def _has_backlog(self, name: str) -> bool:
-        """Return whether events wait in a partition or its outbox: then it is stalled, and not idle."""
+        """Return whether events wait in a partition or its outbox: then it is stalled, and not idle.
+
+        If the view has applied none of those that were there a moment ago, and is past them, it has given all
+        of them up. A source of nothing but such events holds no window open.
+        """
         subscription, partition = self._partitions[name]
-        publisher, outbox = (
-            subscription.topic.binding(),
-            self._keys.outbox(subscription.topic.name, partition),
-        )
-        if (await self._store.scan(outbox, limit=1)).entries:
+        publisher, now = subscription.topic.binding(), self._clock.monotonic()
+        outbox = self._keys.outbox(subscription.topic.name, partition % publisher.routing.layout.base)
+        is_on_its_way = bool((await self._store.scan(outbox, limit=1)).entries)
+        end = (await publisher.log.bounds(publisher.name, partition)).next
+        if not await self._behind(name, end):
+            self._ends.pop(name, None)
+            return is_on_its_way
+        earlier, at = self._ends.setdefault(name, (end, now))
+        if await self._behind(name, earlier):
             return True
-        return await self._behind(name, (await publisher.log.bounds(publisher.name, partition)).next) > 0
+        self._ends[name] = end, now
+        position = await self._tables.positions.get(self._view.own(name), Position())
+        return now - at > _SAMPLE_S or position != self._moved[name][0]
 
     async def _advance(self, txn: Transaction, watermark: float) -> None:
         if watermark > await txn.get(self._tables.watermarks, self._view.own(), 0.0):
             txn.put(self._tables.watermarks, self._view.own(), watermark)
 
-    async def _fire(self, txn: Transaction, timers: Sequence[str]) -> bool:
+    async def _fire(self, txn: Transaction, timers: _Timers, held: set[str], *, apart: bool = False) -> bool:
         """Fire timers in their order; return whether all of them could fire."""
-        view, tables = self._view, self._tables
+        view, tables, operator = self._view, self._tables, self._view.operator
         live = (await txn.get(tables.control, CONTROL, Control(0))).live == view.version
         fired = await (txn.get(tables.fired, CONTROL, "") if live else tables.fired.get(CONTROL, ""))
-        # A standby leaves the timers alone whose callbacks have not run: it may have to run them.
-        allowed = [each for each in timers if live or each <= fired]
-        cells = await view.load(txn, (read_timer(each)[1] for each in allowed))
-        for each in allowed:
-            due, key = read_timer(each)
-            callbacks = view.operator.expire(cells[key], key, due)
-            txn.delete(tables.timers, view.own(each))
-            view.save(txn, key, cells[key])
-            if live:
-                view.show(txn, key, cells[key])
-            if each > fired:
-                txn.put(tables.fired, CONTROL, each)
-                await run_callbacks(txn, callbacks)
+        # A standby leaves the timers alone whose calls have not been made: it may have to make them.
+        allowed = [each for each in timers if live or each[0] <= fired]
+        cells = await view.load(txn, (each.key for _, each in allowed))
+        for name, each in allowed:
+            key, event, cell = each.key, each.event, cells[each.key]
+            calls = (
+                operator.expire(cell, key, due_of(name)) if event is None else operator.meet(cell, key, event)
+            )
+            txn.delete(tables.timers, view.own(name))
+            if event is None:
+                view.save(txn, key, cell)
+                if live:
+                    view.show(txn, key, cell)
+            if name > fired:
+                txn.put(tables.fired, CONTROL, name)
+                if calls and (apart or calls[0].key in held):  # Behind the earlier ones of their key.
+                    held.add(calls[0].key)
+                    txn.put(tables.calls, name, calls)
+                else:
+                    await view.call(txn, calls)
         return len(allowed) == len(timers)
+
+
+async def _tried(transaction: Callable[..., Awaitable[bool]], *arguments: object) -> bool | BaseException:
+    """Run a transaction that calls the program; return its result, or its error."""
+    try:
+        async with asyncio.timeout(_TIMEOUT_S):
+            return await Transactional(transaction)(*arguments)
+    except BaseException as error:
+        if is_cancelled() or isinstance(error, GeneratorExit | KeyboardInterrupt):
+            raise
+        return error
 
 
 async def _batches(table: StrongMap[Any], prefix: str, size: int) -> AsyncIterator[list[str]]:

@@ -1,31 +1,30 @@
 """What views and joins compute for one key. No I/O.
 
-An operator changes a `Cell` when an event arrives or a timer fires, and returns the callbacks that follow.
+An operator changes a `Cell` when events arrive or a timer fires, and returns the calls that follow.
 """
 
 from __future__ import annotations
 
 import abc
+import math
 from bisect import insort
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import reduce
 from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration
-from ...state.strong import StrongMap
+from ...state.strong import StrongMap, Transaction
 from ..definition import check_plain_functions
 from ..topic import Topic
-from .windows import Sliding, Tumbling, Window
+from .windows import Aligned, Buffering, Latest, SessionWindow, Sliding, Window, window_key
 
-__all__ = ["Callback", "Cell", "Input", "Join", "Operator", "Source", "fold_over"]
+__all__ = ["Call", "Cell", "Input", "Operator", "Source", "fold_over", "join_over"]
 
 Then: TypeAlias = Callable[..., Awaitable[None] | None]
-Callback: TypeAlias = tuple[Then, tuple[Any, ...]]
-"""A function of the program, and the arguments that follow its transaction."""
 
 
 class Source(NamedTuple):
@@ -36,13 +35,23 @@ class Source(NamedTuple):
     at: Callable[[Any], datetime] | None
 
 
-class Input(NamedTuple):
-    """An event, with the index of its source and its event time in seconds since 1970."""
+class Input(msgspec.Struct, gc=False):
+    """An event, with the index of its source, its event time, and the time at which it was published."""
 
     source: int
     key: str
     time: float
+    published: float
     value: Any
+
+
+class Call(msgspec.Struct, array_like=True):
+    """A call of one of the program's functions, with its encoded arguments. It can be stored."""
+
+    key: str
+    arguments: tuple[bytes, ...]
+    error: str = ""
+    """If not empty, it only reports that `fold` has raised this when a timer fired."""
 
 
 class Buffered(msgspec.Struct, array_like=True):
@@ -55,14 +64,16 @@ class Buffered(msgspec.Struct, array_like=True):
 
 
 class Cell(msgspec.Struct, omit_defaults=True):
-    """The state of one key. An empty cell is deleted."""
+    """The state of one key. A cell without a value is deleted."""
 
     result: bytes = b""
     """What the view's map shows for the key, encoded."""
     events: list[Buffered] = []
     end: float = 0.0
-    """When its tumbling window ends."""
+    """When the window of `result` ends."""
     closed: bool = False
+    settled: tuple[float, float, bytes] | None = None
+    """What has become of the events that have left the buffer: their first and last time, and a value."""
 
 
 class Operator(abc.ABC):
@@ -72,29 +83,72 @@ class Operator(abc.ABC):
     then: Then | None
     window: Window | None
 
-    def cell_key(self, event: Input) -> str:
-        """Return the key of the cell that an event belongs to."""
-        return event.key
+    @property
+    def reacts_at_once(self) -> bool:
+        """Whether `add` returns calls."""
+        return self.then is not None
 
-    def is_late(self, time: float, watermark: float) -> bool:
-        """Return whether state that an event needs may be gone."""
-        return self.window is not None and time < watermark
+    @property
+    def memory_s(self) -> float:
+        """For how long an event matters."""
+        return math.inf
+
+    def cells(self, event: Input) -> Sequence[tuple[str, float]]:
+        """Return the key of each cell that an event belongs to, and the time for its `timers`."""
+        return ((event.key, event.time),)
 
     def timers(self, time: float) -> tuple[float, ...]:
-        """Return the times at which to `expire` the cell of an event."""
-        return () if self.window is None else (time + self.window.seconds,)
+        """Return when to `expire` a cell. At the first of these times, an event leaves the buffer."""
+        return ()
+
+    def is_late(self, event: Input, watermark: float) -> bool:
+        """Return whether state that an event needs may be gone."""
+        return self.window is not None and event.time < watermark
 
     @abc.abstractmethod
-    def add(self, cell: Cell, event: Input) -> list[Callback]:
-        """Add an event to its cell."""
+    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[Call]:
+        """Add events to a cell for which `cells` has returned `time`. A buffer gets one at a time."""
 
-    def expire(self, cell: Cell, key: str, now: float) -> list[Callback]:
+    def expire(self, cell: Cell, key: str, now: float) -> list[Call]:
         """Close and drop what has ended by `now`."""
         return []
 
-    def _buffer(self, cell: Cell, event: Input, *, matched: bool = False) -> None:
-        value = self.sources[event.source].topic.codec.encode(event.value)
-        insort(cell.events, Buffered(event.time, value, event.source, matched), key=lambda each: each.time)
+    def meet(self, cell: Cell, key: str, event: Buffered) -> list[Call]:
+        """Return the calls for an event that belongs to no cell, once the watermark has passed it."""
+        return []
+
+    @abc.abstractmethod
+    def run(self, txn: Transaction, call: Call) -> Awaitable[None] | None:
+        """Make a call."""
+
+    def is_ahead(self, cell: Cell, event: Input) -> bool:
+        """Return whether the buffer is full, and will have room when the watermark gets to an event.
+
+        So a backlog fills a buffer no more than its events would have done as they came.
+        """
+        if not isinstance(self.window, Buffering) or len(cell.events) < self.window.most:
+            return False
+        if len(held := self._held(cell, event)) < self.window.most:
+            return False
+        due = math.ceil(self.timers(held[0].time)[0])
+        return due <= min(event.time, event.published) - self.window.late_s
+
+    def buffered(self, event: Input) -> Buffered:
+        """Return an event as it is stored."""
+        return Buffered(event.time, self.sources[event.source].topic.codec.encode(event.value), event.source)
+
+    def _held(self, cell: Cell, event: Input) -> list[Buffered]:
+        """Return the events that compete with `event` for room. Later ones are of an input that is ahead."""
+        return [each for each in cell.events if each.source == event.source and each.time <= event.time]
+
+    def _buffer(self, cell: Cell, event: Input, most: int) -> Buffered:
+        if len(cell.events) >= most and len(self._held(cell, event)) >= most:
+            raise InvalidArgument(
+                f"the window already holds {most} events with the key {event.key!r}",
+                hint="use a more specific key, a shorter window, or a larger most=",
+            )
+        insort(cell.events, added := self.buffered(event), key=lambda each: each.time)
+        return added
 
     def _value(self, event: Buffered) -> Any:
         return self.sources[event.source].topic.codec.decode(event.value)
@@ -115,46 +169,58 @@ class Fold(Operator):
     def __post_init__(self) -> None:
         check_plain_functions(f"the view {self.into.name!r}", fold=self.fold)
 
-    def add(self, cell: Cell, event: Input) -> list[Callback]:
-        cell.result = self._folded([event.value], cell.result)
-        return self._announce(event.key, [cell.result])
+    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[Call]:
+        cell.result = self._folded([each.value for each in events], cell.result)
+        return self._announce(events[0].key, [cell.result])
+
+    def cells(self, event: Input) -> Sequence[tuple[str, float]]:
+        return ((event.key, event.time if self.window else 0.0),)
+
+    def run(self, txn: Transaction, call: Call) -> Awaitable[None] | None:
+        key, result = call.arguments
+        return self.then(txn, key.decode(), self.into.codec.decode(result)) if self.then else None
 
     def _folded(self, events: Iterable[Any], before: bytes = b"") -> bytes:
         return self.into.encode(reduce(self.fold, events, self.into.codec.decode(before or self.initial)))
 
-    def _announce(self, key: str, results: Iterable[bytes]) -> list[Callback]:
-        if self.then is None:
-            return []
-        return [(self.then, (key, self.into.codec.decode(result))) for result in results]
+    def _announce(self, key: str, results: Iterable[bytes], name: str = "") -> list[Call]:
+        return [] if self.then is None else [Call(key, ((name or key).encode(), each)) for each in results]
 
 
-class TumblingFold(Fold):
-    """Folds the events of a key in each window, and announces the result when the window closes."""
+class AlignedFold(Fold):
+    """Folds the events of a key in each tumbling or hopping window, and announces the result at its end."""
 
-    window: Tumbling
+    window: Aligned
 
-    def cell_key(self, event: Input) -> str:
-        return self.window.key(event.key, datetime.fromtimestamp(event.time, UTC))
+    @property
+    def reacts_at_once(self) -> bool:
+        return False
 
-    def is_late(self, time: float, watermark: float) -> bool:
-        return self._end(time) <= watermark
+    @property
+    def memory_s(self) -> float:
+        return max(self.window.seconds, self.window.keep_s)
+
+    def cells(self, event: Input) -> Sequence[tuple[str, float]]:
+        window = self.window
+        return [(window_key(event.key, start), start + window.seconds) for start in window.starts(event.time)]
 
     def timers(self, time: float) -> tuple[float, ...]:
-        return self._end(time), self._end(time) + self.window.keep_s
+        return time, time + self.window.keep_s
 
-    def add(self, cell: Cell, event: Input) -> list[Callback]:
-        cell.result, cell.end = self._folded([event.value], cell.result), self._end(event.time)
+    def is_late(self, event: Input, watermark: float) -> bool:
+        return event.time < watermark and self.window.starts(event.time)[0] + self.window.seconds <= watermark
+
+    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[Call]:
+        cell.result, cell.end = self._folded([each.value for each in events], cell.result), time
         return []
 
-    def expire(self, cell: Cell, key: str, now: float) -> list[Callback]:
-        callbacks = [] if cell.closed or not cell.result else self._announce(key, [cell.result])
+    def expire(self, cell: Cell, key: str, now: float) -> list[Call]:
+        is_new = cell.result and not cell.closed
+        calls = self._announce(key.rpartition("/")[0], [cell.result], key) if is_new else []
         cell.closed = True
         if now >= cell.end + self.window.keep_s:
             cell.result = b""
-        return callbacks
-
-    def _end(self, time: float) -> float:
-        return self.window.start(time) + self.window.seconds
+        return calls
 
 
 class SlidingFold(Fold):
@@ -162,71 +228,174 @@ class SlidingFold(Fold):
 
     window: Sliding
 
-    def add(self, cell: Cell, event: Input) -> list[Callback]:
-        self._buffer(cell, event)
-        del cell.events[: -self.window.most]
-        self._show_newest(cell)
+    @property
+    def memory_s(self) -> float:
+        return self.window.seconds
+
+    def timers(self, time: float) -> tuple[float, ...]:
+        return (time + self.window.seconds,)
+
+    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[Call]:
+        (event,) = events
+        if len(held := self._held(cell, event)) >= self.window.most:
+            del cell.events[: len(held) - self.window.most + 1]
+        self._buffer(cell, event, self.window.most)
+        cell.end = max(cell.end, min(time, event.published + self.window.late_s))  # Not in the future.
+        cell.result = self._until(cell, cell.end)
         # An event that arrives out of order also belongs to the windows of those that have overtaken it.
-        ends = {each.time for each in cell.events if 0 <= each.time - event.time < self.window.seconds}
+        ends = {each.time for each in cell.events if 0 <= each.time - time < self.window.seconds}
         return self._announce(event.key, (self._until(cell, end) for end in sorted(ends)))
 
-    def expire(self, cell: Cell, key: str, now: float) -> list[Callback]:
+    def expire(self, cell: Cell, key: str, now: float) -> list[Call]:
         cell.events = [each for each in cell.events if each.time + self.window.seconds > now]
-        self._show_newest(cell)
+        try:
+            cell.result = self._until(cell, max(cell.end, now))
+        except Exception as error:  # noqa: BLE001 - the program's own function
+            cell.result = b""
+            return [Call(key, (), repr(error))]
         return []
 
-    def _show_newest(self, cell: Cell) -> None:
-        cell.result = self._until(cell, cell.events[-1].time) if cell.events else b""
-
     def _until(self, cell: Cell, end: float) -> bytes:
-        return self._folded(
-            self._value(each) for each in cell.events if 0 <= end - each.time < self.window.seconds
-        )
+        events = [self._value(each) for each in cell.events if 0 <= end - each.time < self.window.seconds]
+        return self._folded(events) if events else b""
+
+
+class SessionFold(Fold):
+    """Folds each burst of a key's events in the order of their times, and announces the result at its end."""
+
+    window: SessionWindow
+
+    @property
+    def reacts_at_once(self) -> bool:
+        return False
+
+    @property
+    def memory_s(self) -> float:
+        return self.window.gap_s
+
+    def timers(self, time: float) -> tuple[float, ...]:
+        return math.floor(time) + 1, time + self.window.gap_s
+
+    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[Call]:
+        (event,) = events
+        self._buffer(cell, event, self.window.most)
+        return []
+
+    def expire(self, cell: Cell, key: str, now: float) -> list[Call]:
+        calls = []
+        while cell.events and (event := cell.events[0]).time < now:
+            del cell.events[0]
+            calls += self._close(cell, key, event.time)
+            start, _, value = cell.settled or (event.time, 0.0, b"")
+            try:
+                cell.settled = start, event.time, self._folded([self._value(event)], value)
+            except Exception as error:  # noqa: BLE001 - the program's own function
+                calls.append(Call(key, (event.value,), repr(error)))
+        calls += self._close(cell, key, now)
+        cell.result = cell.settled[2] if cell.settled else b""
+        return calls
+
+    def _close(self, cell: Cell, key: str, now: float) -> list[Call]:
+        if cell.settled is None or now < cell.settled[1] + self.window.gap_s:
+            return []
+        (start, _, value), cell.settled = cell.settled, None
+        return self._announce(key, [value], window_key(key, start))
 
 
 @dataclass
 class Join(Operator):
-    """Pairs events of two sources that have the same key and are less than a window apart."""
+    """Calls `then` for pairs of a left and a right event, and `unmatched` for left ones that are in none."""
 
     sources: Sequence[Source]
-    window: Sliding
+    window: Window
     then: Then
     unmatched: Then | None
 
     def __post_init__(self) -> None:
-        if type(self.window) is not Sliding:
-            raise InvalidConfiguration(f"the window of a join must be Sliding(seconds), not {self.window!r}")
         left, right = (source.topic for source in self.sources)
         if left is right:
             raise InvalidConfiguration(
                 f"{left!r} cannot be joined with itself", hint="use a view with a Sliding window"
             )
 
-    def add(self, cell: Cell, event: Input) -> list[Callback]:
-        if len(cell.events) >= self.window.most:
-            raise InvalidArgument(
-                f"the join already holds {self.window.most} events with the key {event.key!r}",
-                hint="use a more specific key, a shorter window, or a larger Sliding(most=...)",
-            )
-        callbacks: list[Callback] = []
-        for other in cell.events:
-            if other.source != event.source and abs(other.time - event.time) < self.window.seconds:
-                other.matched = True
-                pair = event.value, self._value(other)
-                callbacks.append((self.then, pair[::-1] if event.source else pair))
-        self._buffer(cell, event, matched=bool(callbacks))
-        return callbacks
+    def run(self, txn: Transaction, call: Call) -> Awaitable[None] | None:
+        values = [
+            each.topic.codec.decode(value) for each, value in zip(self.sources, call.arguments, strict=False)
+        ]
+        function = self.then if len(values) == 2 else self.unmatched
+        return function(txn, *values) if function else None
 
-    def expire(self, cell: Cell, key: str, now: float) -> list[Callback]:
+    def _alone(self, key: str, events: Iterable[Buffered]) -> list[Call]:
+        return [] if self.unmatched is None else [Call(key, (each.value,)) for each in events]
+
+
+class SlidingJoin(Join):
+    """Pairs events that have the same key and are less than a window apart."""
+
+    window: Sliding
+
+    @property
+    def memory_s(self) -> float:
+        return self.window.seconds
+
+    def timers(self, time: float) -> tuple[float, ...]:
+        return (time + self.window.seconds,)
+
+    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[Call]:
+        (event,) = events
+        added, calls = self._buffer(cell, event, self.window.most), []
+        for other in cell.events:
+            if other.source != event.source and abs(other.time - time) < self.window.seconds:
+                added.matched = other.matched = True
+                pair = added.value, other.value
+                calls.append(Call(event.key, pair[::-1] if event.source else pair))
+        return calls
+
+    def expire(self, cell: Cell, key: str, now: float) -> list[Call]:
         expired = [each for each in cell.events if each.time + self.window.seconds <= now]
         del cell.events[: len(expired)]
-        if self.unmatched is None:
-            return []
-        return [
-            (self.unmatched, (self._value(each),))
-            for each in expired
-            if each.source == 0 and not each.matched
-        ]
+        return self._alone(key, (each for each in expired if each.source == 0 and not each.matched))
+
+
+class TableJoin(Join):
+    """Pairs each left event with the right one that was the latest of its key then.
+
+    A cell has only the right events. A left one waits in a timer, so a busy key needs no buffer.
+    """
+
+    window: Latest
+
+    @property
+    def reacts_at_once(self) -> bool:
+        return False
+
+    def cells(self, event: Input) -> Sequence[tuple[str, float]]:
+        return super().cells(event) if event.source else ()
+
+    def timers(self, time: float) -> tuple[float, ...]:
+        return (math.floor(time) + 2,)  # After all left events of its second.
+
+    def is_late(self, event: Input, watermark: float) -> bool:
+        return not event.source and event.time < watermark  # A late change of the table holds from now on.
+
+    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[Call]:
+        if cell.settled is None or cell.settled[1] <= time:
+            self._buffer(cell, events[0], self.window.most)
+        return []
+
+    def expire(self, cell: Cell, key: str, now: float) -> list[Call]:
+        if passed := [each for each in cell.events if each.time < now - 1]:
+            del cell.events[: len(passed)]
+            last = passed[-1]
+            cell.settled = None if self._value(last) is None else (last.time, last.time, last.value)
+        return []
+
+    def meet(self, cell: Cell, key: str, event: Buffered) -> list[Call]:
+        rows = [Buffered(*cell.settled[1:], 1)] if cell.settled else []
+        rows += [each for each in cell.events if each.time <= event.time]
+        if not rows or self._value(rows[-1]) is None:
+            return self._alone(key, [event])
+        return [Call(key, (event.value, rows[-1].value))]
 
 
 def fold_over(window: object) -> type[Fold]:
@@ -234,8 +403,22 @@ def fold_over(window: object) -> type[Fold]:
     match window:
         case None:
             return Fold
-        case Tumbling():
-            return TumblingFold
+        case Aligned():
+            return AlignedFold
         case Sliding():
             return SlidingFold
-    raise InvalidConfiguration(f"a window must be Tumbling(seconds) or Sliding(seconds), not {window!r}")
+        case SessionWindow():
+            return SessionFold
+    raise InvalidConfiguration(
+        f"a window must be Tumbling, Hopping, Sliding or SessionWindow, not {window!r}"
+    )
+
+
+def join_over(window: object) -> type[Join]:
+    """Return the operator that joins in such a window."""
+    match window:
+        case Sliding():
+            return SlidingJoin
+        case Latest():
+            return TableJoin
+    raise InvalidConfiguration(f"the window of a join must be Sliding(seconds) or Latest(), not {window!r}")

@@ -9,9 +9,10 @@ import msgspec
 from ...kernel import Runtime
 from ...state.strong import StrongMap
 from ...state.strong.catalog import Catalog
-from .operators import Cell
+from .operators import Buffered, Call, Cell
+from .windows import Position
 
-__all__ = ["CONTROL", "Control", "Position", "Tables", "read_timer", "timer", "versioned"]
+__all__ = ["CONTROL", "Control", "Tables", "Timer", "due_of", "timer", "versioned"]
 
 CONTROL = "control"
 """The only key of `Tables.control` and of `Tables.fired`."""
@@ -32,13 +33,11 @@ class Control(msgspec.Struct, frozen=True):
     """Counts the changes, so that a paused coordinator cannot mistake a later takeover for its own."""
 
 
-class Position(msgspec.Struct, frozen=True):
-    """The progress of a version in one partition."""
+class Timer(msgspec.Struct, array_like=True, omit_defaults=True):
+    """When it fires, the cell `key` meets `event`. Without one, the cell expires."""
 
-    offset: int = 0
-    """The offset after the last event that it has applied."""
-    newest: float = 0.0
-    """The latest event time that it has seen, in seconds since 1970."""
+    key: str
+    event: Buffered | None = None
 
 
 class Tables:
@@ -48,9 +47,11 @@ class Tables:
         self.control: StrongMap[Control] = StrongMap(f"{name}.control", Control)
         self.fired: StrongMap[str] = StrongMap(f"{name}.fired", str)
         """The last timer whose callbacks have run, in whichever version."""
+        self.calls: StrongMap[list[Call]] = StrongMap(f"{name}.calls", list[Call])
+        """The calls of timers that have failed, by timer. The live version makes them one by one."""
         # The keys of the others are `versioned`.
         self.cells: StrongMap[Cell] = StrongMap(f"{name}.cells", Cell)
-        self.timers: StrongMap[bool] = StrongMap(f"{name}.timers", bool)
+        self.timers: StrongMap[Timer] = StrongMap(f"{name}.timers", Timer)
         self.positions: StrongMap[Position] = StrongMap(f"{name}.positions", Position)
         """By `topic/partition`."""
         self.watermarks: StrongMap[float] = StrongMap(f"{name}.watermarks", float)
@@ -66,12 +67,11 @@ def versioned(version: int, key: str = "") -> str:
     return f"{version:06}/{key}"
 
 
-def timer(due: float, key: str) -> str:
-    """Return the timer of a cell. Timers sort by time, and those of a cell within one second are the same."""
-    return f"{math.ceil(due):012}/{key}"
+def timer(due: float, name: str) -> str:
+    """Return the key of a timer. Timers sort by time, and those of one name within a second are the same."""
+    return f"{math.ceil(due):012}/{name}"
 
 
-def read_timer(text: str) -> tuple[int, str]:
-    """Return when a timer is due, and the key of its cell. The empty timer comes before all others."""
-    due, _, key = text.partition("/")
-    return int(due or 0), key
+def due_of(timer: str) -> int:
+    """Return when a timer is due. The empty timer comes before all others."""
+    return int(timer.partition("/")[0] or 0)

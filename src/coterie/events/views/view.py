@@ -9,29 +9,56 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from ...calls.resilience import Retry
 from ...errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 from ...kernel import checked_name
+from ...kernel.commits import EXECUTION_KEYS, fitting
+from ...kernel.executions import within_scope
+from ...ports.log import Record, Stored
+from ...ports.store import Put, Store
 from ...state.strong import StrongMap, Transaction
+from ...state.strong.batches import read_many
+from ...state.strong.binding import binding_of
 from ..definition import check_plain_functions
-from ..events import Event
+from ..events import header, time_of
+from ..handling import Shorter, Stretch
 from ..topic import Subscription
-from .operators import Callback, Cell, Input, Operator
-from .tables import CONTROL, Control, Position, Tables, timer, versioned
-from .windows import LateEvent, timestamp
+from .operators import Call, Cell, Input, Operator
+from .tables import CONTROL, Control, Tables, Timer, timer, versioned
+from .windows import Buffering, LateEvent, Position, timestamp
 
-__all__ = ["View", "ViewStatus", "run_callbacks"]
+__all__ = ["View", "ViewStatus", "is_group_of_view", "room_in"]
 
 _POLL_S, _POLLS = 0.25, 20
 """How a batch waits for its turn. After that, the consumer logs it and tries again."""
 _MAX_VERSIONS = 999_999
+_MAX_EVENTS = 1000
+_GROUP = "view-"
+_OWN_KEYS = EXECUTION_KEYS + 10
+"""How many keys of a commit a batch leaves for what it needs once, such as its position."""
+CELL_KEYS = 3
+"""A commit checks and writes a cell, and writes the map."""
+CALL_KEYS = 3
+"""What a function of the program is expected to use. A batch that needs more is split."""
+
+
+def room_in(store: Store) -> int:
+    """Return how many keys of a commit a view can use for its events or its timers."""
+    return fitting(store, reserve=_OWN_KEYS)
+
+
+def is_group_of_view(group: str) -> bool:
+    """Return whether a consumer group applies events to a view."""
+    return group.startswith(_GROUP)
 
 
 class ViewStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,7 +77,15 @@ class ViewStatus(msgspec.Struct, frozen=True, kw_only=True):
 class View:
     """What `app.view` and `app.join` declare. It runs on the nodes by itself."""
 
-    def __init__(self, name: str, operator: Operator, into: StrongMap[Any] | None, version: int) -> None:
+    def __init__(
+        self,
+        name: str,
+        operator: Operator,
+        into: StrongMap[Any] | None,
+        version: int,
+        *,
+        partial_rebuild: bool,
+    ) -> None:
         if type(version) is not int or not 1 <= version <= _MAX_VERSIONS:
             raise InvalidConfiguration(f"the version of a view is 1 to {_MAX_VERSIONS}, not {version!r}")
         for topic, key, at in operator.sources:
@@ -69,16 +104,14 @@ class View:
         self.operator: Operator = operator
         self.into: StrongMap[Any] | None = into
         self.tables: Tables = Tables(name)
-        # An event checks and writes its cell, and writes the map and its timers. Callbacks get three keys.
-        self.keys_each: int = 3 + len(operator.timers(0)) + (3 if operator.then else 0)
-        """How many keys of a commit an event or a timer plans to use. A batch that needs more is split."""
+        self.partial_rebuild: bool = partial_rebuild
         self.subscriptions: tuple[Subscription[Any], ...] = tuple(
             Subscription(
                 source.topic,
-                group=f"view-{name}-v{version}",
+                group=f"{_GROUP}{name}-v{version}",
                 handler=partial(self._apply, index),
-                gives="events",
-                keys_each=self.keys_each,
+                gives="stretch",
+                most=_MAX_EVENTS,
                 retry=Retry(attempts=1),  # A fold is pure: it would fail again.
                 start="earliest",
             )
@@ -105,13 +138,13 @@ class View:
 
     async def load(self, txn: Transaction, keys: Iterable[str]) -> dict[str, Cell]:
         """Read the cells with these keys, all at once."""
-        distinct = dict.fromkeys(keys)
-        cells = await asyncio.gather(*(txn.get(self.tables.cells, self.own(key), Cell()) for key in distinct))
+        distinct, table = [*dict.fromkeys(keys)], self.tables.cells
+        cells = await read_many(txn.draft.store, distinct, lambda key: txn.get(table, self.own(key), Cell()))
         return dict(zip(distinct, cells, strict=True))
 
     def save(self, txn: Transaction, key: str, cell: Cell) -> None:
         """Write a cell, or delete it if it is empty."""
-        if cell.result or cell.events:
+        if cell.result or cell.events or cell.settled:
             txn.put(self.tables.cells, self.own(key), cell)
         else:
             txn.delete(self.tables.cells, self.own(key))
@@ -125,32 +158,104 @@ class View:
         else:
             txn.delete(self.into, key)
 
-    async def _apply(self, source: int, events: Sequence[Event[Any]], txn: Transaction) -> None:
+    async def call(self, txn: Transaction, calls: Iterable[Call]) -> None:
+        """Call the program's functions, which may be `async`."""
+        for each in calls:
+            if each.error:
+                raise InvalidArgument(
+                    f"fold has raised {each.error} for the key {each.key!r}", hint="drop the letter"
+                )
+            if inspect.isawaitable(result := self.operator.run(txn, each)):
+                await result
+
+    def retried(self, letter: Record) -> Put:
+        """Return the write that has the call of a dead letter made again."""
+        calls, call = self.tables.calls, msgspec.msgpack.decode(letter.value, type=Call)
+        return Put(binding_of(calls).prefix + timer(0, header(letter, "offset")), calls.encode([call]))
+
+    async def _apply(self, source: int, stretch: Stretch, txn: Transaction) -> None:
         """Apply consecutive events of one partition."""
-        operator, tables = self.operator, self.tables
-        partition = f"{operator.sources[source].topic.name}/{events[0].partition}"
+        operator, tables, events = self.operator, self.tables, stretch.events
+        partition = f"{operator.sources[source].topic.name}/{stretch.partition}"
         live = await self._take_turn(txn, partition, events)
         watermark = await txn.get(tables.watermarks, self.own(), 0.0) if operator.window else 0.0
-        inputs = [self._input(source, event, watermark) for event in events]
-        keys = [operator.cell_key(event) for event in inputs]
-        cells = await self.load(txn, keys)
-        for key, event in zip(keys, inputs, strict=True):
-            callbacks = operator.add(cells[key], event)
-            for due in operator.timers(event.time):
-                txn.put(tables.timers, self.own(timer(due, key)), value=True)
-            if live:
-                self.show(txn, key, cells[key])
-                await run_callbacks(txn, callbacks)
+        inputs, parts = self._plan(source, stretch, watermark, room_in(txn.draft.store))
+        cells = await self.load(txn, (key for key, _, _ in parts))
+        for done, (key, time, added) in enumerate(parts):
+            if operator.is_ahead(
+                cell := cells[key], added[0]
+            ):  # Only buffers fill, and they get single events.
+                raise Shorter(done) if done else await self._wait_for_room(partition, key, stretch, added[0])
+            for due in (
+                operator.timers(time) if isinstance(operator.window, Buffering) or not cell.result else ()
+            ):
+                txn.put(tables.timers, self.own(timer(due, key)), Timer(key))
+            if (calls := operator.add(cell, added, time)) and live:
+                self.show(txn, key, cell)
+                await self.call(txn, calls)
         for key, cell in cells.items():
             self.save(txn, key, cell)
-        # An event from the future must not close everybody else's windows.
-        times = (min(each.time, event.time.timestamp()) for each, event in zip(inputs, events, strict=True))
-        before = await txn.get(tables.positions, self.own(partition), Position())
-        txn.put(
-            tables.positions, self.own(partition), Position(events[-1].offset + 1, max(before.newest, *times))
+            if live:
+                self.show(txn, key, cell)
+        position = await txn.get(tables.positions, self.own(partition), Position(events[0].offset))
+        if operator.window is not None:
+            for event, stored in zip(inputs, events, strict=True):
+                position = operator.window.seen(position, event.time, event.published)
+                if not parts and not operator.cells(event):
+                    name = timer(math.floor(event.time) + 1, f"/{stretch.partition}.{stored.offset:016}")
+                    txn.put(tables.timers, self.own(name), Timer(event.key, operator.buffered(event)))
+        txn.put(tables.positions, self.own(partition), replace(position, offset=events[-1].offset + 1))
+
+    async def _wait_for_room(self, partition: str, key: str, stretch: Stretch, event: Input) -> Exception:
+        """Wait for the other inputs, or for the timers, to catch up with an event. Return what to raise."""
+        tables, window = self.tables, self.operator.window
+        assert window is not None  # noqa: S101 - it has a buffer
+
+        def seen(position: Position) -> Position:
+            return window.seen(position, event.time, event.published)
+
+        with within_scope(None):  # The watermark has to know how far this input is, also without the event.
+            await tables.positions.update(
+                self.own(partition), seen, default=Position(stretch.events[0].offset)
+            )
+            for _ in range(_POLLS):
+                await asyncio.sleep(_POLL_S)
+                if not self.operator.is_ahead(await tables.cells.get(self.own(key), Cell()), event):
+                    return Shorter(len(stretch.events))
+        return Unavailable(
+            f"{self!r} is ahead in {partition}, and waits for its other inputs", outcome=Outcome.NOT_APPLIED
         )
 
-    async def _take_turn(self, txn: Transaction, partition: str, events: Sequence[Event[Any]]) -> bool:
+    def _plan(
+        self, source: int, stretch: Stretch, watermark: float, room: int
+    ) -> tuple[list[Input], list[tuple[str, float, list[Input]]]]:
+        """Return the events, and what to add to which cell. Raises `Shorter` if that needs too many keys."""
+        operator, inputs, known = self.operator, list[Input](), set[str]()
+        one_by_one = operator.reacts_at_once or isinstance(operator.window, Buffering)
+        timers = len(operator.timers(0))
+        parts: dict[object, tuple[str, float, list[Input]]] = {}
+        for stored, value in zip(stretch.events, stretch.values, strict=True):
+            try:
+                event = self._input(source, stored, value, watermark)
+            except Exception:
+                if len(stretch.events) > 1:  # It is given up alone.
+                    raise Shorter(len(inputs) or 1) from None
+                raise
+            cells = operator.cells(event)
+            room -= CALL_KEYS * operator.reacts_at_once + (not cells)
+            for key, time in cells:
+                if one_by_one or key not in parts:
+                    parts[len(parts) if one_by_one else key] = key, time, [event]
+                    room -= timers + CELL_KEYS * (key not in known)
+                    known.add(key)
+                else:
+                    parts[key][2].append(event)
+            if room < 0 and inputs:
+                raise Shorter(len(inputs), is_usual=True)
+            inputs.append(event)
+        return inputs, [*parts.values()]
+
+    async def _take_turn(self, txn: Transaction, partition: str, events: Sequence[Stored]) -> bool:
         """Wait until the events may be applied, and return whether this version is live."""
         control = await txn.get(self.tables.control, CONTROL)
         if control is None:
@@ -166,10 +271,8 @@ class View:
                 ).offset
                 if events[-1].offset < limit:
                     return False
-                if events[0].offset < limit and control.successor == self.version:
-                    raise InvalidArgument(
-                        f"{self!r} takes over at offset {limit}, so this batch has to be split"
-                    )
+                if events[0].offset < limit:
+                    raise Shorter(sum(each.offset < limit for each in events))
             await asyncio.sleep(_POLL_S)
             if await self.tables.control.get(CONTROL) != control:
                 break
@@ -178,22 +281,16 @@ class View:
             why = f"is retired; to go back to it, deploy it with a version above {control.live}"
         raise Unavailable(f"{self!r} {why}", outcome=Outcome.NOT_APPLIED)
 
-    def _input(self, source: int, event: Event[Any], watermark: float) -> Input:
+    def _input(self, source: int, stored: Stored, value: Any, watermark: float) -> Input:
         _, key_of, at = self.operator.sources[source]
-        key = event.key if key_of is None else key_of(event.value)
+        key = stored.record.key if key_of is None else key_of(value)
         if type(key) is not str or not key:
             raise InvalidArgument(f"a key of the view {self.name!r} must be a non-empty str, not {key!r:.60}")
-        time = timestamp(event.time if at is None else at(event.value))
-        if self.operator.is_late(time, watermark):
+        published = time_of(stored) if stored.record.headers else stored.time
+        event = Input(source, key, published if at is None else timestamp(at(value)), published, value)
+        if self.operator.is_late(event, watermark):
             raise LateEvent(
-                f"the event is {watermark - time:.1f} s behind the watermark; a larger late_s waits longer"
+                f"the event is {watermark - event.time:.1f} s behind the watermark; "
+                "a larger late_s waits longer"
             )
-        return Input(source, key, time, event.value)
-
-
-async def run_callbacks(txn: Transaction, callbacks: Iterable[Callback]) -> None:
-    """Call the program's functions, which may be `async`."""
-    for function, arguments in callbacks:
-        result = function(txn, *arguments)
-        if inspect.isawaitable(result):
-            await result
+        return event

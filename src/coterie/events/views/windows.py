@@ -7,91 +7,201 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, fields
 from datetime import UTC, datetime
-from typing import Annotated, NamedTuple
+from functools import lru_cache
+from typing import Annotated, NamedTuple, TypeAlias
 
-from ...errors import InvalidArgument
+import msgspec
+
+from ...errors import InvalidArgument, InvalidConfiguration
 from ...ports.ranges import Range, check_fields
 
-__all__ = ["Activity", "LateEvent", "Sliding", "Tumbling", "Window", "timestamp"]
+__all__ = [
+    "Activity",
+    "Hopping",
+    "LateEvent",
+    "Latest",
+    "SessionWindow",
+    "Sliding",
+    "Tumbling",
+    "Window",
+    "timestamp",
+]
 
 _MAX_S = 10 * 366 * 86400
 _MAX_EVENTS = 10_000
+_PUNCTUAL_S = 1.0
+"""An event is punctual if it is published within this time and `late_s` of its own."""
 
 
 class LateEvent(Exception):
     """An event arrived after its window had closed. It goes to the dead letters."""
 
 
+_Length: TypeAlias = Annotated[float, Range(1, _MAX_S, unit="seconds")]
+_Most: TypeAlias = Annotated[int, Range(1, _MAX_EVENTS, unit="events")]
+
+
+class Position(msgspec.Struct, frozen=True):
+    """The progress of one version of a view in one partition. Times are in seconds since 1970."""
+
+    first: int = 0
+    """The offset of the first event that it has applied."""
+    offset: int = 0
+    """The offset after the last one."""
+    newest: float = 0.0
+    """The latest event time that it has seen."""
+    published: float = 0.0
+    """When the last event was published."""
+    punctual: tuple[float, float] = (0.0, 0.0)
+    """From when to when it has last had an unbroken series of events that were published at their time."""
+
+
 class Activity(NamedTuple):
     """What the watermark needs to know about one partition."""
 
-    newest: float
-    """The latest event time that the view has seen there, in seconds since 1970; 0 for none."""
+    position: Position
     silent_s: float
     """How long it has had no events. 0 while it has a backlog."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Window:
     """What all windows have in common. Raises `InvalidConfiguration` for a duration that is out of range."""
 
-    seconds: Annotated[float, Range(1, _MAX_S, unit="seconds")]
-    """The length of a window."""
-    _: KW_ONLY
     late_s: Annotated[float, Range(0, _MAX_S)] = 5.0
     """How far out of order events may arrive. Windows stay open that much longer."""
     idle_s: Annotated[float, Range(0, _MAX_S)] = 10.0
-    """How long a partition without events holds the watermark back."""
+    """How long a partition without events, or with a slow clock, holds the watermark back."""
 
     def __post_init__(self) -> None:
         check_fields(self, "a window")
+
+    @property
+    def shape(self) -> tuple[object, ...]:
+        """What the state of a view depends on."""
+        return type(self), *(getattr(self, each.name) for each in fields(self) if not each.kw_only)
+
+    def seen(self, before: Position, time: float, published: float) -> Position:
+        """Return the position in a partition after an event. One from the future counts as one of now."""
+        since, until = before.punctual
+        if abs(published - time) <= self.late_s + _PUNCTUAL_S:
+            since, until = since if published - until <= self.idle_s else published, published
+        newest = max(before.newest, min(time, published))
+        return Position(before.first, before.offset, newest, published, (since, until))
 
     def watermark(self, partitions: Collection[Activity]) -> float:
         """Return the event time before which no more events are expected.
 
         The slowest active partition decides. When all are idle, event time passes as fast as real time, so
-        that the last window closes, too.
+        that the last window closes, too. And while any partition is punctual, event time is real time: the
+        others get `idle_s` to keep up, counted by when their events were published.
         """
-        active = [each.newest for each in partitions if each.silent_s <= self.idle_s]
-        if active:
-            return min(active) - self.late_s
-        newest = max(each.newest for each in partitions)
-        return newest + min(each.silent_s for each in partitions) - self.late_s
+        active = [each.position for each in partitions if each.silent_s <= self.idle_s]
+        if not active:
+            newest = max(each.position.newest for each in partitions)
+            return newest + min(each.silent_s for each in partitions) - self.late_s
+        overdue = min(each.published for each in active) - self.idle_s
+        series = (each.position.punctual for each in partitions)
+        real = [
+            min(until, overdue) - self.late_s - _PUNCTUAL_S for since, until in series if 0 < since <= overdue
+        ]
+        return max([min(each.newest for each in active), *real]) - self.late_s
 
 
 @dataclass(frozen=True)
-class Tumbling(Window):
-    """Back-to-back windows of `seconds` each, aligned to 1970 in UTC: `Tumbling(60)` is each minute."""
+class Aligned(Window):
+    """Windows of `seconds` each, which begin at fixed times."""
 
+    seconds: _Length
     _: KW_ONLY
     keep_s: Annotated[float, Range(0, _MAX_S)] = 7 * 86400.0
     """How long the result of a window stays in the map after the window has ended, in event time."""
 
+    @property
+    def step_s(self) -> float:
+        """How far their beginnings are apart."""
+        return self.seconds
+
     def start(self, time: float) -> float:
-        """Return when the window that contains `time` starts. Both are in seconds since 1970."""
-        return math.floor(time / self.seconds) * self.seconds
+        """Return when the last window that contains `time` starts. Both are in seconds since 1970."""
+        return math.floor(time / self.step_s) * self.step_s
+
+    def starts(self, time: float) -> list[float]:
+        """Return when each window that contains `time` starts, the earliest first."""
+        last = math.floor(time / self.step_s)
+        numbers = range(min(last, math.floor((time - self.seconds) / self.step_s) + 1), last + 1)
+        return [number * self.step_s for number in numbers]
 
     def key(self, key: str, time: datetime) -> str:
-        """Return the map's key for the window that contains `time`: `ada/2026-12-01T12:00:00+00:00`."""
-        return f"{key}/{datetime.fromtimestamp(self.start(timestamp(time)), UTC).isoformat()}"
+        """Return the map's key for the last window that contains `time`: `ada/2026-12-01T12:00:00+00:00`."""
+        return window_key(key, self.start(timestamp(time)))
 
 
 @dataclass(frozen=True)
-class Sliding(Window):
+class Tumbling(Aligned):
+    """Back-to-back windows of `seconds` each, aligned to 1970 in UTC: `Tumbling(60)` is each minute."""
+
+
+@dataclass(frozen=True)
+class Hopping(Aligned):
+    """Overlapping windows of `seconds` each, of which one begins `every_s`: `Hopping(300, every_s=60)`."""
+
+    every_s: _Length
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.every_s > self.seconds:
+            raise InvalidConfiguration(f"{self!r} would leave gaps", hint="every_s must not exceed seconds")
+
+    @property
+    def step_s(self) -> float:
+        return self.every_s
+
+
+@dataclass(frozen=True, kw_only=True)
+class Buffering(Window):
+    """A window that holds events until the watermark has passed them."""
+
+    most: _Most = 1000
+    """How many events are buffered for one key."""
+
+
+@dataclass(frozen=True)
+class Sliding(Buffering):
     """A window that moves with the events: it holds those that are less than `seconds` apart."""
 
-    _: KW_ONLY
-    most: Annotated[int, Range(1, _MAX_EVENTS, unit="events")] = 1000
-    """How many events are buffered for one key."""
+    seconds: _Length
+
+
+@dataclass(frozen=True)
+class SessionWindow(Buffering):
+    """A window for each burst of a key's events. It ends when there is none for `gap_s`."""
+
+    gap_s: _Length
+
+
+@dataclass(frozen=True)
+class Latest(Buffering):
+    """For a join with a table: each left event meets the latest right event up to its time, however old."""
+
+
+def window_key(key: str, start: float) -> str:
+    """Return what the window of a key is called that begins at `start`."""
+    return f"{key}/{_as_text(start)}"
+
+
+@lru_cache(maxsize=256)
+def _as_text(time: float) -> str:
+    return datetime.fromtimestamp(time, UTC).isoformat()
 
 
 def timestamp(time: object) -> float:
     """Return an event time in seconds since 1970; raise `InvalidArgument` if it is not a usable one."""
-    if not isinstance(time, datetime) or time.tzinfo is None or time.timestamp() < 0:
+    if not isinstance(time, datetime) or time.tzinfo is None or (seconds := time.timestamp()) < 0:
         raise InvalidArgument(
             f"an event time must be a datetime with a time zone, from 1970 on, not {time!r:.80}",
             hint="datetime.now(UTC) is one",
         )
-    return time.timestamp()
+    return seconds

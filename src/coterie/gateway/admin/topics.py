@@ -17,6 +17,7 @@ from ...events import Topic
 from ...events.dead_letters import DeadLetter, DeadLetters
 from ...events.external import ExternalLog
 from ...events.facts import TopicFacts, facts_of, with_rates
+from ...events.letters import CALL
 from ...kernel import Runtime
 from .registry import Cli, action, find, query
 from .values import Listed, json_of, shown
@@ -160,7 +161,10 @@ async def dead_letters(
         record, encrypted = letter.stored.record, topic.encrypt is not None
         headers, value, raw = dict(record.headers), None, None
         try:
-            value = shown(runtime, json_of(topic.codec, await topic.decoded(record)), encrypted=encrypted)
+            if CALL not in headers:
+                value = shown(runtime, json_of(topic.codec, await topic.decoded(record)), encrypted=encrypted)
+            else:
+                value = shown(runtime, json.dumps(f"a call of the view {headers[CALL]}"), encrypted=encrypted)
         except (InvalidArgument, Unavailable):
             raw = shown(runtime, b64encode(record.value).decode(), encrypted=encrypted)
         failure = int(headers["attempts"]), headers["error"], headers["trace"]

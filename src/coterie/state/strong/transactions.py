@@ -18,6 +18,7 @@ from typing import (
     Any,
     Concatenate,
     Generic,
+    NamedTuple,
     ParamSpec,
     Protocol,
     TypeVar,
@@ -64,7 +65,7 @@ from ...ports.store import Entry, Page, Put, Range, Store, version_of
 from .binding import MapBinding, binding_of
 from .catalog import Catalog
 from .counters import StrongCounter
-from .draft import Chore, Draft, rehearse
+from .draft import Draft, rehearse
 from .fencing import Fencing, unapplied
 from .maps import StrongMap
 from .two_phase import Coordinator, Database, Decision
@@ -113,6 +114,14 @@ _read_record = msgspec.msgpack.Decoder(_Ended | list[msgspec.Raw]).decode
 """The list has the reads of a transaction that is rehearsed."""
 
 
+class Staged(NamedTuple):
+    """An event of about `size` bytes that is to be published by a commit."""
+
+    size: int
+    write: Callable[[], Awaitable[tuple[Put, Callable[[], None]]]]
+    """Returns the write that publishes it, and what to call when that is committed."""
+
+
 class Publishable(Protocol[E_contra]):
     """Where a transaction can publish events: a topic."""
 
@@ -120,15 +129,9 @@ class Publishable(Protocol[E_contra]):
     encrypt: EncryptionKeys | None
 
     def staged(
-        self, event: E_contra, key: str | bytes | None, headers: GivenHeaders
-    ) -> tuple[Put, Callable[[], None]]:
-        """Return the write that publishes an event, and what to call when it is committed."""
-        ...
-
-    def delayed(
         self, event: E_contra, after_s: float, key: str | bytes | None, headers: GivenHeaders
-    ) -> Chore:
-        """Return what adds an event with a delay to a draft."""
+    ) -> Staged:
+        """Check an event, and return what makes its write."""
         ...
 
 
@@ -257,10 +260,12 @@ class Transaction:
         `key` and `headers` are as for `Topic.publish`.
         """
         self.draft.check_open()
-        if after_s == 0:
-            self.draft.events.append(topic.staged(event, key, headers))
-        else:
-            self.draft.defer(object(), topic.delayed(event, after_s, key, headers))
+        staged = topic.staged(event, after_s, key, headers)
+
+        async def add(draft: Draft) -> None:
+            draft.events.append(await staged.write())
+
+        self.draft.defer(object(), add)
         self.draft.ask("publish", topic.name, event, after_s, key, dict(headers), keys=topic.encrypt)
 
     def start(self, workflow: Startable[P, H], /, *args: P.args, **kwargs: P.kwargs) -> H:

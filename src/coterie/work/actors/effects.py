@@ -13,7 +13,7 @@ from ...errors import InvalidArgument
 from ...ports.codec import UNREADABLE
 from ...ports.context import save_session
 from ...ports.store import Check, Entry
-from ...state.strong.transactions import Publishable
+from ...state.strong.transactions import Publishable, Staged
 from .records import Reminder, derived_id, encode, read_reminder
 from .spec import Method
 from .stored import StoredActor
@@ -50,6 +50,8 @@ class Effects:
         self._spec = actor.resources.spec
         self._id = id_
         self._boottime = actor.resources.runtime.ports.clock.boottime
+        self._events: dict[str, Staged] = {}
+        """By the keys that stand for them in `writes`, until they are complete."""
         self._new: dict[str, Reminder] = {}
         """The reminders that the turn has set, with their times by `boottime`."""
 
@@ -82,8 +84,13 @@ class Effects:
         reminder = Reminder(id_, actor.path, target, actor.seal(body), due, every_s, seen=save_session())
         self.writes[key], self._new[key] = encode(reminder), reminder
 
-    async def set_times(self) -> None:
-        """Give the new reminders their times by the cluster's clock, which `remind` cannot wait for."""
+    async def complete(self) -> None:
+        """Do what `emit` and `remind` cannot wait for: make the writes of events, and time the reminders."""
+        for stand_in, staged in tuple(self._events.items()):
+            put, committed = await staged.write()
+            del self.writes[stand_in], self._events[stand_in]
+            self.writes[put.key] = put.value
+            self.on_commit.append(committed)
         for key, reminder in self._new.items():
             if self.writes[key] is not None:
                 due = await self._actor.resources.clock.after(0) + reminder.due - self._boottime()
@@ -106,9 +113,8 @@ class Effects:
         self.timers[self._method(method_name).name] = None
 
     def emit(self, topic: Publishable[Any], event: object) -> None:
-        put, committed = topic.staged(event, None, ())
-        self.writes[put.key] = put.value
-        self.on_commit.append(committed)
+        staged, stand_in = topic.staged(event, 0.0, None, ()), f"event {len(self._events)}"
+        self._events[stand_in], self.writes[stand_in] = staged, bytes(staged.size)
 
     def delete_state(self) -> Any:
         state = self._spec.states.type()

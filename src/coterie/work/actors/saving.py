@@ -129,7 +129,7 @@ class Saver:
         actor, resources = self._actor, self._actor.resources
         effects = [turn.effects for turn, _ in batch.turns if turn.effects is not None]
         for each in effects:
-            await each.set_times()
+            await each.complete()
         writes = {key: value for each in batch.writes for key, value in each.items()}
         puts = [Put(key, value) for key, value in writes.items() if value is not None]
         deletes = [key for key, value in writes.items() if value is None]

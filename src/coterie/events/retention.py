@@ -1,0 +1,58 @@
+"""Retention: deletes the events of a partition that are old, unless somebody is known to need them."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from ..kernel import Runtime
+from ..kernel.membership import MembershipBlock
+from ..ports.log import Bounds
+from .dead_letters import expendable_below
+from .keys import INBOX, RELAY
+from .log_clock import LogClock
+from .positions import find_time
+from .publishing import Publisher
+from .topic import Subscription, Topic
+from .views import is_group_of_view
+
+__all__ = ["trim"]
+
+_log = logging.getLogger("coterie.topics")
+
+
+async def trim(runtime: Runtime, topic: Topic[Any], partition: int, log_clock: LogClock) -> None:
+    """Delete the events that have expired by both this node's clock and the engine's."""
+    publisher, time = runtime.bindings[Publisher, topic], runtime.ports.clock.time
+    log, where = publisher.log, (publisher.name, partition)
+    bounds = await log.bounds(*where)
+    oldest = (await log.read(*where, bounds.first, limit=1)).records if bounds.first < bounds.next else ()
+    if not oldest or oldest[0].time >= time() - topic.retention_s:
+        return
+    now = min(time(), await log_clock.time())
+    expired = Bounds(bounds.first, await find_time(log, *where, now - topic.retention_s))
+    end = await expendable_below(runtime, topic, partition, expired)
+    needs = {
+        group: max(bounds.first, (await publisher.backlog(group, partition)).cursor.committed)
+        for group in _groups(runtime, topic)
+    }
+    # The letters of a topic wait for whoever handles them, and a view for ever lacks what it has missed.
+    all_wait = topic.wait_for_groups or topic.holds_dead_letters
+    end = min([end, *(offset for group, offset in needs.items() if all_wait or is_group_of_view(group))])
+    for group, offset in needs.items():
+        if lost := await publisher.count(partition, offset, end):
+            _log.error(
+                "%s has yet to handle about %d events of partition %d that retention deletes now. Raise "
+                "retention_s, or declare the topic with wait_for_groups=True",
+                group, lost, partition,
+            )  # fmt: skip
+    if end > bounds.first:
+        await log.trim(*where, end)
+
+
+def _groups(runtime: Runtime, topic: Topic[Any]) -> list[str]:
+    """Return the groups of a topic that this node declares, or any other. It may run another version."""
+    members = runtime.block(MembershipBlock).members
+    units = {*runtime.app.declared(Subscription), *(unit for each in members for unit in each.subscriptions)}
+    others = f"{RELAY}/", f"{INBOX}/"
+    return sorted(unit for unit in units if unit.endswith(f"/{topic.name}") and not unit.startswith(others))

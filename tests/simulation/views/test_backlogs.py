@@ -1,0 +1,275 @@
+"""Live events, a backlog and restarts give the same results as a plain recomputation."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import defaultdict
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Any, NamedTuple
+
+import pytest
+from safeguards import fails_without
+from virtual import FaultyCluster, deploy, simulate, until, virtual
+
+from coterie import App, Hopping, Latest, SessionWindow, Sliding, Topic, Transaction, Tumbling, Unavailable
+from coterie.errors import InvalidConfiguration
+from coterie.events.dead_letters import DeadLetters
+
+LATE_S, WINDOW_S, EVERY_S, MOST = 3, 6, 2, 16
+START = 1_000_000_002
+
+
+class Item(NamedTuple):
+    id: int
+    route: str
+    key: str
+    second: float
+
+    def time(self) -> datetime:
+        return datetime.fromtimestamp(START + self.second, UTC)
+
+
+def named(key: str, second: float) -> str:
+    return f"{key}/{datetime.fromtimestamp(START + second, UTC).isoformat()}"
+
+
+def program() -> App:
+    """Return views of each kind. Their key is not that of their topics, so partitions share cells."""
+    app = App("views")
+    left, right = (
+        app.topic(name, Item, key=lambda item: item.route, partitions=2) for name in ("left", "right")
+    )
+    calls, last = app.map("calls", int), app.map("last", list[int])
+    times: dict[str, Any] = {"late_s": LATE_S, "idle_s": 30}
+
+    async def note(txn: Transaction, call: str) -> None:
+        txn.put(calls, call, await txn.get(calls, call, 0) + 1)
+
+    def view(name: str, window: Any, then: Any = None) -> None:
+        app.view(
+            left,
+            into=app.map(name, list[int]),
+            fold=lambda ids, item: sorted([*ids, item.id]),
+            initial=[],
+            key=lambda item: item.key,
+            at=Item.time,
+            window=window,
+            then=then or (lambda txn, key, ids: note(txn, f"{name} {key} {ids}")),
+        )
+
+    async def widest(txn: Transaction, _key: str, ids: list[int]) -> None:
+        txn.put(last, str(ids), ids)
+
+    view("tumbling", Tumbling(WINDOW_S, **times))
+    view("hopping", Hopping(WINDOW_S, every_s=EVERY_S, **times))
+    view("session", SessionWindow(WINDOW_S, most=MOST, **times))
+    view("sliding", Sliding(WINDOW_S, most=MOST, **times), widest)
+    for name, window in (
+        ("near", Sliding(WINDOW_S, most=MOST, **times)),
+        ("latest", Latest(most=MOST, **times)),
+    ):
+        app.join(
+            name,
+            left,
+            right,
+            window=window,
+            left_key=lambda item: item.key,
+            right_key=lambda item: item.key,
+            left_at=Item.time,
+            right_at=Item.time,
+            then=partial(lambda name, txn, a, b: note(txn, f"{name} {a.id} {b.id}"), name),
+            unmatched=partial(lambda name, txn, a: note(txn, f"{name} {a.id} alone"), name),
+        )
+    return app
+
+
+def expected(left: list[Item], right: list[Item]) -> tuple[set[str], set[str]]:
+    """Return the calls that are made once each, and the sliding windows."""
+    windows, calls, sliding = defaultdict(list), set(), set()
+    starts: dict[str, tuple[float, float]] = {}
+    for item in sorted(left, key=lambda item: item.second):
+        for start in range(-WINDOW_S, int(item.second) + 1, EVERY_S):
+            if item.second < start + WINDOW_S:
+                for name in ("hopping", "tumbling")[: 1 + (start % WINDOW_S == 0)]:
+                    windows[f"{name} {named(item.key, start)}"].append(item.id)
+        first, last = starts.get(item.key, (0, -WINDOW_S))
+        starts[item.key] = first if item.second - last < WINDOW_S else item.second, item.second
+        windows[f"session {named(item.key, starts[item.key][0])}"].append(item.id)
+        sliding.add(str([e.id for e in left if e.key == item.key and 0 <= item.second - e.second < WINDOW_S]))
+        others = [each for each in right if each.key == item.key]
+        near = [each.id for each in others if abs(each.second - item.second) < WINDOW_S]
+        latest = [id_ for _, id_ in sorted((e.second, e.id) for e in others if e.second <= item.second)[-1:]]
+        calls |= {
+            f"{name} {item.id} {id_}"
+            for name, ids in (("near", near), ("latest", latest))
+            for id_ in ids or ["alone"]
+        }
+    return calls | {f"{name} {sorted(ids)}" for name, ids in windows.items()}, sliding
+
+
+async def compare(how: str) -> None:
+    app, clock, sent = program(), 0.0, dict[str, list[Item]](left=[], right=[])
+    plan = []
+    for id_ in range(130):
+        clock += random.choice((1, 1, 1, 2, 9))
+        item = Item(
+            id_, random.choice("abcd"), random.choice("xxy"), clock + random.randint(0, 2) + id_ / 256
+        )
+        sent[side := random.choice([*sent])].append(item)
+        plan.append((clock, app.topics[side], item))
+    calls, sliding = expected(**sent)
+
+    async def found(name: str) -> dict[str, Any]:
+        return {item.key: item.value async for item in app.maps[name].scan()}
+
+    async with FaultyCluster(app) as cluster, cluster.caller(store=cluster.store):
+        if how == "backlog":
+            await cluster.stop(0)
+            for side, items in sent.items():
+                await app.topics[side].publish_many(items)
+            await cluster.add()
+        else:
+            before = 0.0
+            for clock, topic, item in plan:
+                await asyncio.sleep((clock - before) / 20)
+                await topic.publish(item)
+                before = clock
+                if how == "restarts" and random.random() < 0.06:
+                    await cluster.replace()
+        for _ in range(30):
+            await asyncio.sleep(5)
+            if len(await found("calls")) >= len(calls):
+                break
+        assert await found("calls") == dict.fromkeys(calls, 1)
+        assert sliding <= (await found("last")).keys()
+
+
+@pytest.mark.parametrize("how", ["live", "backlog", "restarts"])
+@pytest.mark.parametrize("seed", range(2))
+def test_the_results_do_not_depend_on_how_events_arrive(how: str, seed: int) -> None:
+    simulate(partial(compare, how), seed)
+
+
+def test_an_input_that_is_ahead_has_to_wait() -> None:
+    with fails_without("views: an input that is ahead waits"):
+        simulate(partial(compare, "backlog"))
+
+
+class Reading(NamedTuple):
+    sensor: str
+    time: datetime
+
+
+def counting(
+    then: Any, window: Any, *, retention_s: float = 1e6, **options: Any
+) -> tuple[App, Topic[Reading]]:
+    app = App("plant")
+    readings = app.topic(
+        "readings", Reading, key=lambda each: each.sensor, partitions=4, retention_s=retention_s
+    )
+    at = window and (lambda each: each.time)
+    counts = app.map("counts", int)
+    app.view(
+        readings, into=counts, fold=lambda n, _: n + 1, initial=0, window=window, at=at, then=then, **options
+    )
+    return app, readings
+
+
+@pytest.mark.parametrize("off_s", [-86400, -60, 86400, None], ids=["a day slow", "slow", "fast", "no zone"])
+@virtual
+async def test_a_wrong_clock_stops_no_window_even_if_it_is_first(off_s: float | None) -> None:
+    closed: list[str] = []
+    app, readings = counting(lambda _txn, key, _count: closed.append(key), Tumbling(2, late_s=1, idle_s=3))
+    async with FaultyCluster(app):
+        for _ in range(150):
+            now = datetime.now(UTC)
+            await readings.publish(
+                Reading("odd", now + timedelta(seconds=off_s) if off_s else now.replace(tzinfo=None))
+            )
+            await readings.publish(Reading("good", now))
+            await asyncio.sleep(0.2)
+        assert len({key for key in closed if key.startswith("good")}) >= 10
+
+
+@pytest.mark.parametrize("error", [ZeroDivisionError, SystemExit, Unavailable])
+@pytest.mark.parametrize(
+    "window", [Tumbling(2, late_s=1), SessionWindow(2, late_s=1)], ids=["tumbling", "session"]
+)
+@virtual
+async def test_a_failing_window_holds_up_only_its_key(error: type[BaseException], window: Any) -> None:
+    broken = [True]
+
+    async def report(txn: Transaction, key: str, _count: int) -> None:
+        sensor = key.partition("/")[0]
+        if broken and sensor == "bad":
+            raise error("no")
+        txn.put(reports, sensor, [*await txn.get(reports, sensor, []), key])
+
+    app, readings = counting(report, window)
+    reports = app.map("reports", list[str])
+    async with FaultyCluster(app) as cluster:
+        for _ in range(3):
+            await readings.publish_many(Reading(name, datetime.now(UTC)) for name in ("bad", "good"))
+            await asyncio.sleep(4)
+        await asyncio.sleep(20)
+        assert (len(await reports.get("good", [])), await reports.get("bad")) == (3, None)
+        broken.clear()
+        letters = DeadLetters(cluster.nodes[0].runtime, readings)
+        assert sum([await letters.replay(each) async for each in letters.open()]) == 3 * (
+            error is not Unavailable
+        )
+        await asyncio.sleep(10)
+        assert await reports.get("bad") == [
+            each.replace("good", "bad") for each in await reports.get("good", [])
+        ]
+
+
+@virtual
+async def test_a_rebuild_that_lacks_events_has_to_be_asked_for() -> None:
+    version = partial(counting, None, None, retention_s=20)
+    app, readings = version()
+    async with FaultyCluster(app) as cluster:
+        for _ in range(2):
+            await readings.publish(Reading("a", datetime.now(UTC)))
+            await asyncio.sleep(60)
+        await readings.publish(Reading("a", datetime.now(UTC)))
+        cluster.app = version(version=2)[0]
+        with pytest.raises(InvalidConfiguration, match="retention has deleted events"):
+            await cluster.add()
+        await asyncio.sleep(2)
+        assert await app.maps["counts"].get("a") == 3
+        await deploy(cluster, asked := version(version=2, partial_rebuild=True)[0])
+        await asyncio.sleep(10)
+        assert await asked.maps["counts"].get("a") == 1
+
+
+@virtual
+async def test_a_table_can_lose_a_key_and_keeps_nothing_of_it() -> None:
+    app, met = App("prices"), list[tuple[str, str | None]]()
+    orders = app.topic("orders", str, key=lambda _: "tea", partitions=1)
+    prices: Topic[str | None] = app.topic("prices", str | None, key=lambda _: "tea", partitions=1)  # type: ignore[arg-type]
+    join = app.join(
+        "priced",
+        orders,
+        prices,
+        window=Latest(),
+        then=lambda _txn, order, price: met.append((order, price)),
+        unmatched=lambda _txn, order: met.append((order, None)),
+    )
+    async with FaultyCluster(app):
+        for number, price in enumerate(("low", "high", None)):
+            await prices.publish(price)
+            await asyncio.sleep(100)
+            await orders.publish(str(number))
+            await asyncio.sleep(1)
+        await until(lambda: met == [("0", "low"), ("1", "high"), ("2", None)])
+        assert not [each async for each in join.tables.cells.scan()]
+
+
+@virtual
+async def test_more_overlap_than_a_commit_takes_is_refused() -> None:
+    with pytest.raises(InvalidConfiguration, match="can be in up to 22 windows"):
+        async with FaultyCluster(counting(None, Hopping(3600, every_s=1))[0]):
+            pass
