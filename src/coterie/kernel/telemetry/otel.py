@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from opentelemetry import context, trace
 from opentelemetry.baggage import clear, get_all, set_baggage
 from opentelemetry.sdk.resources import Resource
-from opentelemetry.sdk.trace import Event, ReadableSpan, SpanProcessor, TracerProvider
+from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
+from opentelemetry.sdk.trace.id_generator import IdGenerator
 from opentelemetry.sdk.trace.sampling import ALWAYS_ON, Sampler, SamplingResult
-from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
 from ...ports.context import CURRENT
 from ...version import __version__
@@ -26,10 +26,9 @@ from .baggage import checked_baggage, entries
 from .spans import Attributes, Link, SpanData, SpanKind
 from .tracing import RANDOM, Span, SpanContext, Tracer, cleaned
 
-__all__ = ["LinkBased", "ProviderTracer", "has_provider"]
+__all__ = ["LinkBased", "ProviderTracer", "SpanCopies", "has_provider"]
 
 _SCOPE = "coterie"
-_INSTRUMENTATION = InstrumentationScope(_SCOPE, __version__)
 
 
 def has_provider() -> bool:
@@ -111,11 +110,7 @@ class _ProviderSpan(Span):
             twin.set_attributes(data.attributes)
         for link in data.links[self._links :]:
             twin.add_link(_theirs(SpanContext(link.trace_id, link.span_id, True)))
-        for event in data.events:
-            twin.add_event(event.name, event.attributes, int(event.time * 1e9))
-        if data.error:
-            twin.set_status(trace.StatusCode.ERROR, data.error)
-        twin.end()
+        _end(twin, data)
 
 
 class ProviderTracer(Tracer):
@@ -207,33 +202,53 @@ def _ours(theirs: trace.SpanContext) -> SpanContext:
     return SpanContext(f"{theirs.trace_id:032x}", f"{theirs.span_id:016x}", sampled, state, random)
 
 
-def _theirs(ours: Span | SpanContext) -> trace.SpanContext:
+def _theirs(ours: Span | SpanContext, *, is_remote: bool = True) -> trace.SpanContext:
     state = trace.TraceState.from_header([ours.state]) if ours.state else None
     return trace.SpanContext(
         int(ours.trace_id, 16),
         int(ours.span_id, 16),
-        True,
+        is_remote,
         trace.TraceFlags(ours.sampled + RANDOM * ours.random),
         state,
     )
 
 
-def readable(data: SpanData, state: str | None, resource: Resource) -> ReadableSpan:
-    """Return a span as the exporters of the SDK take it."""
-    trace_id, start_ns = int(data.trace_id, 16), int(data.start * 1e9)
-    return ReadableSpan(
-        data.name,
-        _theirs(SpanContext(data.trace_id, data.span_id, True, state)),
-        trace.SpanContext(trace_id, int(data.parent_id, 16), data.kind == "server")
-        if data.parent_id
-        else None,
-        resource,
-        data.attributes,
-        [Event(each.name, each.attributes, int(each.time * 1e9)) for each in data.events],
-        [trace.Link(_theirs(SpanContext(each.trace_id, each.span_id, True))) for each in data.links],
-        trace.SpanKind[data.kind.upper()],
-        status=trace.Status(trace.StatusCode.ERROR, data.error) if data.error else trace.Status(),
-        start_time=start_ns,
-        end_time=start_ns + int(data.duration_s * 1e9),
-        instrumentation_scope=_INSTRUMENTATION,
-    )
+class SpanCopies(SpanProcessor, IdGenerator):
+    """Makes spans that the SDK's exporters take. Only a provider may, so it has one that repeats our ids."""
+
+    def __init__(self, resource: Resource) -> None:
+        provider = TracerProvider(ALWAYS_ON, resource, shutdown_on_exit=False, id_generator=self)
+        provider.add_span_processor(self)
+        self._tracer = provider.get_tracer(_SCOPE, __version__)
+        self._original: SpanData
+        self._copy: ReadableSpan
+
+    def of(self, data: SpanData, state: str | None) -> ReadableSpan:
+        """Return a copy of a span that has ended."""
+        self._original, start_ns, above = data, int(data.start * 1e9), trace.INVALID_SPAN
+        if data.parent_id:
+            parent = SpanContext(data.trace_id, data.parent_id, True, state)
+            above = trace.NonRecordingSpan(_theirs(parent, is_remote=data.kind == "server"))
+        links = [trace.Link(_theirs(SpanContext(each.trace_id, each.span_id, True))) for each in data.links]
+        within, kind = trace.set_span_in_context(above), trace.SpanKind[data.kind.upper()]
+        span = self._tracer.start_span(data.name, within, kind, data.attributes, links, start_ns)
+        _end(span, data, start_ns + int(data.duration_s * 1e9))
+        return self._copy
+
+    def generate_trace_id(self) -> int:
+        return int(self._original.trace_id, 16)
+
+    def generate_span_id(self) -> int:
+        return int(self._original.span_id, 16)
+
+    def on_end(self, span: ReadableSpan) -> None:
+        self._copy = span
+
+
+def _end(span: trace.Span, data: SpanData, end_ns: int | None = None) -> None:
+    """End a span of the SDK, with the events and the error of ours."""
+    for event in data.events:
+        span.add_event(event.name, event.attributes, int(event.time * 1e9))
+    if data.error:
+        span.set_status(trace.StatusCode.ERROR, data.error)
+    span.end(end_ns)

@@ -119,17 +119,17 @@ class SpanExport:
         from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
         from opentelemetry.sdk.trace.export import SpanExportResult
 
-        from .otel import readable
+        from .otel import SpanCopies
 
         def send(batch: list[tuple[SpanData, str | None]]) -> bool:
             """Return whether the collector took the batch. Blocks while the exporter retries."""
             try:
-                spans = [readable(span, state, described) for span, state in batch]
+                spans = [copies.of(span, state) for span, state in batch]
                 return exporter.export(spans) is SpanExportResult.SUCCESS
             except ValueError:  # An id or a text cannot be encoded.
                 return False
 
-        exporter = OTLPSpanExporter()
+        exporter, copies = OTLPSpanExporter(), SpanCopies(described)
         while not self._abandoned and (self.queue or not self._closing):
             if len(self.queue) < self._batch and not self._closing:
                 self._wake.wait(self._delay_s)
