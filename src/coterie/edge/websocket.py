@@ -14,6 +14,7 @@ from wsproto.utilities import ProtocolError as BadFrame
 
 from ..errors import InvalidConfiguration, PermissionDenied, Unavailable
 from ..kernel import NodeConfig
+from ..ports.tls import strict
 from .protocol import MAX_REPLY_BYTES, Link
 
 __all__ = ["dial", "tls_context"]
@@ -24,7 +25,7 @@ _CONNECT_S = 15.0
 def tls_context(config: NodeConfig) -> ssl.SSLContext:
     """Return a context that verifies the centre. Raises `InvalidConfiguration` if a file is unusable."""
     try:
-        context = ssl.create_default_context(cafile=config.edge_ca or None)
+        context = strict(ssl.create_default_context(cafile=config.edge_ca or None))
         if config.edge_certificate:
             context.load_cert_chain(config.edge_certificate, password="")
     except OSError as error:

@@ -14,6 +14,7 @@ from typing import cast
 from ..errors import InvalidConfiguration
 from ..ports.background import cancel_and_wait
 from ..ports.repeats import Repeats
+from ..ports.tls import strict
 from .config import GatewayConfig
 from .floods import SilentConnections, host_of
 
@@ -51,7 +52,7 @@ class Https(asyncio.Protocol):
         return []
 
     def _load(self) -> ssl.SSLContext:
-        config, context = self._config, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        config, context = self._config, strict(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
         try:
             context.load_cert_chain(config.certificate, config.private_key or None, password="")
             if config.client_ca:

@@ -12,11 +12,12 @@ from typing import Any
 import httpx
 import msgspec
 from joserfc import errors, jws, jwt
-from joserfc.jwk import KeySet
+from joserfc.jwk import JWKRegistry, Key, KeySet, RSAKey
 
 from ..errors import Outcome, PermissionDenied, Unavailable
 from ..ports import Clock
 from ..ports.context import Principal
+from ..ports.tls import strict
 from .config import OidcConfig, is_secure_url
 
 __all__ = ["Issuer"]
@@ -33,6 +34,8 @@ _PAUSE_S = 30.0
 _TIMEOUT_S = 4.0
 _MAX_BYTES = 1024 * 1024
 _MAX_CACHED = 10_000
+_MIN_RSA_BITS = 2048
+"""RFC 7518, section 3.3."""
 _REASONS: dict[type[Exception], str] = {
     errors.BadSignatureError: "has a wrong signature",
     errors.ExpiredTokenError: "has expired",
@@ -55,7 +58,7 @@ class Issuer:
         self._fetched = self._next_fetch = -math.inf
         self._fetching = asyncio.Lock()
         self._metadata: dict[str, Any] = {}
-        self._tls = ssl.create_default_context()
+        self._tls = strict(ssl.create_default_context())
         self._verified: dict[bytes, tuple[Principal, float]] = {}
 
     async def authenticate(self, token: str) -> tuple[Principal, float]:
@@ -86,16 +89,31 @@ class Issuer:
         }
         try:
             try:
-                claims = jwt.decode(token, self._keys, registry=self._registry).claims
+                decoded = jwt.decode(token, self._keys, registry=self._registry)
             except errors.InvalidKeyIdError:
                 await self._refresh()
-                claims = jwt.decode(token, self._keys, registry=self._registry).claims
-            jwt.JWTClaimsRegistry(int(self._clock.time()), _LEEWAY_S, **demands).validate(claims)
+                decoded = jwt.decode(token, self._keys, registry=self._registry)
+            jwt.JWTClaimsRegistry(int(self._clock.time()), _LEEWAY_S, **demands).validate(decoded.claims)
         except errors.InvalidClaimError as error:
             raise PermissionDenied(f"the token {_CLAIMS.get(error.claim, 'has an invalid claim')}") from None
         except Exception as error:  # noqa: BLE001 - hostile input; its text must not get into a log
             raise PermissionDenied(f"the token {_REASONS.get(type(error), 'is malformed')}") from None
-        return self._principal(claims), claims["exp"] + _LEEWAY_S
+        self._check_purpose(decoded, is_login="nonce" in expected)
+        return self._principal(decoded.claims), decoded.claims["exp"] + _LEEWAY_S
+
+    def _check_purpose(self, token: jwt.Token, *, is_login: bool) -> None:
+        """Refuse a token that names this audience, and was made for something else (RFC 8725, 2.8)."""
+        claims, kind = token.claims, str(token.header.get("typ", "")).lower().removeprefix("application/")
+        if "events" in claims or kind in {"logout+jwt", "secevent+jwt"}:
+            raise PermissionDenied("the token reports a logout or another event")
+        audiences = claims["aud"] if isinstance(claims.get("aud"), list) else [claims.get("aud")]
+        client = claims.get("azp", audiences[0] if len(audiences) == 1 else None)
+        # Any client may get an access token for this audience. An ID token has its own among the audiences.
+        is_access = kind == "at+jwt" or "scope" in claims or "scp" in claims
+        is_id = client in audiences or not claims.keys().isdisjoint({"nonce", "at_hash", "c_hash"})
+        ours = [self.config.client_id] if is_login else [self.config.client_id, self.config.audience]
+        if (is_login or (is_id and not is_access)) and client not in ours:
+            raise PermissionDenied("the token is an ID token of another client")
 
     def _principal(self, claims: dict[str, Any]) -> Principal:
         config = self.config
@@ -117,7 +135,9 @@ class Issuer:
                 return
             try:
                 published: Any = await self.fetch(self.config.jwks_url or await self.endpoint("jwks_uri"))
-                self._keys = KeySet.import_key_set(published)
+                if not published["keys"]:
+                    raise ValueError("it publishes none")
+                self._keys = KeySet([key for each in published["keys"] if (key := self._read_key(each))])
             except Exception as error:  # noqa: BLE001 - whatever the issuer sends, the old keys remain
                 self._metadata = {}
                 _log.warning("cannot fetch the keys of %s: %r", self.config.issuer, error.__cause__ or error)
@@ -125,6 +145,18 @@ class Issuer:
                 self._fetched = self._clock.monotonic()
                 self._verified.clear()
             self._next_fetch = self._clock.monotonic() + (_PAUSE_S if self._keys else _TIMEOUT_S)
+
+    def _read_key(self, published: Any) -> Key | None:
+        """Return a published key, or None if it cannot be used. That must not spoil the others (RFC 7517)."""
+        try:
+            key = JWKRegistry.import_key(dict(published))
+        except Exception as error:  # noqa: BLE001 - whatever the issuer sends
+            _log.warning("ignoring a key of %s that cannot be read: %r", self.config.issuer, error)
+            return None
+        if isinstance(key, RSAKey) and key.raw_value.key_size < _MIN_RSA_BITS:
+            _log.warning("ignoring an RSA key of %s with under %d bits", self.config.issuer, _MIN_RSA_BITS)
+            return None
+        return key
 
     async def endpoint(self, name: str) -> str:
         """Return a URL from the issuer's discovery document, or raise `Unavailable`."""

@@ -8,7 +8,13 @@ from typing import Protocol
 
 import msgspec
 
-__all__ = ["Certificate", "Contexts", "Credentials"]
+__all__ = ["Certificate", "Contexts", "Credentials", "strict"]
+
+
+def strict(context: ssl.SSLContext) -> ssl.SSLContext:
+    """Return `context`, which now refuses certificates that break RFC 5280, as is usual from Python 3.13."""
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    return context
 
 
 class Certificate(msgspec.Struct, frozen=True, gc=False):

@@ -79,6 +79,22 @@ async def test_an_intermediate_is_replaced_and_revoked_without_the_root_s_key(tm
                 await shop.ping()
 
 
+@pytest.mark.parametrize(
+    "usage", ["keyUsage=keyCertSign", "nsComment=none"], ids=["proper", "without key usage"]
+)
+async def test_an_authority_that_breaks_rfc_5280_is_refused(tmp_path: Path, usage: str) -> None:
+    sign(tmp_path, "root", "", 30, "keyUsage=keyCertSign")
+    sign(tmp_path, "site", "root", 30, usage, "basicConstraints=critical,CA:TRUE")
+    async with AsyncExitStack() as stack:
+        node = Node(app, host(tmp_path, "one", "root"))
+        await asyncio.create_task(node.start())
+        stack.push_async_callback(node.close)
+        if "keyUsage" not in usage:
+            stack.enter_context(pytest.raises(CoterieError, match=r"(?i)certificate|key usage"))
+        async with app.connect(config=host(tmp_path, "two", "site")):
+            assert await shop.ping() == "pong"
+
+
 def test_a_common_name_cannot_pass_for_a_spiffe_id(tmp_path: Path) -> None:
     claimed = "spiffe://example.org/app/shop/node/one"
     certificate = sign(tmp_path, "printer", "", 1, subject=claimed.replace("/", r"\/"))

@@ -12,6 +12,7 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 from ...errors import InvalidConfiguration
 from ...ports.engine import RotatingUrl
 from ...ports.ranges import Form, check_fields, check_known, fields_of
+from ...ports.tls import strict
 
 __all__ = [
     "CERTIFICATES",
@@ -63,7 +64,7 @@ class ClientConfig:
         if not self.tls:
             return None
         try:
-            context = ssl.create_default_context(cafile=self.ca_file or None)
+            context = strict(ssl.create_default_context(cafile=self.ca_file or None))
             if self.cert_file:
                 context.load_cert_chain(self.cert_file, self.key_file)
         except (OSError, ssl.SSLError) as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import ssl
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -55,7 +56,10 @@ async def connect(config: RedisConfig, inspect: Inspect) -> Connection:
         "client_name": "coterie",
     }
     if config.tls:
-        options |= {"ssl_ca_certs": config.ca_file or None}
+        options |= {
+            "ssl_ca_certs": config.ca_file or None,
+            "ssl_include_verify_flags": [ssl.VERIFY_X509_STRICT],
+        }
         options |= {"ssl_certfile": config.cert_file or None, "ssl_keyfile": config.key_file or None}
     connection: Connection = (SSLConnection if config.tls else Connection)(**options)
     try:

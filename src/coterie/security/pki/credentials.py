@@ -60,7 +60,7 @@ class NodeCredentials:
     """
 
     from_key: bool = False
-    verify_flags: ClassVar[int] = ssl.VERIFY_X509_PARTIAL_CHAIN
+    verify_flags: ClassVar[int] = ssl.VERIFY_X509_PARTIAL_CHAIN | ssl.VERIFY_X509_STRICT
 
     def __init__(
         self, identity: str, peers: Sequence[str], clock: Clock, members: Sequence[str] = ()
