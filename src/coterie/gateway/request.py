@@ -107,9 +107,9 @@ def arguments(method: MethodSpec, headers: Headers, body: bytes) -> Any:
     if body:
         check_content_type(headers.get(b"content-type", b""))
     try:
-        decoded = method.arguments_json.decode_json(body or b"{}")
-        if body:
+        if body:  # First, since the codec would not screen a value that a repeated key hides.
             _SCANNER.raw_decode(body.decode().lstrip())
+        decoded = method.arguments_json.decode_json(body or b"{}")
     except InvalidArgument as error:
         raise _bad_arguments(method, error) from error
     except RecursionError:
@@ -165,8 +165,8 @@ def _integer(text: str) -> None:
         raise _BigNumber(f"the number {text[:24]}… does not fit into 64 bits")
 
 
-# msgspec accepts duplicate keys, and whole numbers that cannot cross the wire. A second scan finds both. It
-# runs in C and builds no objects.
+# msgspec accepts duplicate keys, and whole numbers that cannot cross the wire. A separate scan finds both.
+# It runs in C and builds no objects.
 _SCANNER = json.JSONDecoder(object_pairs_hook=_pairs, parse_int=_integer, parse_float=len)
 
 

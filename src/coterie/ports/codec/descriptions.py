@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import sys
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
@@ -18,8 +18,10 @@ __all__ = [
     "described",
     "fields_of",
     "fingerprint",
+    "hashed_types",
     "is_model",
     "names_in_data",
+    "nests_freely",
     "parts",
     "portable_type",
     "type_info",
@@ -84,6 +86,16 @@ def _parts(info: Any, seen: set[int], *, in_models: bool) -> Iterator[Any]:
     model: Any = getattr(info, "cls", None)
     if in_models and is_model(model):
         yield from _parts(_model_fields(model), seen, in_models=True)
+
+
+def nests_freely(info: Any) -> bool:
+    """Return whether a type sets no limit to the depth of its values: it holds `Any`, a model, or itself."""
+    return any(
+        isinstance(part, inspect.AnyType)
+        or is_model(getattr(part, "cls", None))
+        or any(inner is part for inner in parts(getattr(part, "fields", ())))
+        for part in parts(info)
+    )
 
 
 def fingerprint(info: Any) -> int:
@@ -170,6 +182,24 @@ def _field_types(cls: type) -> tuple[Any, ...]:
         if not is_model(cls) and not issubclass(cls, Portable):
             return tuple(get_type_hints(cls, include_extras=True).values())
     return ()
+
+
+def hashed_types(tp: Any) -> list[Any]:
+    """Return the types of the members of all sets, and of the keys of all mappings, anywhere in `tp`."""
+    pending, seen, found = [tp], dict[int, object](), []
+    while pending:
+        for each in _choices(pending.pop()):
+            if id(each) in seen:
+                continue
+            seen[id(each)] = each
+            pending += get_args(each)
+            if is_model(each):
+                pending += [field.annotation for field in each.model_fields.values()]
+            elif isinstance(cls := get_origin(each) or each, type):
+                pending += _field_types(cls)
+                if issubclass(cls, Set | Mapping):
+                    found += [member for member in get_args(each)[:1] if member not in found]
+    return found
 
 
 def described(tp: Any) -> inspect.Type | None:

@@ -19,8 +19,9 @@ from typing import Any, Generic, TypeVar, cast, get_type_hints
 import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration
-from .descriptions import Portable, is_model, names_in_data, parts, portable_type, type_info
+from .descriptions import Portable, is_model, names_in_data, nests_freely, parts, portable_type, type_info
 from .losses import find_loss, loss_check
+from .screening import Screen, shallow
 from .unknown import Find, field_finder
 
 __all__ = [
@@ -114,7 +115,7 @@ def type_name(tp: object) -> str:
 class Codec(Generic[T]):
     """Encodes and decodes one type. Made once a declaration by `codec_for`, used for every value."""
 
-    __slots__ = ("_from_json", "_unknown_field", "encode", "has_objects", "info", "read", "type")
+    __slots__ = ("_from_json", "_unknown_field", "encode", "has_objects", "info", "read", "screen", "type")
 
     encode: Callable[[T], bytes]
     """Return the msgpack encoding of a value; it is not checked against the type, except that an object of a
@@ -129,7 +130,11 @@ class Codec(Generic[T]):
         """Whether values may hold objects with fields, to which a later version may add some."""
         self._unknown_field: Find | EllipsisType | None = ...  # A model may name types that come later.
         self.encode = _guarded(self.info)
+        if nests_freely(self.info):
+            self.encode = shallow(self.encode)
         self.read = msgspec.msgpack.Decoder(tp, dec_hook=received_hook).decode
+        self.screen: Screen = Screen(tp)
+        """For data from outside the app. `decode_json` uses it by itself."""
         self._from_json = msgspec.json.Decoder(tp, dec_hook=decode_hook).decode
 
     def decode(self, data: Buffer) -> T:
@@ -153,6 +158,7 @@ class Codec(Generic[T]):
         If `strict`, it must not have unknown fields either: a person may have misspelled the name of one.
         """
         try:
+            self.screen.json(data.encode() if isinstance(data, str) else bytes(data))
             value: T = self._from_json(data)
             if self._unknown_field is ...:
                 self._unknown_field = field_finder(self.info)

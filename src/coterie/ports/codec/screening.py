@@ -1,0 +1,99 @@
+"""Refuses data that is of its type, and would still do harm.
+
+A value that is nested deeply can be read where the stack is shallow, and not where it is deep. And the hashes
+of numbers, UUIDs and tuples are no secret: a set of n members with one hash takes n * n steps to build
+(Crosby and Wallach, "Denial of Service via Algorithmic Complexity Attacks", 2003).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cached_property
+from typing import Any
+
+import msgspec
+
+from .descriptions import hashed_types
+
+__all__ = ["Screen", "shallow"]
+
+_Container = list[object] | dict[object, object]
+
+_MAX_DEPTH = 100
+_MAX_OWN_DEPTH = 200
+"""For what the program sends or stores, which may wrap a value from outside."""
+_OPEN_NOTHING = bytes(each for each in range(256) if not (0x80 <= each <= 0x9F or 0xDC <= each <= 0xDF))
+"""The bytes that begin no array and no map in msgpack."""
+_MAX_SAME_HASH = 64
+_untyped_json = msgspec.json.Decoder(float_hook=str).decode  # A `Decimal` needs all digits.
+
+
+class Screen:
+    """Checks data before it is decoded as the type `tp`. Raises what msgspec's decoders raise."""
+
+    def __init__(self, tp: object) -> None:
+        self._type = tp
+
+    @cached_property
+    def _hashed(self) -> list[Any]:
+        """The types of members and keys whose hashes a sender can know. A model may name later types."""
+        return [each for each in hashed_types(self._type) if each is not str]
+
+    def json(self, data: bytes) -> None:
+        """Check JSON. Most is too short to be harmful."""
+        may_be_deep = data.count(b"[") + data.count(b"{") > _MAX_DEPTH
+        if may_be_deep or (self._hashed and data.count(b",") >= _MAX_SAME_HASH):
+            self._check(_untyped_json(data))
+
+    def msgpack(self, data: bytes) -> None:
+        """Check msgpack."""
+        self._check(_untyped_msgpack(data))
+
+    def _check(self, value: object) -> None:
+        large = [each for each in _containers(value, _MAX_DEPTH) if len(each) > _MAX_SAME_HASH]
+        for members in reversed(large):  # The innermost first, since those of a set may be sets.
+            if any(_collide(members, each) for each in self._hashed):
+                raise msgspec.DecodeError(f"more than {_MAX_SAME_HASH} members or keys have the same hash")
+
+
+def shallow(encode: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
+    """Return an encoder of msgpack that raises `ValueError` for a value that some reader could not decode."""
+
+    def encode_shallow(value: object) -> bytes:
+        data = encode(value)
+        if len(data) > _MAX_OWN_DEPTH and len(data.translate(None, _OPEN_NOTHING)) > _MAX_OWN_DEPTH:
+            _containers(_untyped_msgpack(data), _MAX_OWN_DEPTH)
+        return data
+
+    return encode_shallow
+
+
+def _untyped_msgpack(data: bytes) -> object:
+    try:
+        return msgspec.msgpack.decode(data)
+    except msgspec.DecodeError as error:
+        if "hashable" not in str(error):
+            raise
+        return None  # An object is a key, which only its type can read.
+
+
+def _containers(value: object, max_depth: int) -> list[_Container]:
+    """Return all lists and dicts in `value`, the outermost first."""
+    level, found = [value], list[_Container]()
+    for _ in range(max_depth + 1):
+        if not (inner := [each for each in level if isinstance(each, list | dict)]):
+            return found
+        found += inner
+        level = [part for each in inner for part in (each.values() if isinstance(each, dict) else each)]
+    raise msgspec.DecodeError(f"it is nested too deeply; the limit is {max_depth} levels")
+
+
+def _collide(members: _Container, tp: Any) -> bool:
+    """Return whether too many different `members` would have the same hash as values of `tp`."""
+    hashes = Counter[int]()
+    for each in {repr(each): each for each in members}.values():
+        with suppress(msgspec.ValidationError, TypeError):
+            hashes[hash(msgspec.convert(each, tp, strict=False))] += 1
+    return max(hashes.values(), default=0) > _MAX_SAME_HASH
