@@ -10,7 +10,7 @@ import asyncio
 import logging
 import math
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -28,6 +28,7 @@ from ..ports.repeats import Repeats
 from ..state.merged.block import ReplicationBlock
 from ..state.strong import StrongMap
 from ..state.strong.binding import MapBinding
+from ..work.actors.spec import ActorSpec
 
 __all__ = ["TenantBlock"]
 
@@ -134,17 +135,25 @@ class TenantBlock(Block):
         runtime, stored = self.runtime, 0
         async with self._scans:
             began, written = self._time(), usage.written
-            for declared in runtime.app.declared(StrongMap).values():
-                if declared.per_tenant:
-                    prefix = f"{runtime.bindings[MapBinding, declared].root}{quoted(tenant)}/"
-                    async for page in pages(runtime.ports.store, prefix):
-                        stored += sum(len(entry.key) + len(entry.value) for entry in page)
+            for prefix in self._prefixes(tenant):
+                async for page in pages(runtime.ports.store, prefix):
+                    stored += sum(len(entry.key) + len(entry.value) for entry in page)
             if "replication" in runtime.app.features and not runtime.config.edge:
                 stored += await runtime.block(ReplicationBlock).stored_bytes(tenant)
         usage.stored, usage.written, usage.measured_at = stored, usage.written - written, self._time()
         # A tenant that is full and keeps trying must not keep the engine busy with scans.
         await asyncio.sleep(min(_STALE_S, max(PAUSE_S, 10 * (usage.measured_at - began))))
         self._measuring.discard(tenant)
+
+    def _prefixes(self, tenant: str) -> Iterator[str]:
+        """Yield where the Store keeps a tenant's entries of strong maps, states of actors, and reminders."""
+        runtime = self.runtime
+        for declared in runtime.app.declared(StrongMap).values():
+            if declared.per_tenant:
+                yield f"{runtime.bindings[MapBinding, declared].root}{quoted(tenant)}/"
+        for spec in runtime.app.declared(ActorSpec).values():
+            if spec.per_tenant:
+                yield from spec.keys.reminders_of(tenant)
 
     def _of(self, tenant: str) -> _Usage:
         if tenant not in self._usage:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from ...calls.services.remote import with_defaults
 from ...errors import InvalidArgument
+from ...kernel.tenancy import Budgets
 from ...ports.codec import UNREADABLE
 from ...ports.context import save_session
 from ...ports.store import Check, Entry
@@ -82,7 +83,10 @@ class Effects:
         key, due = self._key(method, name), self._boottime() + after_s
         id_ = derived_id(self._id, key)
         reminder = Reminder(id_, actor.path, target, actor.seal(body), due, every_s, seen=save_session())
-        self.writes[key], self._new[key] = encode(reminder), reminder
+        value = encode(reminder)
+        if self._spec.per_tenant and (budgets := actor.resources.runtime.bindings.get(Budgets)) is not None:
+            budgets.charge(self._spec.split(actor.path)[0], len(key) + len(value))
+        self.writes[key], self._new[key] = value, reminder
 
     async def complete(self) -> None:
         """Do what `emit` and `remind` cannot wait for: make the writes of events, and time the reminders."""

@@ -203,6 +203,10 @@ class ActorKeys:
         """Return the prefix of a partition's reminders."""
         return f"{self.reminders}{partition:02}/"
 
+    def reminders_of(self, tenant: str) -> list[str]:
+        """Return the prefixes of a tenant's reminders."""
+        return [self.reminders_in(each) + quoted(f"{quoted(tenant)}/") for each in range(PARTITIONS)]
+
     def journal(self, id_: str) -> str:
         """Return the prefix of the pages of a message."""
         return f"{self.steps}{id_}/"
