@@ -67,6 +67,7 @@ class Backend:
         self.subscriptions: dict[str, Any] = {}
         self.clock = SystemClock()
         self.entropy = SystemEntropy()
+        self.store: Any = None  # Only tickets need one.
 
     def tail(self, topic: Any) -> Any:
         raise NotImplementedError

@@ -18,7 +18,7 @@ from coterie.calls.resilience.shared_rate import RateBinding
 from coterie.calls.services import binding, replies
 from coterie.engines.tcp.tls import TlsStream
 from coterie.errors import CorruptData
-from coterie.gateway import authentication, login
+from coterie.gateway import authentication, login, tickets
 from coterie.gateway.oidc import Issuer
 from coterie.kernel import tenancy
 from coterie.kernel.results import EncryptedResults
@@ -132,13 +132,15 @@ def accept_any_secret(patch: pytest.MonkeyPatch) -> None:
 
 
 @safeguard("secret of tickets")
-def sign_tickets_with_the_tokens_alone(patch: pytest.MonkeyPatch) -> None:
-    """On a node without a token, anybody can make a ticket."""
+def store_tickets_as_they_are(patch: pytest.MonkeyPatch) -> None:
+    """A backup holds the tickets themselves."""
+    patch.setattr(tickets, "_digest", lambda text, _token: text)
 
-    async def ticket_keys(access: Any) -> tuple[str, ...]:
-        return tuple(access._tokens())
 
-    patch.setattr(authentication.AuthenticatingAccess, "ticket_keys", ticket_keys)
+@safeguard("purpose of tokens")
+def accept_any_kind_of_token(patch: pytest.MonkeyPatch) -> None:
+    """A logout token, or the ID token of another client, is a credential."""
+    patch.setattr(Issuer, "_check_purpose", lambda *_, **_options: None)
 
 
 @safeguard("same-site sessions")
@@ -326,6 +328,12 @@ def admit_any_number_of_calls(patch: pytest.MonkeyPatch) -> None:
             block._in_flight[tenant] += 1
 
     _around(patch, tenant_block.TenantBlock, "_enter", enter)
+
+
+@safeguard("quota before the body")
+def count_a_call_once_its_body_is_there(patch: pytest.MonkeyPatch) -> None:
+    """A tenant that withholds its bodies takes all places of the gateway."""
+    patch.setattr(authentication.AuthenticatingAccess, "quota", lambda *_: None)
 
 
 @safeguard("stored bytes of a tenant")

@@ -258,11 +258,15 @@ class Failure(Message, frozen=True):
     refused: bool = False
 
     @classmethod
-    def of(cls, error: wire.Failure) -> Failure:
-        """Return what an edge may know of an error. An undeclared one may hold secrets."""
+    def of(cls, error: wire.Failure, instead: str = "") -> Failure:
+        """Return what an edge may know of an error, perhaps with another message `instead` of its own.
+
+        An undeclared one may hold secrets.
+        """
         if error.code == RemoteError.code:
             return cls(error.code, "an internal error of the centre; its log has the details")
-        return cls(error.code, error.message, error.hint, error.outcome, error.detail, error.refused)
+        message, hint = (instead, "") if instead else (error.message, error.hint)
+        return cls(error.code, message, hint, error.outcome, error.detail, error.refused)
 
     def received(self) -> wire.Failure:
         """Reverse `of`."""

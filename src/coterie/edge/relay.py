@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from ..calls.services import ServiceBlock
-from ..errors import Unsupported
+from ..errors import InvalidArgument, Unsupported
 from ..kernel import Runtime
 from ..kernel.telemetry.baggage import checked_baggage
+from ..ports.codec import UNREADABLE, Codec
 from ..ports.context import Metadata, current
 from ..ports.store import Entry, Page
 from ..state.strong import StrongMap
@@ -65,14 +66,26 @@ async def write(mapping: StrongMap[Any], request: Write) -> int:
             return 0
         if request.expect and deadline_of(await binding.store.get(stored)):
             raise Unsupported(f"an edge node cannot update {key!r}, because it has a time to live")
-        return await mapping.put(key, mapping.decode(Entry(stored, request.value, 0)), expect=request.expect)
+        entry = Entry(stored, request.value, 0)
+        _screen(mapping.codec, mapping.opened(entry))
+        return await mapping.put(key, mapping.decode(entry), expect=request.expect)
+
+
+def _screen(codec: Codec[Any], data: bytes) -> None:
+    try:
+        codec.screen.msgpack(data)
+    except UNREADABLE as error:
+        raise InvalidArgument(f"the centre refuses a value: {error}") from None
 
 
 async def invoke(runtime: Runtime, request: Invoke, timeout_s: float) -> bytes:
     """Call a method as the gateway does for an HTTP client, and return its encoded result."""
-    admit("call", request.target.partition("(")[0][:200])
+    target = request.target.partition("(")[0][:200]
+    admit("call", target)
     dispatcher, sessions = runtime.block(ServiceBlock).dispatcher, runtime.sessions
     assert dispatcher is not None  # noqa: S101 - the node is running
+    if (known := dispatcher.method(target)) is not None:
+        _screen(known.arguments_json, request.body)
     hosted, values = dispatcher.accept(request.target, request.body)
     method = hosted.spec
     arguments = {each.name: value for each, value in zip(method.parameters, values, strict=True)}

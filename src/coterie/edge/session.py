@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from ..calls.services import ServiceBlock
+from ..calls.services.outcomes import withheld
 from ..errors import (
     Conflict,
     CorruptData,
@@ -139,7 +140,7 @@ class EdgeSession:
             lasting = isinstance(error, PermissionDenied | InvalidArgument)
             if lasting and isinstance(request, Exchange) and request.map in self._feeds:
                 record.problem = self._refusals[request.map] = printable(error.message, 300)
-            await self._send(protocol.encode((Failure.of(to_failure(error)), None)))
+            await self._send(protocol.encode((Failure.of(to_failure(error), withheld(error)), None)))
             if request is None or not record.name or isinstance(error, ProtocolError):
                 raise
         else:
@@ -294,6 +295,6 @@ class EdgeSession:
             returned = Returned(request.id, None, body)
         except Exception as error:  # noqa: BLE001 - sent to the edge
             errors = self._runtime.block(ServiceBlock).app.errors
-            returned = Returned(request.id, Failure.of(errors.to_failure(error)))
+            returned = Returned(request.id, Failure.of(errors.to_failure(error), withheld(error)))
         async with self._turn:
             await self._send(protocol.RETURNED + protocol.encode(returned))

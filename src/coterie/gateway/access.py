@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import hmac
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from urllib.parse import urlsplit
 
 from ..errors import PermissionDenied
 from ..kernel import Runtime
 from ..kernel.rules import Action
-from .config import GatewayConfig
+from .config import LOOPBACK_HOSTS, GatewayConfig
 from .exchange import Exchange, ResponseHeaders
 from .guard import RequestGuard
 from .problems import HttpError
@@ -46,8 +48,13 @@ class Access:
 
     def __init__(self, config: GatewayConfig, runtime: Runtime | None = None) -> None:
         rotating = None if runtime is None else runtime.config.secrets.get("http_token")
-        self._tokens = (lambda: (config.token,)) if rotating is None else rotating.versions
+        self.tokens: Callable[[], tuple[str, ...]] = (
+            rotating.versions if rotating else lambda: (config.token,)
+        )
+        """Returns the versions of the node's token, the newest first."""
         hosts = config.trusted_hosts
+        if hosts is None and not config.secured:
+            hosts = LOOPBACK_HOSTS
         self._hosts = None if hosts is None else frozenset(host.lower() for host in hosts)
         self._same_site_only = not config.token and not config.allow_cross_site
         self._needs_token = bool(config.token)
@@ -86,12 +93,19 @@ class Access:
     def watch_revocation(self, exchange: Exchange, guard: RequestGuard) -> None:
         """End a stream once its API key or session is revoked, or the Store cannot confirm it."""
 
-    async def ticket_keys(self) -> tuple[str, ...]:
-        """Return the keys that tickets may be signed with. The first signs new ones."""
-        return self._tokens()
+    def quota(self, exchange: Exchange) -> AbstractAsyncContextManager[None] | None:
+        """Return what counts a request against its tenant's quota, if it has one."""
+
+    def is_the_app(self, exchange: Exchange) -> bool:
+        """Return whether the sender stands for the app itself. This asks no engine."""
+        return not self._needs_token or self._has_token(exchange)
+
+    def _has_token(self, exchange: Exchange) -> bool:
+        scheme, _, given = exchange.headers.get(b"authorization", b"").partition(b" ")
+        return scheme.lower() == b"bearer" and bool(given := given.strip()) and self._is_token(given)
 
     def _is_token(self, given: bytes) -> bool:
-        return any(hmac.compare_digest(given, each.encode()) for each in self._tokens())
+        return any(hmac.compare_digest(given, each.encode()) for each in self.tokens())
 
     def _is_allowed_origin(self, exchange: Exchange) -> bool:
         return exchange.headers.get(b"origin") in self._origins
@@ -128,18 +142,16 @@ class Access:
         if name not in (self._hosts or ()):
             raise PermissionDenied(
                 f"this node does not answer to the host {name[:100]!r}",
-                hint="use 127.0.0.1 or localhost, or add the name to trusted_hosts, or set a token",
+                hint="use 127.0.0.1 or localhost, or add the name to [gateway] trusted_hosts, or set a token",
             )
 
     async def authenticate(self, exchange: Exchange) -> None:
         """Raise a 401 if the node has a token and the request does not have it."""
         if not self._needs_token:
             return
-        given = exchange.headers.get(b"authorization")
-        if given is None:
+        if b"authorization" not in exchange.headers:
             raise unauthorized("this needs a token", b"Bearer")
-        scheme, _, rest = given.partition(b" ")
-        if scheme.lower() != b"bearer" or not self._is_token(rest.strip()):
+        if not self._has_token(exchange):
             raise unauthorized("the token is not the one of this node", b'Bearer error="invalid_token"')
 
 

@@ -45,7 +45,7 @@ from .request import (
     timeout,
 )
 from .streams import send_stream
-from .topics import TopicStreams
+from .topics import TICKETS, TopicStreams
 from .tracing import end_span, start_span
 
 __all__ = ["Gateway", "create_asgi"]
@@ -98,7 +98,7 @@ class Gateway:
         """Why the console is not served; empty if it is."""
         self._runtime = runtime
         self._console: Console | None = None
-        self._pages = Pages(backend, config, self.collect)
+        self._pages = Pages(backend, config, self._access, self.collect)
         self.topics: TopicStreams = TopicStreams(backend, config, self._access, self._sessions)
         self._running: set[RequestGuard] = set()
         self._polls = (-math.inf, -math.inf)
@@ -186,15 +186,16 @@ class Gateway:
     async def _answer(
         self, exchange: Exchange, method: MethodSpec | None, guard: RequestGuard, receive: Receive
     ) -> None:
-        headers = exchange.headers
-        check_head(exchange.scope, headers, self._config.max_head_bytes)
-        if method is None and exchange.path.startswith(TOPICS):
-            await self.topics.answer(exchange, guard, receive)
+        check_head(exchange.scope, exchange.headers, self._config.max_head_bytes)
+        of_topic = method is None and exchange.path.startswith(TOPICS)
+        if of_topic and not exchange.path.removeprefix(TOPICS).endswith(TICKETS):
+            await self.topics.answer(exchange, guard)
             return
         if method is None and exchange.path == EDGE:
             await serve_edge(self._runtime, self._access, exchange, guard, receive, config=self._config)
             return
-        self._admit(guard)
+        if exchange.path not in OPEN_PATHS:  # Otherwise a node would be restarted for being busy.
+            self._admit(guard)
         if method is None and not exchange.websocket and f"{exchange.path}/".startswith("/console/"):
             await self._open_console().answer(exchange, guard, receive)
             return
@@ -202,6 +203,9 @@ class Gateway:
             return
         if exchange.websocket:
             raise NotFound("there is no WebSocket at this path", hint=f"topics have one at {TOPICS}NAME")
+        if of_topic:
+            await self.topics.issue_ticket(exchange, receive)
+            return
         if method is None:
             await self._page(exchange)
             return
@@ -210,6 +214,17 @@ class Gateway:
             await exchange.answer_other_method(b"POST, OPTIONS")
             return
         start_span(self._tracer, exchange, mounted=self._mounted)
+        if (quota := self._access.quota(exchange)) is None:
+            await self._call(exchange, method, guard, receive)
+            return
+        async with quota:  # Before the body: a tenant that withholds its bodies would take all places.
+            exchange.metadata = msgspec.structs.replace(exchange.metadata or Metadata(), counted=True)
+            await self._call(exchange, method, guard, receive)
+
+    async def _call(
+        self, exchange: Exchange, method: MethodSpec, guard: RequestGuard, receive: Receive
+    ) -> None:
+        headers = exchange.headers
         timeout_s, call_metadata = timeout(headers, method, self._config), exchange.metadata
         if key := idempotency_key(headers):
             call_metadata = msgspec.structs.replace(call_metadata or Metadata(), idempotency_key=key)
@@ -293,7 +308,7 @@ class Gateway:
             await exchange.respond(problem.status, PROBLEM_HEADERS + headers, encoded)
 
     def _problem(self, error: Exception, exchange: Exchange) -> tuple[Problem, ResponseHeaders]:
-        found = problem_of(error, self._backend.errors)
+        found = problem_of(error, self._backend.errors, for_operator=exchange.operator)
         if found is not None:
             return found
         return internal_problem(logged_as(error) or self._log_internal(error, exchange)), []

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import ssl
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ..errors import Conflict, InvalidConfiguration, PermissionDenied
+from ..calls.services.outcomes import withheld
+from ..errors import InvalidConfiguration, PermissionDenied
 from ..kernel import Runtime
 from ..kernel.rules import Action
+from ..kernel.tenancy import Budgets
 from ..ports.bindings import Bindings
 from ..ports.context import Call, Metadata, Principal
-from ..ports.store import ABSENT, Check, Commit, Put
 from ..security.api_keys import ApiKeys
 from ..security.permission_block import PermissionBlock
 from .access import OPEN_PATHS, Access, check_same_site, unauthorized
@@ -48,7 +49,7 @@ class AuthenticatingAccess(Access):
                 raise InvalidConfiguration(f"[gateway.oidc] needs {error.name}", hint=hint) from None
             self._issuer = oidc.Issuer(config.oidc, runtime.ports.clock)
         self._login = Login(runtime, config, self._issuer) if config.login else None
-        self._ticket_key = ""
+        self._budgets = runtime.bindings.get(Budgets)
         self._recheck_s = config.heartbeat_s
 
     async def check(self, exchange: Exchange) -> bool:
@@ -77,7 +78,7 @@ class AuthenticatingAccess(Access):
                 await self._by_browser(exchange)
         except PermissionDenied as error:
             self._block.denied(ANONYMOUS, "authenticate", "gateway", error.message)
-            raise unauthorized(error.message, b'Bearer error="invalid_token"') from None
+            raise unauthorized(withheld(error) or error.message, b'Bearer error="invalid_token"') from None
 
     async def _by_header(self, exchange: Exchange) -> None:
         scheme, _, token = exchange.headers[b"authorization"].decode("latin-1").partition(" ")
@@ -136,17 +137,12 @@ class AuthenticatingAccess(Access):
         if exchange.credential:
             guard.keep_checking(partial(self.check_revocation, exchange), self._recheck_s)
 
-    async def ticket_keys(self) -> tuple[str, ...]:
-        """Combine each token with a random key from the Store, since the nodes may have no token."""
-        ports, name = self._runtime.ports, f"{self._runtime.app.name}/credential/tickets"
-        while not self._ticket_key:
-            if (entry := await ports.store.get(name)) is not None:
-                self._ticket_key = entry.value.hex()
-            else:
-                put = Put(name, ports.entropy.secret(32))
-                with suppress(Conflict):
-                    await ports.store.commit(Commit((put,), (), (Check(name, ABSENT),)))
-        return tuple(self._ticket_key + each for each in self._tokens())
+    def quota(self, exchange: Exchange) -> AbstractAsyncContextManager[None] | None:
+        who = exchange.principal
+        return self._budgets.admit(who.tenant) if self._budgets and who and who.tenant else None
+
+    def is_the_app(self, exchange: Exchange) -> bool:
+        return self._has_token(exchange)
 
 
 def _is_same_site(exchange: Exchange) -> bool:

@@ -10,7 +10,7 @@ from ..events import Subscription, Topic
 from ..events.reading import Tail
 from ..kernel.sessions.session import Session
 from ..kernel.telemetry import Family
-from ..ports import Clock, Entropy
+from ..ports import Clock, Entropy, Store
 from ..ports.context import Metadata
 
 __all__ = ["Backend", "DeclaredErrors"]
@@ -61,6 +61,11 @@ class Backend(Protocol):
 
     @property
     def clock(self) -> Clock: ...
+
+    @property
+    def store(self) -> Store:
+        """Where the tickets for topics are kept."""
+        ...
 
     @property
     def entropy(self) -> Entropy:

@@ -68,8 +68,8 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     token: str = ""
     """The bearer token that clients must send; empty for none, which only loopback allows."""
     trusted_hosts: tuple[str, ...] | None = None
-    """The host names, without port, that requests may use. None is for any; but an `HttpServer` without a
-    token then allows only those of this machine, so that no web page can reach it by DNS rebinding."""
+    """The host names, without port, that requests may use. None is for any if callers have to authenticate.
+    Otherwise it is for those of loopback, so that no web page can reach the node by DNS rebinding."""
     allow_cross_site: bool = False
     """Whether a web page of another origin may call a node that has no token."""
     origins: tuple[str, ...] = ()

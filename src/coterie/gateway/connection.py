@@ -19,6 +19,7 @@ from ..errors import Overloaded
 from ..ports.background import wait_at_most
 from ..ports.forks import own_descriptor, return_to_children
 from ..ports.repeats import Repeats
+from .access import OPEN_PATHS
 from .app import Gateway
 from .config import GatewayConfig
 from .exchange import DRAINS, EDGE, PEER, TOPICS, ResponseHeaders
@@ -35,8 +36,6 @@ _READ_BYTES = 16 * 1024
 event loop for half a second."""
 _MAX_BUFFERED = 64 * 1024
 """How many bytes wait for the app before the client has to."""
-_ABORT_BEYOND = 2
-"""Beyond this multiple of the limit, a connection is closed without an answer."""
 _CLOSE_S = 0.5
 """How long the client of a WebSocket may take to confirm its end."""
 _EXTENSIONS: dict[str, object] = {"websocket.http.response": {}, DRAINS: {}}
@@ -62,6 +61,8 @@ class Connections:
         self.app = app
         self.open: set[HttpConnection] = set()
         self.silent: SilentConnections[HttpConnection] = SilentConnections()
+        self.excess: dict[HttpConnection, None] = {}
+        """Those that came when there were too many, the oldest first. They get only a health check."""
         self.repeats: Repeats = Repeats()
         self.tasks: set[asyncio.Task[None]] = set()
         self.changed: asyncio.Event = asyncio.Event()
@@ -87,8 +88,6 @@ class HttpConnection(asyncio.BufferedProtocol):
         """The latest request."""
         self._upgraded: Callable[[bytes], None] | None = None
         """Takes what arrives after an upgrade. To h11, the request that asked for it stays unanswered."""
-        self._excess = False
-        """Whether there were too many connections when this one came."""
         self._lone_line_ends = False
         """Whether a CR without LF, or a LF without CR, has arrived."""
         self.writable: asyncio.Event = asyncio.Event()
@@ -109,16 +108,18 @@ class HttpConnection(asyncio.BufferedProtocol):
                 _log.warning("the gateway refuses connections: %s exceeded max_connections (%d)", host, most)
             if (silent := shared.silent.evict(for_host=host)) is not None:
                 silent.transport.abort()
-            elif len(shared.open) > most * _ABORT_BEYOND:
-                self.transport.abort()
-                return
             else:
-                self._excess = True
+                shared.excess[self] = None
+            if len(shared.excess) > most:
+                oldest = next(iter(shared.excess))
+                del shared.excess[oldest]
+                oldest.transport.abort()
         shared.silent.add(self, host)
 
     def connection_lost(self, exc: Exception | None) -> None:
         return_to_children(self._descriptor)
         self.shared.open.discard(self)
+        self.shared.excess.pop(self, None)
         self.shared.silent.discard(self)
         self.shared.changed.set()
         self.writable.set()
@@ -184,11 +185,11 @@ class HttpConnection(asyncio.BufferedProtocol):
         return event if isinstance(event, _PARTS) else None
 
     def _begin(self, head: h11.Request) -> None:
-        if self._excess:
+        scope = _scope(head)
+        if self in self.shared.excess and scope["path"] not in OPEN_PATHS:
             raise Overloaded(
                 "there are too many connections", hint="try again later, or keep fewer connections open"
             )
-        scope = _scope(head)
         if self._request is None:
             self.shared.silent.discard(self)
         scope[PEER] = self._peer
@@ -235,7 +236,8 @@ class HttpConnection(asyncio.BufferedProtocol):
         # where the next request begins.
         doubtful = self._lone_line_ends and self._request is not None and self._request.chunked
         # A client that waits for permission to send its body may also continue with the next request instead.
-        return self.shared.draining or doubtful or self._http.they_are_waiting_for_100_continue
+        unwanted = self.shared.draining or self in self.shared.excess
+        return unwanted or doubtful or self._http.they_are_waiting_for_100_continue
 
     @property
     def _busy(self) -> bool:

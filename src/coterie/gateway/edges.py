@@ -46,8 +46,7 @@ async def serve_edge(
         raise PermissionDenied("only edge nodes connect here, and no web pages")
     if not await access.check(exchange):
         return
-    if exchange.principal is not None and not exchange.principal.name:
-        raise unauthorized("this needs a token", b"Bearer")
+    access.authorize(exchange, "connect", "as an edge")
     if runtime is None or not runtime.config.edge_maps:
         raise NotFound(
             "this node serves no edges", hint="start it with --edge-maps and the names of the maps"

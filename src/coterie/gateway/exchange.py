@@ -53,6 +53,7 @@ class Exchange:
         "headers",
         "metadata",
         "method",
+        "operator",
         "path",
         "principal",
         "root",
@@ -77,6 +78,8 @@ class Exchange:
         """Headers for the response, whether it is a result or an error."""
         self.principal: Principal | None = None
         """Who sent it, once `Access` has checked it; None for the app itself."""
+        self.operator: bool = False
+        """Whether the console has let it in, so that it may learn about the engine."""
         self.expires: float = math.inf
         """When its credential expires, in seconds since 1970."""
         self.credential: str = ""

@@ -140,6 +140,7 @@ class Console:
             reason = "it shows all tenants, so it is closed to their users"
             self._runtime.block(PermissionBlock).denied(who, "view", "console", reason)
             raise PermissionDenied(f"{who} may not view the console: {reason}")
+        exchange.operator = True
         endpoint = endpoints().get(name)
         if endpoint is None or (previews and not endpoint.acts):
             raise NotFound(f"the console has no such query or action: {name[:100]!r}")

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from ..kernel.telemetry import Family, render
+from .access import Access
 from .asyncapi import asyncapi
 from .backend import Backend
 from .config import GatewayConfig
@@ -32,10 +33,11 @@ class Pages:
     """The pages by their path."""
 
     def __init__(
-        self, backend: Backend, config: GatewayConfig, collect: Callable[[], Iterable[Family]]
+        self, backend: Backend, config: GatewayConfig, access: Access, collect: Callable[[], Iterable[Family]]
     ) -> None:
         self._backend = backend
         self._config = config
+        self._access = access
         self._collect = collect
         self._documents: dict[str, bytes] = {}
         self._pages: dict[str, Callable[[Exchange], Page]] = {
@@ -85,6 +87,8 @@ class Pages:
         reasons = list(self._backend.ready())
         if reasons:
             exchange.extra.append((b"retry-after", b"1"))
+            if not self._access.is_the_app(exchange):  # They name the engine's servers, and other nodes.
+                reasons = ["`coterie doctor` says why"]
         facts = {"ready": not reasons, "node": self._backend.name, "reasons": reasons}
         return _json(facts, 503 if reasons else 200)
 

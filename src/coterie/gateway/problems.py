@@ -14,7 +14,7 @@ from typing import ClassVar
 
 import msgspec
 
-from ..calls.services.outcomes import COME_BACK
+from ..calls.services.outcomes import COME_BACK, withheld
 from ..calls.services.spec import MethodSpec
 from ..errors import (
     Cancelled,
@@ -131,10 +131,13 @@ class BadArguments(InvalidArgument):
         self.faults = faults
 
 
-def problem_of(error: BaseException, declared: DeclaredErrors) -> tuple[Problem, Headers] | None:
+def problem_of(
+    error: BaseException, declared: DeclaredErrors, *, for_operator: bool = False
+) -> tuple[Problem, Headers] | None:
     """Return what a client is told of `error`, and headers for the response.
 
-    None if the error is internal, so that the client may only get an `internal_problem`.
+    None if the error is internal, so that the client may only get an `internal_problem`. Only an
+    operator is told about the engine, and why work is parked.
     """
     if isinstance(error, HttpError):
         return http_problem(error), error.headers
@@ -145,7 +148,12 @@ def problem_of(error: BaseException, declared: DeclaredErrors) -> tuple[Problem,
     if not isinstance(error, CoterieError):
         return None
     nearest = next((cls for cls in type(error).__mro__ if cls in STATUSES), None)
-    return None if nearest is None else coterie_problem(error, STATUSES[nearest])
+    if nearest is None:
+        return None
+    problem, headers = coterie_problem(error, STATUSES[nearest])
+    if not for_operator and (message := withheld(error)):
+        problem = msgspec.structs.replace(problem, detail=message, hint=None)
+    return problem, headers
 
 
 def coterie_problem(error: CoterieError, status: int) -> tuple[Problem, Headers]:

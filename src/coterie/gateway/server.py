@@ -14,8 +14,6 @@ from array import array
 from collections.abc import Iterable
 from contextlib import suppress
 
-import msgspec
-
 from ..errors import InvalidConfiguration
 from ..kernel import Runtime
 from ..kernel.settings.addresses import is_loopback
@@ -25,7 +23,7 @@ from ..ports.forks import keep_from_children, return_to_children
 from ..ports.usage import Usage
 from .app import Gateway
 from .backend import Backend
-from .config import LOOPBACK_HOSTS, GatewayConfig
+from .config import GatewayConfig
 from .connection import Connections, HttpConnection
 from .https import Https
 
@@ -52,8 +50,6 @@ class HttpServer:
         self._config = config
         self._clock = clock
         self._bound: tuple[str, int] | None = None
-        if not config.secured and config.trusted_hosts is None:
-            config = msgspec.structs.replace(config, trusted_hosts=LOOPBACK_HOSTS)
         self.gateway: Gateway = Gateway(backend, config, clock, runtime)
         self.gateway.sources.append(self._collect)
         self._server: asyncio.Server | None = None

@@ -1,59 +1,71 @@
 """Tickets let a browser read one topic for a while, without knowing the gateway's token.
 
 `EventSource` and `WebSocket` cannot send an Authorization header, and the token allows every call. A ticket
-is signed (HMAC-SHA256) with the token, or another key that the nodes share, so none has to store it.
+is a random text that the Store knows only by a hash, so a copy of the Store yields none. The hash is keyed
+with the token, so a new token revokes all tickets.
 """
 
 from __future__ import annotations
 
 import hmac
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+import re
+from collections.abc import Callable
 
 import msgspec
 
+from ..kernel.table import Table
+from .backend import Backend
 from .problems import HttpError
 
-__all__ = ["Ticket"]
+__all__ = ["Ticket", "Tickets"]
+
+_FORMAT = re.compile("ct_[0-9a-f]{64}")
+_SKEW_S = 60.0
+"""How much longer than its time the Store keeps a ticket, for nodes whose clocks are behind."""
 
 
-class Ticket(msgspec.Struct, frozen=True, array_like=True):
+class Ticket(msgspec.Struct, frozen=True):
     """The permission to read `topic` until `expires`, in seconds since 1970: all of it, or only one `key`."""
 
     topic: str
     key: str | None
     expires: float
-    tenant: str = ""
-    credential: str = ""
+    tenant: str
+    credential: str
     """That of the request for the ticket. Revoking it revokes the ticket."""
 
-    def signed(self, token: str) -> str:
-        """Return the ticket as text that is safe in a URL."""
-        claims = _text(msgspec.msgpack.encode(self))
-        return f"{claims}.{_signature(claims, token)}"
 
-    @classmethod
-    def verified(cls, text: str, keys: tuple[str, ...], topic: str, now: float) -> Ticket:
-        """Return the ticket in `text`; raise a 401 unless it is genuine, for `topic`, and valid `now`."""
-        claims, _, signature = text.partition(".")
-        if not any(hmac.compare_digest(signature.encode(), _signature(claims, key).encode()) for key in keys):
-            raise _refused("the ticket was not signed with the token of this node")
-        try:
-            ticket = msgspec.msgpack.decode(urlsafe_b64decode(claims + "=="), type=cls)
-        except (ValueError, msgspec.DecodeError):  # Without a token, anybody can sign.
-            raise _refused("the ticket is malformed") from None
-        if ticket.topic != topic:
+class Tickets:
+    """The tickets of an app. `tokens` returns the versions of the node's token, the newest first."""
+
+    def __init__(self, backend: Backend, tokens: Callable[[], tuple[str, ...]]) -> None:
+        self._store, self._entropy = backend.store, backend.entropy
+        self._table = Table(backend.store, f"{backend.app_name}/credential/ct/", Ticket, "a ticket")
+        self._tokens = tokens
+
+    async def issue(self, ticket: Ticket, ttl_s: float) -> str:
+        """Store a ticket that expires in `ttl_s`, and return its text. Nobody can look that up later."""
+        text = f"ct_{self._entropy.secret(32).hex()}"
+        lease = await self._store.grant(ttl_s + _SKEW_S)
+        await self._store.commit(self._table.put(_digest(text, self._tokens()[0]), ticket, lease=lease))
+        return text
+
+    async def verify(self, text: str, topic: str, now: float) -> Ticket:
+        """Return the ticket with this text; raise a 401 unless there is one, for `topic`, and valid `now`."""
+        for token in self._tokens() if _FORMAT.fullmatch(text) else ():
+            if (row := await self._table.get(_digest(text, token))) is not None:
+                break
+        else:
+            raise _refused("the ticket is unknown, or has expired")
+        if row.value.topic != topic:
             raise _refused("the ticket is for another topic")
-        if not now < ticket.expires:
+        if not now < row.value.expires:
             raise _refused("the ticket has expired")
-        return ticket
+        return row.value
 
 
-def _signature(claims: str, token: str) -> str:
-    return _text(hmac.digest(token.encode(), f"coterie topic ticket {claims}".encode(), "sha256"))
-
-
-def _text(data: bytes) -> str:
-    return urlsafe_b64encode(data).decode().rstrip("=")
+def _digest(text: str, token: str) -> str:
+    return hmac.digest(token.encode(), text.encode(), "sha256").hex()
 
 
 def _refused(reason: str) -> HttpError:

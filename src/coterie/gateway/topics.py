@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from functools import cached_property
 from typing import Annotated, Any, NamedTuple
 from urllib.parse import parse_qsl
 
@@ -25,22 +26,24 @@ from ..events.reading import Gap, Position
 from ..events.topic import Topic
 from ..kernel.sessions.session import Sessions
 from ..ports.codec import UNENCODABLE, codec_for
-from .access import Access
+from .access import Access, unauthorized
 from .backend import Backend
 from .config import GatewayConfig
 from .exchange import DRAINS, JSON, SSE, TOPICS, Exchange
 from .guard import RequestGuard
 from .request import Disconnected, Receive, check_content_type, read_body
-from .tickets import Ticket
+from .tickets import Ticket, Tickets
 
-__all__ = ["PARAMETERS", "TopicStreams"]
+__all__ = ["PARAMETERS", "TICKETS", "TopicStreams"]
 
+TICKETS = "/tickets"
 PARAMETERS = {
     "start": "Where to begin: latest (the default), earliest, an offset, an age such as 10m, or a time.",
     "last_event_id": "Resume behind the message with this id. The header Last-Event-ID takes precedence.",
     "key": "Only the events with this key.",
     "ticket": "From POST /topics/NAME/tickets, in place of the token.",
 }
+_MAX_TICKET_BYTES = 4096
 _MAX_PARTITIONS = 256
 """An id has a position for each partition, and must fit into a header."""
 _POSITION = re.compile(r"([0-9]{1,16})(?:-([0-9]{1,19}))?")
@@ -94,13 +97,13 @@ class TopicStreams:
         for guard in self.open:
             guard.close()
 
-    async def answer(self, exchange: Exchange, guard: RequestGuard, receive: Receive) -> None:
-        """Answer a request for a path below `/topics/`."""
+    @cached_property
+    def _tickets(self) -> Tickets:
+        return Tickets(self._backend, self._access.tokens)
+
+    async def answer(self, exchange: Exchange, guard: RequestGuard) -> None:
+        """Answer a request for `/topics/NAME`."""
         name = exchange.path.removeprefix(TOPICS)
-        if name.endswith("/tickets"):
-            if await self._access.check(exchange):
-                await self._issue_ticket(self._topic(name.removesuffix("/tickets")), exchange, receive)
-            return
         exchange.extra += self._access.check_origin(exchange.headers)
         if exchange.method == "GET":
             await self._stream(await self._authorize(name, exchange), exchange, guard)
@@ -112,11 +115,11 @@ class TopicStreams:
         query = _query(exchange)
         key, seconds = query.get("key"), self._config.stream_timeout_s
         if "ticket" in query:
-            ticket = Ticket.verified(query["ticket"], await self._access.ticket_keys(), name, self._time())
-            tenant, exchange.credential = ticket.tenant, ticket.credential
             try:
+                ticket = await self._tickets.verify(query["ticket"], name, self._time())
+                tenant, exchange.credential = ticket.tenant, ticket.credential
                 await self._access.check_revocation(exchange)
-            except Unavailable:
+            except (Overloaded, Unavailable):
                 await exchange.start_stream(SSE)  # After a 503, `EventSource` would never reconnect.
                 raise
             seconds = min(seconds, ticket.expires - self._time())
@@ -146,20 +149,28 @@ class TopicStreams:
             raise NotFound(f"the gateway serves no topic {name[:100]!r}", hint=hint)
         return self._backend.topics[name]
 
-    async def _issue_ticket(self, topic: Topic[Any], exchange: Exchange, receive: Receive) -> None:
+    async def issue_ticket(self, exchange: Exchange, receive: Receive) -> None:
+        """Answer an authenticated request for `/topics/NAME/tickets`."""
+        if exchange.principal is not None and not exchange.principal.name:
+            # What strangers may read needs no ticket, and they must not fill the Store with them.
+            raise unauthorized("this needs a token", b"Bearer")
+        topic = self._topic(exchange.path.removeprefix(TOPICS).removesuffix(TICKETS))
+        self._access.authorize(exchange, "subscribe", topic.name)
         if exchange.method != "POST":
             await exchange.answer_other_method(b"POST, OPTIONS")
             return
         if exchange.scope["query_string"]:  # If `?key=` were ignored, the ticket would allow too much.
             raise InvalidArgument("a ticket takes no query", hint='send JSON: {"key": "ada", "ttl_s": 600}')
-        if body := await read_body(receive, exchange.headers, self._config.max_body_bytes):
-            check_content_type(exchange.headers.get(b"content-type", b""))
-        asked = _TICKET_REQUEST.decode_json(body or b"{}")
-        key = None if asked.key is msgspec.UNSET else asked.key
-        self._access.authorize(exchange, "subscribe", topic.name, key or "")
-        ttl_s = min(asked.ttl_s, exchange.expires - self._time())
-        claims = Ticket(topic.name, key, self._time() + ttl_s, _tenant(exchange, topic), exchange.credential)
-        ticket = claims.signed((await self._access.ticket_keys())[0])
+        async with self._access.quota(exchange) or nullcontext():
+            if body := await read_body(receive, exchange.headers, _MAX_TICKET_BYTES):
+                check_content_type(exchange.headers.get(b"content-type", b""))
+            asked = _TICKET_REQUEST.decode_json(body or b"{}")
+            key = None if asked.key is msgspec.UNSET else asked.key
+            self._access.authorize(exchange, "subscribe", topic.name, key or "")
+            now, tenant = self._time(), _tenant(exchange, topic)
+            ttl_s = max(0.0, min(asked.ttl_s, exchange.expires - now))
+            claims = Ticket(topic.name, key, now + ttl_s, tenant, exchange.credential)
+            ticket = await self._tickets.issue(claims, ttl_s)
         answer = msgspec.json.encode({"ticket": ticket, "ttl_s": ttl_s})
         await exchange.respond(200, [*JSON, (b"cache-control", b"no-store")], answer)
 

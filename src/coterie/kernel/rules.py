@@ -28,7 +28,9 @@ __all__ = [
 ]
 
 F = TypeVar("F", bound=Callable[..., Any])
-Action: TypeAlias = Literal["call", "read", "write", "publish", "subscribe", "start", "manage", "view"]
+Action: TypeAlias = Literal[
+    "call", "read", "write", "publish", "subscribe", "start", "manage", "view", "connect"
+]
 
 _KINDS = ("user", "group", "service", "cert", "app")
 

@@ -16,7 +16,7 @@ from ..gateway import Gateway, GatewayConfig, create_asgi
 from ..gateway.problems import PROBLEM_HEADERS, problem_of
 from ..gateway.sessions import resume_session
 from ..kernel import NodeConfig
-from ..kernel.sessions.session import Sessions
+from ..kernel.sessions.session import Sessions, check_claims
 from ..kernel.telemetry.log_output import configure
 from ..ports.context import CURRENT, Call
 from .node import Node
@@ -115,6 +115,7 @@ class MountedNode:
             if (sessions := CURRENT.get().bindings.get(Sessions)) is not None:
                 session, send = resume_session(sessions, scope, send)
                 CURRENT.set(msgspec.structs.replace(CURRENT.get(), session=session))
+                await check_claims(CURRENT.get())
             await app(scope, receive, sending)
         except Exception as error:
             correct_outcome(error, self._app.errors, CURRENT.get())

@@ -28,7 +28,7 @@ from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
 from ..kernel.sessions.session import Session
 from ..kernel.settings.addresses import advertised_http
 from ..kernel.telemetry import Family
-from ..ports import Clock, Entropy
+from ..ports import Clock, Entropy, Store
 from ..ports.context import CURRENT, Call, Metadata
 from ..version import __version__
 from .metrics import NodeMetrics
@@ -261,6 +261,10 @@ class Node:
     @property
     def errors(self) -> ErrorRegistry:
         return self.app.errors
+
+    @property
+    def store(self) -> Store:
+        return self.runtime.ports.store
 
     @property
     def entropy(self) -> Entropy:

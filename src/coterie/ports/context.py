@@ -110,6 +110,9 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     baggage: str | None = None
     """W3C baggage, as its header has it."""
 
+    counted: bool = False
+    """Whether the call is part of one that has passed its tenant's quota, and so does not count again."""
+
 
 class Scope(Protocol):
     """What decides how the operations of some code are recorded. See `coterie.kernel.executions`."""

@@ -17,6 +17,7 @@ import msgspec
 
 from ..calls.services.contracts import VERSION, Export, Gatekeeper, Provider, Route
 from ..calls.services.declarations import ServiceDeclarations
+from ..calls.services.outcomes import withheld
 from ..errors import InvalidConfiguration, NotFound, Outcome, PermissionDenied, RemoteError
 from ..kernel import Block, Channels, Runtime
 from ..kernel.membership import Endpoint, MemberDirectory
@@ -151,6 +152,8 @@ class _Guard:
             failure = self._inner.failure(error)
             if failure.code == RemoteError.code:
                 failure = Failure(failure.code, f"an internal error of {self._app}; its log has the details")
+            elif message := withheld(error):
+                failure.message, failure.hint = message, ""
             raise failure from None
 
     def _admit(self, request: Request) -> bool:
@@ -188,6 +191,7 @@ class _Guard:
             callers=(),
             caller=None,
             baggage=checked_baggage(metadata.baggage),
+            counted=False,
         )
         return True
 

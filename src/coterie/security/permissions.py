@@ -24,6 +24,8 @@ OBSERVER: Role = Role("coterie-observer", VIEWER, "coterie:console")
 """May also look at the console, except for stored values, events and the arguments of runs."""
 OPERATOR: Role = Role("coterie-operator", OBSERVER, "coterie:operate")
 """May also see that data and act in the console, with the rights of the app itself."""
+_EDGE = Role("coterie-edge", "coterie:edge")
+"""May connect as an edge node, which reads and writes maps without passing through a method."""
 Held: TypeAlias = frozenset[str | Role]
 _MAX_CACHED = 10_000
 _MISS: tuple[None, Held] = (None, frozenset())
@@ -50,6 +52,7 @@ class Permissions:
         for page in ("pages", "metrics", "console"):
             self.rules["view", page] = Rule((f"coterie:{page}",), None, False, "built in")
         self.rules["manage", "the cluster"] = Rule(("coterie:operate",), None, False, "built in")
+        self.rules["connect", "as an edge"] = Rule(("coterie:edge",), None, False, "built in")
         self.roles: dict[str, Role] = {}
         self._by_action = {
             action: {target: rule for (of, target), rule in self.rules.items() if of == action}
@@ -64,7 +67,7 @@ class Permissions:
         """By name, since hashing a whole principal would cost more than the rest of a check."""
         self._broken: set[str] = set()
         named = [each for rule in self.rules.values() for each in rule.who if isinstance(each, Role)]
-        roots = (OPERATOR, *named, *(grant.role for grant in app.grants))
+        roots = (OPERATOR, _EDGE, *named, *(grant.role for grant in app.grants))
         known = [each for role in roots for each in role.expanded() if each not in {ANYONE, MEMBERS}]
         for each in known:
             if isinstance(each, Role) and self.roles.setdefault(each.name, each) is not each:

@@ -10,6 +10,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -18,12 +19,12 @@ import uvloop
 from aiohttp.test_utils import RawTestServer
 from guarded_shop import audited, bearer, served
 from identity_provider import NEW, OLD, Provider, forgeries
+from joserfc.jwk import RSAKey
 from safeguards import fails_without
 
 from coterie import Principal
 from coterie.errors import InvalidConfiguration
 from coterie.gateway import GatewayConfig, https
-from coterie.gateway.tickets import Ticket
 from coterie.security.api_keys import ApiKeys
 from coterie.testing.lab.tls import make_certificates
 
@@ -47,6 +48,41 @@ async def test_each_forgery_is_refused_with_its_reason() -> None:
             assert reason in answer.json()["detail"]
         assert (await buy(token())).json() == "user:ada"
         assert (await buy(token(sub="eve", roles=["clerk"], groups=["clerk"]))).status_code == 403
+
+
+async def test_a_token_that_was_made_for_something_else_is_refused() -> None:
+    async with trusting() as (provider, _, buy):
+        token, both = provider.token, ["shop", "game"]
+        for made, reason in [
+            (token(events={"http://schemas.openid.net/event/backchannel-logout": {}}), "logout"),
+            (token(header={"typ": "logout+jwt"}), "logout"),
+            (token(header={"typ": "application/secevent+jwt"}), "another event"),
+            (token(aud=both, azp="game"), "another client"),
+            (token(aud=both, nonce="n"), "another client"),
+            (token(azp="game", at_hash="h"), "another client"),
+        ]:
+            answer = await buy(made)
+            assert (answer.status_code, reason in answer.text) == (401, True), reason
+        for made in [
+            token(azp="game"),
+            token(aud=both),
+            token(aud=both, azp="game", scope="buy"),
+            token(header={"typ": "at+jwt"}, aud=both, azp="game"),
+            token(aud=both, azp="shop", nonce="n"),
+        ]:
+            assert (await buy(made)).status_code == 200
+
+
+@pytest.mark.filterwarnings("ignore:Key size")
+async def test_a_weak_or_unreadable_key_is_ignored_and_spoils_no_other() -> None:
+    weak, strong = (RSAKey.generate_key(bits, {"kid": str(bits)}) for bits in (1024, 2048))
+    broken = [{"kty": "EC", "crv": "P-256", "x": "!", "y": ""}, {"kty": "RSA"}, None, "text"]
+    async with trusting() as (provider, _, buy):
+        provider.keys = [*(SimpleNamespace(as_dict=lambda private, it=it: it) for it in broken), weak, strong]
+        tokens = [provider.token(key, {"alg": "RS256"}) for key in (weak, strong)]
+        assert [(await buy(each)).status_code for each in tokens] == [401, 200]
+        provider.keys, provider.now = [weak], provider.now + 301
+        assert [(await buy(each)).status_code for each in tokens] == [401, 401]
 
 
 async def test_claims_become_the_principal() -> None:
@@ -127,7 +163,12 @@ async def test_topics_and_tickets_obey_the_rule() -> None:
         issued = (await web.post("/topics/orders/tickets", headers=ada, json={"key": "ada"})).json()
         assert issued["ttl_s"] <= 600
         assert await follow(f"orders?ticket={issued['ticket']}") == 200
-        assert await follow(f"orders?ticket={Ticket('orders', None, 1e12).signed('')}") == 401
+        assert await follow(f"orders?ticket=ct_{'0' * 64}") == 401
+        assert (await web.post("/topics/orders/tickets", json={"key": "ada"})).status_code == 401
+        stored = await node.runtime.ports.store.scan("")
+        assert issued["ticket"][3:] not in repr(stored)
+        for entry in stored.entries:  # Nothing in a backup is a ticket.
+            assert await follow(f"orders?ticket=ct_{entry.key[-64:]}") == 401
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
@@ -204,6 +245,7 @@ ROTATION, KEYS = test_keys_rotate_and_the_issuer_may_be_away, test_api_keys_and_
     ("test", "safeguard"),
     [
         (test_each_forgery_is_refused_with_its_reason, "audience of tokens"),
+        (test_a_token_that_was_made_for_something_else_is_refused, "purpose of tokens"),
         (ROTATION, "withdrawal of signing keys"),
         (ROTATION, "expiry of cached tokens"),
         (KEYS, "secret of API keys"),

@@ -23,7 +23,6 @@ from identity_provider import NEW, Provider, forgeries
 
 from coterie import App, EncryptionKeys, PermissionDenied, Principal, acting_as, as_tenant
 from coterie.errors import CorruptData
-from coterie.gateway.tickets import Ticket
 from coterie.kernel import Runtime
 from coterie.node import NodeConfig
 from coterie.ports.store import Commit, Put
@@ -116,7 +115,7 @@ async def test_forged_old_and_foreign_credentials(site: Site, tmp_path: Path) ->
     assert (await who(site.provider.token())).json() == "user:ada"
     assert (await who(site.provider.token(), "private")).status_code == 403
     assert (await who(site.provider.token(sub="eve", roles=["customer"]))).status_code == 403
-    ticket = Ticket("visits", None, 1e12, "acme").signed("")
+    ticket = "ct_" + "0" * 64
     assert (await site.attacker.get(f"/topics/visits?ticket={ticket}")).status_code == 401
 
     key = await site.key("acme")

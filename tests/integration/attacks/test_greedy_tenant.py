@@ -140,6 +140,20 @@ async def test_slow_calls_leave_room_for_others(site: Site) -> None:
     assert (await site.call("evil", "all")).status_code == 200
 
 
+async def test_withheld_bodies_count_as_calls(site: Site) -> None:
+    key, port = (await site.key("evil"))["Authorization"], httpx.URL(site.nodes[0].http_address).port
+    head = f"Host: localhost\r\nAuthorization: {key}\r\nContent-Length: 2\r\nExpect: 100-continue\r\n\r\n"
+    statuses = []
+    async with AsyncExitStack() as stack:
+        for path in ("/Drive/all", "/topics/edits/tickets") * 2:
+            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            stack.callback(writer.close)
+            writer.write(f"POST {path} HTTP/1.1\r\n{head}".encode())
+            statuses.append(int((await reader.readline()).split()[1]))
+        assert statuses == [100, 100, 429, 429]
+        assert (await site.call("acme", "all")).status_code == 200
+
+
 async def test_a_tenant_cannot_fill_the_disk(site: Site) -> None:
     async def put(key: str) -> None:
         while True:
@@ -200,6 +214,7 @@ async def test_the_tenant_follows_work_through_workflows_and_handlers() -> None:
         (test_a_tenant_follows_only_its_own_events, "prefix of each tenant"),
         (test_a_flood_is_limited_across_nodes, "rate of a tenant in the cluster"),
         (test_slow_calls_leave_room_for_others, "calls of a tenant in flight"),
+        (test_withheld_bodies_count_as_calls, "quota before the body"),
         (test_a_tenant_cannot_fill_the_disk, "stored bytes of a tenant"),
     ],
 )

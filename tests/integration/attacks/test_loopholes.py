@@ -103,7 +103,7 @@ def test_git_ignores_keys_in_the_default_directory(tmp_path: Path) -> None:
 
 async def test_a_mounted_gateway_enforces_rules_without_any_setting() -> None:
     mounted = asgi(guarded_shop.app, config=NodeConfig(engine="memory:", http="off"))
-    web = httpx.AsyncClient(transport=httpx.ASGITransport(mounted), base_url="http://shop.example")
+    web = httpx.AsyncClient(transport=httpx.ASGITransport(mounted), base_url="http://localhost")
     async with mounted.lifespan(), web:
         answers = [await web.post(f"/Shop/{name}") for name in ("echo", "buy", "private")]
     assert [answer.status_code for answer in answers] == [200, 401, 401]

@@ -28,7 +28,7 @@ from coterie.testing import Cluster
 T = TypeVar("T")
 
 app = App("halls")
-SENSOR = app.grant(Role("sensor"), to="service:*")
+SENSOR = app.grant(Role("sensor", "coterie:edge"), to="service:*")
 OWN = allow(SENSOR, when=lambda q: (q.key or q.arguments["prefix"]).startswith(f"{q.who.name}/"))
 counts = app.map("counts", Counter, consistency="eventual", read=OWN, write=OWN)
 tags = app.map(

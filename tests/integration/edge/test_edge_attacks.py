@@ -42,6 +42,7 @@ from coterie.gateway.access import Access
 from coterie.gateway.admin.doctor import doctor
 from coterie.node import NodeConfig
 from coterie.ports.background import cancel_and_wait
+from coterie.ports.context import Principal
 from coterie.ports.store import Page
 from coterie.ports.wire import Failure
 from coterie.security.api_keys import ApiKeys
@@ -234,6 +235,16 @@ async def test_a_refused_change_waits_until_it_is_discarded_and_revocation_ends_
         keys = ApiKeys(c.nodes[0].runtime)
         await keys.revoke((await keys.all())[0].id)
         await until(lambda: "401" in edge.edge.status().problem)
+
+
+async def test_being_an_edge_is_a_permission() -> None:
+    async with Halls(api_keys=True) as c:
+        keys = ApiKeys(c.nodes[0].runtime)
+        with pytest.raises(CoterieError, match=r"403.*coterie:edge"):
+            async with raw(c, await keys.create(Principal("user", "eve"), 600)):
+                pass
+        async with raw(c, await keys.create(Principal("user", "eve", roles=("coterie-edge",)), 600)):
+            pass
 
 
 async def test_a_rotated_http_token_ends_its_connections() -> None:

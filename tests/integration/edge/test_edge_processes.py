@@ -19,7 +19,7 @@ PROGRAM = """
 from coterie import App, Counter, Role
 
 app = App("plant")
-SENSOR = app.grant(Role("sensor"), to=["service:hall-7", "cert:localhost"])
+SENSOR = app.grant(Role("sensor", "coterie:edge"), to=["service:hall-7", "cert:localhost"])
 hours = app.map("hours", Counter, consistency="eventual", read=SENSOR, write=SENSOR)
 
 @app.service

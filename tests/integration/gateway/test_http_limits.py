@@ -208,6 +208,24 @@ async def test_too_many_connections(serve: Serve) -> None:
         await raw.close()
 
 
+@pytest.mark.parametrize("limit", ["max_requests", "max_connections"])
+async def test_health_checks_are_answered_whatever_the_load(
+    serve: Serve, backend: SampleBackend, limit: str
+) -> None:
+    server = await serve(**{limit: 1})
+    busy = await Raw.connect(server)
+    busy.post("/Shop/hold")
+    await backend.shop.entered.wait()
+    silent = [await Raw.connect(server) for _ in range(5)]
+    async with httpx.AsyncClient(base_url=f"http://{server.address}", timeout=None, verify=False) as client:
+        paths = ("/healthz", "/readyz", "/metrics")
+        assert [(await client.get(path)).status_code for path in paths] == [200, 200, 503]
+    backend.shop.release.set()
+    assert (await busy.reply())[0] == 200
+    for raw in (busy, *silent):
+        await raw.close()
+
+
 async def test_too_many_requests(serve: Serve, backend: SampleBackend) -> None:
     server = await serve(max_requests=1)
     first, second = [await Raw.connect(server) for _ in range(2)]

@@ -13,7 +13,7 @@ from openapi_spec_validator import OpenAPIV31SpecValidator
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from coterie.gateway import create_asgi
+from coterie.gateway import GatewayConfig, create_asgi
 
 
 def _fastapi(backend: SampleBackend) -> Any:
@@ -34,7 +34,7 @@ def _nested(backend: SampleBackend) -> Any:
 @pytest.mark.parametrize(("make", "root"), [(_fastapi, "/api"), (_nested, "/v1/api")])
 async def test_calls_and_links_respect_the_root_path(backend: SampleBackend, make: Any, root: str) -> None:
     transport = httpx.ASGITransport(make(backend))
-    async with httpx.AsyncClient(transport=transport, base_url="http://shop.example") as client:
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
         reply = await client.post(f"{root}/Shop/count", json={"to": 2})
         assert (reply.status_code, reply.text) == (200, "0\n1\n")
         reply = await client.post(f"{root}/Shop/buy", json={})
@@ -51,9 +51,25 @@ async def test_calls_and_links_respect_the_root_path(backend: SampleBackend, mak
         assert (await client.post(f"{root}x/Shop/buy", json={})).status_code == 404
 
 
+@pytest.mark.parametrize(
+    ("options", "status"),
+    [({}, 403), ({"trusted_hosts": ("shop.example",)}, 200), ({"token": "t" * 16}, 200)],
+)
+async def test_only_names_of_loopback_are_trusted_unasked(
+    backend: SampleBackend, options: Any, status: int
+) -> None:
+    transport = httpx.ASGITransport(create_asgi(backend, GatewayConfig(**options)))
+    headers = {"Authorization": f"Bearer {'t' * 16}"}
+    async with httpx.AsyncClient(
+        transport=transport, base_url="http://shop.example", headers=headers
+    ) as client:
+        assert (await client.post("/Shop/nothing")).status_code == status
+        assert (await client.get("/openapi.json")).status_code == status
+
+
 async def test_the_neighbours_keep_working(backend: SampleBackend) -> None:
     transport = httpx.ASGITransport(_fastapi(backend))
-    async with httpx.AsyncClient(transport=transport, base_url="http://x") as client:
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
         assert (await client.get("/own")).json() == "own"
         assert "/own" in (await client.get("/openapi.json")).json()["paths"]
 
@@ -63,7 +79,10 @@ async def test_lifespan_and_websocket_are_answered(backend: SampleBackend) -> No
     app = create_asgi(backend)
     for kind, sent in (
         ({"type": "lifespan"}, ["lifespan.startup.complete", "lifespan.shutdown.complete"]),
-        ({"type": "websocket", "path": "/", "headers": [], "query_string": b""}, ["websocket.close"]),
+        (
+            {"type": "websocket", "path": "/", "headers": [(b"host", b"localhost")], "query_string": b""},
+            ["websocket.close"],
+        ),
     ):
         incoming: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
         answers: list[str] = []
@@ -95,7 +114,8 @@ async def test_a_cancellation_from_outside_stays_one(backend: SampleBackend) -> 
         raise AssertionError("nothing is to be sent")
 
     scope = {
-        "type": "http", "method": "POST", "path": "/Shop/hold", "query_string": b"", "headers": [],
+        "type": "http", "method": "POST", "path": "/Shop/hold", "query_string": b"",
+        "headers": [(b"host", b"localhost")],
     }  # fmt: skip
     task = asyncio.create_task(app(scope, receive, send))
     await backend.shop.entered.wait()

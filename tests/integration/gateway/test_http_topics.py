@@ -22,7 +22,6 @@ from coterie import App
 from coterie.errors import InvalidConfiguration
 from coterie.events.reading import Position
 from coterie.gateway import Gateway, GatewayConfig, HttpServer, create_asgi
-from coterie.gateway.tickets import Ticket
 from coterie.ports.log import Record
 from coterie.testing import Cluster
 
@@ -224,8 +223,7 @@ async def test_a_ticket_opens_one_key_of_one_topic_for_a_while(protocol: str) ->
         await site.refuses(401, "drafts", ticket=ticket)
         await site.refuses(403, ticket=ticket, key="b")
         await site.refuses(403, ticket=ticket, headers={"Origin": "https://evil.example"})
-        forged = Ticket("posts", None, 1e12).signed("another token")
-        for bad in ("", "ü", TOKEN, forged, f"{forged.split('.')[0]}.{ticket.split('.')[1]}"):
+        for bad in ("", "ü", TOKEN, "ct_" + "0" * 64, ticket[:-1], ticket + "0"):
             await site.refuses(401, ticket=bad)
         assert await site.ticket(f"?ticket={ticket}", headers={}) == 401
         assert await site.ticket("?key=a") == await site.ticket(kei="a") == await site.ticket(key=None) == 400

@@ -33,7 +33,10 @@ SKIPPED = "^/Shop/(hold|trickle|quiet|fail)$"
 
 
 def _app() -> Any:
-    return create_asgi(SampleBackend(), GatewayConfig(timeout_s=2, max_timeout_s=2, stream_timeout_s=2))
+    config = GatewayConfig(
+        timeout_s=2, max_timeout_s=2, stream_timeout_s=2, trusted_hosts=("testserver", "localhost")
+    )
+    return create_asgi(SampleBackend(), config)
 
 
 SCHEMA = schemathesis.openapi.from_asgi("/openapi.json", _app()).exclude(path_regex=SKIPPED)

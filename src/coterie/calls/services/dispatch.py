@@ -22,7 +22,7 @@ from ...errors import (
 from ...kernel import Execution, Operations, PolicyEvent, PolicyEventKind
 from ...kernel.executions import called_without_effects, is_cancelled, is_panic
 from ...kernel.sessions.calls import answer, answer_stream
-from ...kernel.sessions.session import Session, Sessions
+from ...kernel.sessions.session import Session, Sessions, check_claims
 from ...kernel.telemetry import Family
 from ...kernel.telemetry.logs import logged_as
 from ...ports.annotations import signature_of
@@ -182,6 +182,8 @@ class Dispatcher:
         if the limits do not admit the call.
         """
         CURRENT.set(here)
+        if here.session is not None:
+            await check_claims(here)
         if hosted.limiters and limited:
             return await self._run_limited(hosted, arguments, here, finish)
         statistics, time = hosted.statistics, self._time
@@ -256,6 +258,8 @@ class Dispatcher:
                 replace(sent, caller=None),
                 called_without_effects(hosted.spec.target),
             )
+        if here.session is not None:
+            await check_claims(here)
         statistics = hosted.statistics
         began = self._time()
         statistics.began += 1
@@ -362,6 +366,10 @@ class Dispatcher:
         if self._in_session(here):
             return answer_stream(here, items, self._failure)
         return items
+
+    def method(self, target: str) -> MethodSpec | None:
+        """Return the hosted method with a name such as `Shop.buy`, if there is one."""
+        return hosted.spec if (hosted := self._methods.get(target)) else None
 
     def accept(self, target: str, body: bytes, *, streaming: bool = False) -> tuple[Hosted, tuple[Any, ...]]:
         """Return the method and the arguments of a call; raise a refusal if this node does not know them."""

@@ -6,9 +6,11 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from typing import Any
 
+from msgspec.structs import replace
+
 from ...kernel import Operations
 from ...kernel.tenancy import Budgets
-from ...ports.context import CURRENT, Call
+from ...ports.context import CURRENT, Call, Metadata
 from .binding import ServiceBinding
 from .dispatch import Dispatcher, Hosted
 from .quorums import Quorum
@@ -58,11 +60,15 @@ class ObservedDispatcher(Dispatcher):
         self._operations.authorize("call", method.target, "", by_name, here)
 
     def _quota(self, here: Call) -> AbstractAsyncContextManager[None] | None:
-        """Return what counts a call against its tenant's quota, before it can take a place in any queue."""
-        budgets = self._bindings.get(Budgets)
-        if budgets is None or (who := here.principal) is None or not who.tenant:
+        """Return what counts a call against its tenant's quota, before it can take a place in any queue.
+
+        The calls that its method makes are free.
+        """
+        budgets, sent = self._bindings.get(Budgets), here.metadata
+        if budgets is None or (sent is not None and sent.counted):
             return None
-        return budgets.admit(who.tenant)
+        here.metadata = replace(sent or Metadata(), counted=True)
+        return budgets.admit(who.tenant) if (who := here.principal) and who.tenant else None
 
     async def run(
         self,
@@ -76,9 +82,9 @@ class ObservedDispatcher(Dispatcher):
         CURRENT.set(here)  # An operation notes the current call.
         with self._operations.begin("serve", hosted.spec.target, hosted.spec) as operation:
             self._authorize(hosted.spec, arguments, here)
-            if limited and (quota := self._quota(here)) is not None:
+            if (quota := self._quota(here)) is not None:
                 async with quota:
-                    result = await super().run(hosted, arguments, here, finish)
+                    result = await super().run(hosted, arguments, here, finish, limited=limited)
             else:
                 result = await super().run(hosted, arguments, here, finish, limited=limited)
             operation.result = result

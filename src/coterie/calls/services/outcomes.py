@@ -1,4 +1,4 @@
-"""Whether a call that has failed may have had an effect."""
+"""Whether a call that has failed may have had an effect, and what its caller may learn of the failure."""
 
 from __future__ import annotations
 
@@ -8,7 +8,16 @@ from collections.abc import AsyncGenerator, Awaitable
 from traceback import walk_tb
 from typing import Any
 
-from ...errors import CoterieError, DeadlineExceeded, NotRunning, Outcome, Parked, Unavailable
+from ...errors import (
+    Conflict,
+    CoterieError,
+    DeadlineExceeded,
+    NotHereYet,
+    NotRunning,
+    Outcome,
+    Parked,
+    Unavailable,
+)
 from ...kernel.executions import OUTAGES
 from ...kernel.telemetry.logs import mark_logged
 from ...ports.context import CURRENT, Call
@@ -25,6 +34,7 @@ __all__ = [
     "correct_outcome",
     "log_undeclared",
     "too_late",
+    "withheld",
 ]
 
 _log = logging.getLogger("coterie.services")
@@ -38,6 +48,10 @@ class Redirect(Unavailable):
     """The call belongs elsewhere, and the client resends it. Traces and metrics show no error for that."""
 
     default_outcome = Outcome.NOT_APPLIED
+
+
+class _CutOff(Unavailable):
+    """A node has ended a stream because it shuts down. Any reader may learn that."""
 
 
 class StreamCutoff:
@@ -64,9 +78,7 @@ class StreamCutoff:
 
     def _error(self, method: MethodSpec) -> Exception:
         if self._ended:
-            return Unavailable(
-                f"the node that streams {method.target} is shutting down", hint="call it again"
-            )
+            return _CutOff(f"the node that streams {method.target} is shutting down", hint="call it again")
         return too_late(method, Outcome.UNKNOWN)
 
 
@@ -111,6 +123,28 @@ def log_undeclared(error: BaseException, errors: ErrorRegistry, target: str, cal
         mark_logged(error)
     finally:
         CURRENT.reset(token)
+
+
+def withheld(error: BaseException) -> str:
+    """Return the message for a caller from outside the app if it must not see that of `error`; else nothing.
+
+    The errors of an engine name its servers and files. An outage may quote them, and parked work quotes an
+    error that the program does not declare. Their messages go to the log instead.
+    """
+    if isinstance(error, Failure) and error.__cause__ is not None:
+        error = error.__cause__
+    if not isinstance(error, CoterieError) or not type(error).__module__.startswith(_OURS):
+        return ""
+    modules = [frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__)]
+    origin = next((each for each in reversed(modules) if not each.startswith("asyncio.")), "")
+    if not origin.startswith(_OURS) or origin.startswith(f"{_OURS}gateway."):
+        return ""  # What the program or the gateway raises is written for the caller.
+    may_quote = isinstance(error, Unavailable | Parked) and not isinstance(error, NotHereYet | _CutOff)
+    if not may_quote and not origin.startswith(f"{_OURS}engines."):
+        return ""
+    if not isinstance(error, Conflict):  # Those are part of ordinary work.
+        _log.warning("a caller from outside the app gets the error %s: %s", error.code, error)
+    return (type(error).__doc__ or error.code).partition("\n")[0]
 
 
 def came_through_a_handle(error: BaseException) -> bool:

@@ -10,16 +10,16 @@ from __future__ import annotations
 import base64
 import hmac
 import math
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from typing import Annotated, NamedTuple
 
 import msgspec
 
 from ...errors import InvalidArgument
-from ...ports.context import current, enter, leave
+from ...ports.context import Call, current, enter, leave
 
-__all__ = ["MAX_TOKEN", "Dependency", "Session", "Sessions", "open_session"]
+__all__ = ["MAX_TOKEN", "Dependency", "Session", "Sessions", "check_claims", "open_session"]
 
 MAX_TOKEN = 3800
 """The most characters that a token may have. Browsers drop larger cookies."""
@@ -97,6 +97,8 @@ class Sessions:
         self.app = app
         self.key: bytes = b""
         """Empty until the Store has answered. Tokens work without it, but count as unverified."""
+        self.confirm: Callable[[Call], Awaitable[None]] | None = None
+        """Set on a node that has a replica of the causal maps. See `check_claims`."""
 
     def start(self, *saved: str) -> Session:
         """Return a new session that depends on the `saved` contexts."""
@@ -104,6 +106,17 @@ class Sessions:
         for each in filter(None, set(saved)):
             session.load(each)
         return session
+
+
+async def check_claims(here: Call) -> None:
+    """Wait for the changes that only a client claims to have seen, before its call holds anything.
+
+    Otherwise a forged token would keep an actor, a lock or a place in a limit busy during the search.
+    """
+    if not all(each.verified for each in here.session.dependencies):
+        sessions = here.bindings.get(Sessions)
+        if sessions is not None and sessions.confirm is not None:
+            await sessions.confirm(here)
 
 
 def _base64(data: bytes) -> str:

@@ -7,6 +7,7 @@ itself, and only a session that moves between replicas has to wait.
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
@@ -16,9 +17,9 @@ import msgspec
 
 from ...errors import NotHereYet
 from ...kernel import Runtime
-from ...kernel.sessions.session import Dependency, Session, open_session
+from ...kernel.sessions.session import Dependency, Session, Sessions, open_session
 from ...ports.background import backoff_s
-from ...ports.context import current
+from ...ports.context import Call, current
 from .access import Access, Source
 from .contacts import Contacts
 from .frontier import Frontier
@@ -59,6 +60,7 @@ class CausalAccess(Access):
         self._time = asyncio.get_running_loop().time
         if frontier is not None:
             contacts.messenger.serve("session", _InSession, partial(_answer, frontier, contacts.messenger))
+            runtime.bindings[Sessions].confirm = partial(self._confirm, frontier)
 
     async def read(self, mapping: MapSpec[Any], key: str, quorum: int) -> State:
         return await self._run(partial(super().read, mapping, key, quorum), reads=True, alone=quorum == 1)
@@ -80,10 +82,7 @@ class CausalAccess(Access):
     async def _run(self, work: Callable[[], Awaitable[T]], *, reads: bool, alone: bool = True) -> T:
         """Run `work` once a replica has caught up with the session. `alone`: one replica is enough."""
         session, frontier = _session(), self._frontier
-        needed, now = list(session.dependencies), self._time()
-        # The caller should learn the reason before its deadline.
-        deadline = current().deadline
-        until = now + (session.wait_s if deadline is None else min(session.wait_s, 0.9 * (deadline - now)))
+        needed, until = list(session.dependencies), self._until(session, current().deadline)
         if frontier is None:
             return await self._elsewhere(work, until, stale=reads and session.stale)
         reached = frontier.has(needed) or await frontier.wait(needed, until)
@@ -94,6 +93,22 @@ class CausalAccess(Access):
             return await (work() if alone else self._elsewhere(work, until, stale=session.stale))
         finally:  # A failed update has read the value, and one without a quorum has even changed it.
             session.advance(frontier.dots(), needed if reached else ())
+
+    def _until(self, session: Session, deadline: float | None) -> float:
+        """Return when to stop waiting for changes. The caller should learn the reason before its deadline."""
+        now = self._time()
+        return now + (session.wait_s if deadline is None else min(session.wait_s, 0.9 * (deadline - now)))
+
+    async def _confirm(self, frontier: Frontier, here: Call) -> None:
+        """Replace the unverified dependencies of a call by some that exist, or else let it wait no more."""
+        session: Session = here.session
+        claimed = [each for each in session.dependencies if not each.verified]
+        if await frontier.wait(claimed, self._until(session, here.deadline)):
+            await frontier.compact()
+            session.advance([each._replace(verified=False) for each in frontier.dots()], claimed)
+        else:
+            here.session = copy.copy(session)  # It shares the dependencies with the caller's.
+            here.session.wait_s = 0.0
 
     async def _elsewhere(self, work: Callable[[], Awaitable[T]], until: float, *, stale: bool) -> T:
         """Repeat `work` while all replicas refuse it. They do not wait, because the next one may be ahead."""
