@@ -25,6 +25,7 @@ from safeguards import fails_without
 from coterie import Principal
 from coterie.errors import InvalidConfiguration
 from coterie.gateway import GatewayConfig, https
+from coterie.ports.store import Commit, Put
 from coterie.security.api_keys import ApiKeys
 from coterie.testing.lab.tls import make_certificates
 
@@ -169,6 +170,22 @@ async def test_topics_and_tickets_obey_the_rule() -> None:
         assert issued["ticket"][3:] not in repr(stored)
         for entry in stored.entries:  # Nothing in a backup is a ticket.
             assert await follow(f"orders?ticket=ct_{entry.key[-64:]}") == 401
+
+
+async def test_a_copy_of_the_engine_issues_no_ticket_for_the_original() -> None:
+    async def ticket(node: Any, web: httpx.AsyncClient) -> str:
+        ada = bearer(await ApiKeys(node.runtime).create(Principal("user", "ada"), 600))
+        return (await web.post("/topics/orders/tickets", headers=ada, json={"key": "ada"})).json()["ticket"]
+
+    async with served(api_keys=True, topics=["orders"]) as (node, web):
+        await ticket(node, web)
+        backup = (await node.runtime.ports.store.scan("shop/credential/")).entries
+        async with served(api_keys=True, topics=["orders"]) as (copy, own):
+            await copy.runtime.ports.store.commit(Commit(tuple(Put(each.key, each.value) for each in backup)))
+            stolen = await ticket(copy, own)
+        async with web.stream("GET", "/topics/orders", params={"ticket": stolen}) as answer:
+            assert answer.status_code == 401
+            assert b"unknown" in await answer.aread()
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
