@@ -16,7 +16,7 @@ from typing import Any, Self, TypeVar
 import msgspec
 
 from ..errors import InvalidArgument, InvalidConfiguration
-from ..ports.codec import Codec, encode_hook, received_hook, type_name
+from ..ports.codec import Codec, encode_hook, received_hook, type_name, written_out
 from .formats import Format, Headers, when_ready
 from .registry import Registry, prefix_of, split_prefix, versions_path
 
@@ -83,7 +83,9 @@ class Avro(_SchemaFormat):
     def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return the id of the schema, followed by `event` in Avro."""
         (prefix, schema), out = self._writer(), BytesIO()
-        plain = msgspec.to_builtins(event, builtin_types=_AVRO_TYPES, str_keys=True, enc_hook=encode_hook)
+        plain = msgspec.to_builtins(
+            written_out(event), builtin_types=_AVRO_TYPES, str_keys=True, enc_hook=encode_hook
+        )
         try:
             self._avro.validate(plain, schema)  # The writer would truncate a float to an int.
             self._avro.schemaless_writer(out, schema, plain, strict_allow_default=True)
@@ -153,7 +155,7 @@ class Protobuf(_SchemaFormat):
         prefix = self._writer()
         try:
             return prefix + self._json.Parse(
-                codec.encode_json(event), self._message()
+                codec.encode_json(written_out(event)), self._message()
             ).SerializeToString(), {}
         except Exception as error:  # The library's errors have no common base.
             raise InvalidArgument(f"the event does not match the message {self._name}: {error}") from error

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import takewhile
 from typing import Any, Protocol
 
 import msgspec
@@ -32,8 +33,9 @@ from ..resilience.hedging import HedgeDelay, race
 from .plans import MethodPlan
 from .registry import ErrorRegistry
 from .routing import Peer, Router
+from .spec import MethodSpec, names_in, with_names
 
-__all__ = ["FAIR_S", "Directory", "Pending", "Remote", "is_answer", "with_defaults"]
+__all__ = ["FAIR_S", "Directory", "Pending", "Remote", "is_answer", "stored_call"]
 
 FAIR_S = 0.1
 """If an attempt with a timeout below this is not answered in time, that is no fault of the endpoint."""
@@ -107,6 +109,19 @@ def with_defaults(target: str, values: tuple[Any, ...]) -> str:
         if values and (names := fields_with_defaults(values)):
             return f"{target}?{','.join(names)}"
     return target
+
+
+def stored_call(spec: MethodSpec, args: tuple[Any, ...]) -> tuple[str, bytes]:
+    """Return the target and the body of a call that is made later, perhaps by a version with other defaults.
+
+    So it has all arguments. A `=` follows the names of those that have their default: an older version may
+    ignore them.
+    """
+    args += tuple(each.default for each in takewhile(lambda p: not p.required, spec.parameters[len(args) :]))
+    target, body = spec.encode_call(args, {})
+    if len(given := spec.given(args)) < len(args):
+        target = with_names(target, (name if name in given else f"{name}=" for name in names_in(target)))
+    return with_defaults(target, args) if "#" in target else target, body  # Only objects have fields.
 
 
 class Remote:

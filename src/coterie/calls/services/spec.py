@@ -7,6 +7,7 @@ import hashlib
 import inspect
 import re
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable
+from itertools import compress
 from operator import attrgetter
 from typing import Any, get_args, get_origin, get_type_hints
 
@@ -23,6 +24,7 @@ from ...ports.codec import (
     Find,
     canonical_digest,
     codec_for,
+    encoder_for,
     field_finder,
     fields_of,
     is_immutable,
@@ -46,11 +48,13 @@ __all__ = [
     "describe",
     "describe_method",
     "names_in",
+    "with_names",
 ]
 
 _STREAMS = (AsyncIterator, AsyncIterable, AsyncGenerator)
 _astuple = msgspec.structs.astuple
 _encode = ENCODER.encode
+_split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 _DIGEST_BYTES = 20
 
@@ -95,6 +99,7 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
     target: str
     """The name by which the method is called: `Service.method`."""
+    encode_arguments: Callable[[tuple[Any, ...]], bytes] = _encode
     may_lose: Callable[[], Any] | None = None
     """See `loss_check`: for the types of the arguments."""
     targets: dict[Any, str] = msgspec.field(default_factory=dict)
@@ -147,7 +152,7 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         if may_lose is not None and may_lose():
             self._refuse_losses(target, args)
         try:
-            return target, _encode(args)
+            return target, self.encode_arguments(args)
         except UNENCODABLE as error:
             raise self._unsendable(target, args) or InvalidArgument(f"{self.target}: {error}") from error
 
@@ -192,10 +197,14 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         """Return the function that reads the bodies of calls with this target.
 
         It returns all arguments by position, and may raise any of `UNREADABLE`. Raises `NotFound` if the
-        method has no such parameters, or needs others.
+        method has no such parameters, or needs others. It may lack those that `stored_call` has marked.
         """
         given = names_in(target)
         parameters = {parameter.name: parameter for parameter in self.parameters}
+        written = target.partition("(")[2].partition(")")[0].split(",")
+        if not all(kept := [not name.endswith("=") or name[:-1] in parameters for name in written]):
+            read_kept = self.decoder(with_names(target, compress(given, kept)))
+            return lambda body: read_kept(_encode([*compress(_split(body), kept)]))
         missing = [p.name for p in self.parameters if p.required and p.name not in given]
         if missing or len(set(given)) < len(given) or not parameters.keys() >= set(given):
             known = ", ".join(p.name if p.required else f"{p.name}=..." for p in self.parameters)
@@ -295,7 +304,12 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 def names_in(target: str) -> tuple[str, ...]:
     """Return the names of the arguments in the target of a call."""
     names = target.partition("(")[2].partition(")")[0]
-    return tuple(names.split(",")) if names else ()
+    return tuple(names.replace("=", "").split(",")) if names else ()
+
+
+def with_names(target: str, names: Iterable[str]) -> str:
+    """Return the target of a call with other names of arguments."""
+    return f"{target.partition('(')[0]}({','.join(names)}){target.partition(')')[2]}"
 
 
 class ServiceSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
@@ -374,17 +388,7 @@ def describe_method(service: str, name: str, function: Any, typevars: dict[Any, 
             f"{where} is not `async def`",
             hint="make it async, or rename it with a leading underscore to keep it private",
         )
-    of_class = {each.__name__: each for each in typevars}  # `class Base[T]` does not put T into its module.
-    try:
-        hints = {
-            parameter: substituted(hint, typevars, f"{where}: `{parameter}`")
-            for parameter, hint in get_type_hints(function, localns=of_class, include_extras=True).items()
-        }
-    except NameError as error:
-        raise InvalidConfiguration(
-            f"an annotation of {where} cannot be resolved: {error}",
-            hint="types of services must be defined at module level",
-        ) from error
+    hints = _hints(where, function, typevars)
     mark = getattr(function, "__coterie_idempotent__", None)
     if mark is not None and streaming:
         raise InvalidConfiguration(
@@ -415,6 +419,7 @@ def describe_method(service: str, name: str, function: Any, typevars: dict[Any, 
             streaming=streaming,
             doc=inspect.getdoc(function) or "",
             arguments_json=codec,
+            encode_arguments=encoder_for(codec.info),
             may_lose=loss_check([field.type for field in codec.info.fields]),
             result=codec_for(returns),
             idempotent=mark is not None,
@@ -430,6 +435,20 @@ def describe_method(service: str, name: str, function: Any, typevars: dict[Any, 
         shown = ", ".join(f"{p.name}: {type_name(p.type)}" for p in parameters)
         raise InvalidConfiguration(
             f"{where}({shown}) -> {type_name(returns)}: {error.message}", hint=error.hint
+        ) from error
+
+
+def _hints(where: str, function: Any, typevars: dict[Any, Any]) -> dict[str, Any]:
+    of_class = {each.__name__: each for each in typevars}  # `class Base[T]` does not put T into its module.
+    try:
+        return {
+            parameter: substituted(hint, typevars, f"{where}: `{parameter}`")
+            for parameter, hint in get_type_hints(function, localns=of_class, include_extras=True).items()
+        }
+    except NameError as error:
+        raise InvalidConfiguration(
+            f"an annotation of {where} cannot be resolved: {error}",
+            hint="types of services must be defined at module level",
         ) from error
 
 

@@ -1,5 +1,6 @@
 """Typed values to bytes and back, and the frames that carry them."""
 
+from .defaults import written_out
 from .descriptions import Portable, fields_of, fingerprint, parts, portable_type
 from .encryption import EncryptionKeys
 from .immutable import is_immutable
@@ -14,6 +15,7 @@ from .values import (
     Codec,
     codec_for,
     encode_hook,
+    encoder_for,
     received_hook,
     refuse_loss,
     result_codec,
@@ -35,6 +37,7 @@ __all__ = [
     "canonical_digest",
     "codec_for",
     "encode_hook",
+    "encoder_for",
     "field_finder",
     "fields_of",
     "fields_with_defaults",
@@ -48,4 +51,5 @@ __all__ = [
     "refuse_loss",
     "result_codec",
     "type_name",
+    "written_out",
 ]

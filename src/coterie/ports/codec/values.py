@@ -19,6 +19,7 @@ from typing import Any, Generic, TypeVar, cast, get_type_hints
 import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration
+from .defaults import may_omit, written_out
 from .descriptions import Portable, is_model, names_in_data, nests_freely, parts, portable_type, type_info
 from .losses import find_loss, loss_check
 from .screening import Screen, shallow
@@ -32,6 +33,7 @@ __all__ = [
     "Codec",
     "codec_for",
     "encode_hook",
+    "encoder_for",
     "received_hook",
     "refuse_loss",
     "result_codec",
@@ -215,9 +217,14 @@ def result_codec(function: Callable[..., Any]) -> Codec[Any]:
     return codec_for(None if returns is type(None) else returns)
 
 
+def encoder_for(info: msgspec.inspect.Type) -> Callable[[Any], bytes]:
+    """Return an encoder that writes all fields of the values of a type, also those with their default."""
+    return (lambda value: ENCODER.encode(written_out(value))) if may_omit(info) else ENCODER.encode
+
+
 def _guarded(info: msgspec.inspect.Type) -> Callable[[Any], bytes]:
     """Return the encoder of a type, which refuses values of which something would get lost."""
-    encode, may_lose = ENCODER.encode, loss_check(info)
+    encode, may_lose = encoder_for(info), loss_check(info)
     if may_lose is None:
         return encode
 

@@ -15,6 +15,7 @@ from typing import Any, get_origin
 
 import msgspec
 
+from .defaults import PLAIN
 from .descriptions import is_model, parts
 from .unknown import Find, field_finder, field_place
 from .values import ENCODER, UNENCODABLE, UNREADABLE, Codec, encode_hook
@@ -162,15 +163,12 @@ def _shared(known: Sequence[Any], other: Any, at: int) -> int:
 
 
 def _covers(old: Any, known: Any) -> bool:
-    """Return whether `known` may be `old` without some fields."""
+    """Return whether `known` may be `old` without some fields, and with the defaults of others."""
     if isinstance(old, dict) and isinstance(known, dict):
-        return all(name in old and _covers(old[name], value) for name, value in known.items())
+        return all(_covers(old[name], value) for name, value in known.items() if name in old)
     if isinstance(old, list) and isinstance(known, list):
         return len(old) >= len(known) and all(map(_covers, old, known))
     return bool(old == known)
-
-
-_PLAIN = frozenset({int, str, bool, float, bytes, type(None)})
 
 
 def canonical(value: Any) -> bytes:
@@ -188,10 +186,10 @@ def canonical_digest(value: Any, size: int = 8) -> bytes:
 
 def _without_defaults(value: Any) -> Any:
     """Return a value to encode, without the fields that have their default: other versions may lack them."""
-    if type(value) in _PLAIN:
+    if type(value) in PLAIN:
         return value
     if type(value) is tuple:
-        return [held if type(held) in _PLAIN else _without_defaults(held) for held in value]
+        return [held if type(held) in PLAIN else _without_defaults(held) for held in value]
     if is_model(type(value)):
         dump = partial(value.model_dump, by_alias=True, round_trip=True)
         varying = {name for name, field in type(value).model_fields.items() if _varies(field.default_factory)}

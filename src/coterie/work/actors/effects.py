@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from ...calls.services.remote import with_defaults
+from ...calls.services.remote import stored_call
 from ...errors import InvalidArgument
 from ...kernel.tenancy import Budgets
 from ...ports.codec import UNREADABLE
@@ -74,8 +74,7 @@ class Effects:
     ) -> None:
         _check_times(after_s, every_s)
         actor, method = self._actor, self._method(method_name)
-        target, body = method.spec.encode_call(args, {})
-        target = with_defaults(target, args) if "#" in target else target  # Only objects have fields.
+        target, body = stored_call(method.spec, args)
         try:
             actor.resources.decoder(target)(body)
         except UNREADABLE as error:

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from ...calls.services.remote import stored_call
 from ...errors import CoterieError, Diverged, InvalidArgument
 from ...kernel import Execution, Journal, Step
 from ...kernel.executions import NoEffects, called_without_effects, is_cancelled, is_outage
@@ -102,7 +103,7 @@ class Turn(msgspec.Struct, eq=False):
         reminder = effects.check.key if effects and effects.check else ""
         if self.intent is None and (self.replies or reminder):
             spec, now = self.method.spec, self.actor.resources.loop.time()
-            target, body = spec.encode_call((), spec.given(self.arguments))
+            target, body = stored_call(spec, self.arguments)
             timeout_s = (here.deadline or now) - now
             message = Message(target, body, self.digest, here.principal, timeout_s, reminder, self.caller)
             self.intent = Intent(self.actor, message)

@@ -65,6 +65,11 @@ class Seals:
         """Return whether `kept` is what is kept of `digest`."""
         return kept == digest if self._encryption is None else self._encryption.is_mark(kept, digest)
 
+    def marks_any(self, kept: bytes, digests: tuple[bytes, ...]) -> bool:
+        """Return whether `kept`, a row of marks, has that of one of the `digests` in its place."""
+        size = len(digests[0])
+        return any(self.is_mark(kept[at * size :][:size], each) for at, each in enumerate(digests))
+
 
 class Payloads(Seals):
     """The values of the run `path`, and the pieces of large ones."""

@@ -115,7 +115,7 @@ class Playback:
             return f", {record.name!r}, is recorded, but the body skips it now"
         if call.name != record.name:
             return f" is {call.name!r} now, but was {record.name!r} when it ran"
-        if isinstance(call, StepCall) and not self._seals.is_mark(detail.arguments, call.digest):
+        if isinstance(call, StepCall) and not self._seals.marks_any(detail.arguments, call.digests):
             return f" is {call.name!r} now, but had other arguments when it ran"
         if detail.interrupted and not self.branches.is_doomed(call):
             return f", {call.name!r}, was cancelled, but the body waits for it now"

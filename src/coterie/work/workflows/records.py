@@ -113,7 +113,7 @@ class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     at: float
     """When the record was made, in seconds since 1970."""
     arguments: bytes = b""
-    """A digest of them."""
+    """Their digests, one after the other."""
     cause: Cause | None = None
     """The error that it ended with."""
     attempts: int = 1

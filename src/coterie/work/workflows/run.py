@@ -486,7 +486,7 @@ class Run(OwnedRun, Player):
         now = self.runs.clock.time()
         detail = Detail(
             now,
-            self.payloads.mark(call.digest),
+            b"".join(map(self.payloads.mark, call.digests)),
             cause,
             attempts,
             now - began if now > began else 0.0,

@@ -34,7 +34,7 @@ from ...errors import InvalidArgument, InvalidConfiguration, Outcome
 from ...kernel import SelfRecording
 from ...kernel.executions import Captures
 from ...ports.annotations import signature_of
-from ...ports.codec import UNENCODABLE, Codec, canonical, canonical_digest, result_codec
+from ...ports.codec import ENCODER, UNENCODABLE, Codec, canonical, canonical_digest, result_codec, written_out
 from ...ports.context import CURRENT
 from .records import FOREVER_S, UNDO, Cause, Head
 from .signals import Signal
@@ -168,7 +168,7 @@ class StepCall(msgspec.Struct, frozen=True, eq=False):
     name: str
     function: Callable[..., Awaitable[Any]]
     arguments: Arguments
-    digest: bytes
+    digests: tuple[bytes, ...]
     """Of the arguments."""
     result: Codec[Any]
     undo: Callable[..., Awaitable[object]] | None
@@ -373,7 +373,7 @@ def step(  # type: ignore[misc] # it takes them all
     if _is_made_by(body, fn) and not bound_to:
         bound_to = tuple(filter(None, [body.captures.of_step(fn)]))
     known_by = given if given.keywords else given.positional
-    recognized = digest(name, (bound_to, known_by) if bound_to else known_by)
+    recognized = _digests(name, (bound_to, known_by) if bound_to else known_by)
     given = given.isolated() if body.prefix else given  # Another branch may change them before the step runs.
     options = retry, timeout_s, pivot, repeatable
     return ask(
@@ -619,6 +619,17 @@ def _described(
     except InvalidConfiguration as error:
         why = f"the result of the step {_name_of(function)!r}: {error.message}"
         raise InvalidConfiguration(why, hint=error.hint) from error
+
+
+def _digests(what: str, arguments: Any) -> tuple[bytes, ...]:
+    """Return the digests of the arguments of a step. A replay must match one of them.
+
+    The first outlasts a new field with a default, and the second another default of a field.
+    """
+    first = digest(what, arguments)
+    if type(arguments) is tuple and _IMMUTABLE.issuperset(map(type, arguments)):
+        return (first,)
+    return first, canonical_digest(ENCODER.encode(written_out(arguments)))
 
 
 def digest(what: str, arguments: Any) -> bytes:

@@ -1,0 +1,78 @@
+"""Writes out the defaults that msgspec would leave out, since the code that reads a value may have others.
+
+It leaves them out of a Struct with `omit_defaults`, and of a dataclass that it has decoded from data without
+them: such an object shows the attribute of its class. Pydantic writes all fields.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from contextlib import suppress
+from functools import lru_cache
+from itertools import repeat
+from typing import Any
+
+import msgspec
+from msgspec import inspect
+
+from .descriptions import described, fields_of, parts
+
+__all__ = ["PLAIN", "may_omit", "written_out"]
+
+PLAIN = frozenset({int, str, bool, float, bytes, type(None)})
+
+
+def may_omit(info: inspect.Type | None) -> bool:
+    """Return whether values of a type need `written_out`. None stands for a type that is not known."""
+    return info is None or any(isinstance(part, inspect.AnyType) or _omits(part) for part in parts(info))
+
+
+def _omits(info: Any) -> bool:
+    if isinstance(info, inspect.DataclassType):
+        return any(field.default is not msgspec.NODEFAULT for field in info.fields)
+    return isinstance(info, inspect.StructType) and info.cls.__struct_config__.omit_defaults
+
+
+def written_out(value: Any, may_be_plain: bool = True) -> Any:
+    """Return what to encode in place of `value`. It has the same form, with all fields."""
+    cls: Any = type(value)
+    if cls in PLAIN:
+        return value
+    if (found := _twin(cls)) is not None:
+        twin, names, nested = found
+        if not nested and getattr(value, "__dict__", {}).keys() >= names:
+            return value
+        held = [getattr(value, name, msgspec.UNSET) for name in twin.__struct_fields__]
+        for at in nested:
+            held[at] = written_out(held[at])
+        return twin(*held)
+    if isinstance(value, dict):
+        with suppress(
+            TypeError, ValueError, msgspec.DecodeError
+        ):  # This is much quicker than looking inside.
+            if may_be_plain and msgspec.msgpack.decode(msgspec.msgpack.encode(value)) == value:
+                return value
+        return dict(zip(_each(value, False), _each(value.values(), False), strict=True))
+    return _each(value, may_be_plain) if isinstance(value, list | tuple | set | frozenset) else value
+
+
+def _each(values: Any, may_be_plain: bool) -> tuple[Any, ...]:
+    is_flat = PLAIN.issuperset(map(type, values))
+    return tuple(values if is_flat else map(written_out, values, repeat(may_be_plain)))
+
+
+@lru_cache(maxsize=1024)
+def _twin(cls: type) -> tuple[type[msgspec.Struct], set[str], list[int]] | None:
+    """Return a Struct without defaults that is encoded as `cls` is, its fields, and which may omit any."""
+    form: dict[str, Any] = {}
+    if issubclass(cls, msgspec.Struct):
+        names = list(cls.__struct_fields__)
+        form = {name: getattr(cls.__struct_config__, name) for name in ("tag", "tag_field", "array_like")}
+        form["rename"] = dict(zip(names, cls.__struct_encode_fields__, strict=True))
+    elif dataclasses.is_dataclass(cls):
+        names = [field.name for field in dataclasses.fields(cls)]
+    else:
+        return None
+    types = {field.name: field.type for field in fields_of(described(cls))}
+    twin = msgspec.defstruct(cls.__name__, names, eq=False, **form)  # Without `eq`, it can be a key.
+    return twin, set(names), [at for at, name in enumerate(names) if may_omit(types.get(name))]
