@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from importlib import import_module
 from typing import Any
 
@@ -20,6 +20,7 @@ from coterie.state.strong import caches, counters, index_records, transactions
 from coterie.state.strong.draft import Draft
 from coterie.state.strong.expiry import Expiry
 from coterie.state.strong.index_binding import IndexBinding
+from coterie.state.strong.layout import UNIQUE, Layout
 from coterie.state.strong.terms import target
 from coterie.state.strong.two_phase import Coordinator, Decision
 
@@ -100,8 +101,25 @@ def clear_new_markers(patch: pytest.MonkeyPatch) -> None:
 
 @safeguard("fingerprints of indexes")
 def share_records(patch: pytest.MonkeyPatch) -> None:
-    """An index whose function has changed uses the records of the old one."""
+    """A function whose code has changed is checked only on the first entries."""
     patch.setattr(index_records, "fingerprint", lambda *_: "same")
+
+
+@safeguard("unique indexes are in the layout")
+def forget_uniqueness(patch: pytest.MonkeyPatch) -> None:
+    """An index is unique only while a node says so."""
+    announce = Layout.announce
+
+    async def plain(layout: Layout, name: str, tags: Set[str]) -> None:
+        await announce(layout, name, {tag.removesuffix(UNIQUE) for tag in tags})
+
+    patch.setattr(Layout, "announce", plain)
+
+
+@safeguard("markers of stale records")
+def lose_stale_markers(patch: pytest.MonkeyPatch) -> None:
+    """Whoever leaves index records behind does not say so."""
+    _lose_puts(patch, lambda put: "/stale/" in put.key)
 
 
 @safeguard("unique terms wait for the backfill")

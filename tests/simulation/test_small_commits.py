@@ -99,6 +99,25 @@ async def test_counters_indexes_and_expiry() -> None:
 
 
 @virtual
+async def test_index_records_leave_with_their_entries() -> None:
+    app = App("small")
+    seats = app.map("seats", list[int])
+    declared = seats.multi_index("taken", lambda each: each, unique=True), seats.multi_index("all", list)
+    async with FaultyCluster(app) as cluster:
+        for index in declared:
+            await index.wait_ready()
+        for start, key in enumerate(("deleted", "overwritten", "expired")):
+            for count in range(5, 65, 5):
+                await seats.put(key, list(range(100 * start, 100 * start + count)), ttl_s=20)
+        await seats.delete("deleted")
+        await seats.put("overwritten", [159])
+        await asyncio.sleep(30)
+        left = [each.key.split("/") for each in await entries(cluster.store, app) if "/derived/" in each.key]
+        assert Counter(each[4] for each in left) == {"terms": 2, "unique": 1}
+        assert [item.key async for item in declared[0].find(159)] == ["overwritten"]
+
+
+@virtual
 async def test_long_calls_ticks_and_workflows() -> None:
     app = App("small")
     marks, queue = app.map("marks", int), app.queue("all")
@@ -213,6 +232,7 @@ async def test_a_backfill_a_new_key_and_dropping_an_index() -> None:
 
         app, seats, _ = seats_app("n", indexed=False)
         await deploy(cluster, app)
+        await drop_index(cluster.nodes[0].runtime, taken.path, only_unique=True)
         await seats.put_many({f"late {n}": [MANY + n] for n in NUMBERS}, ttl_s=60, atomic=False)
         await asyncio.gather(*(seats.put(f"later {n}", [2 * MANY + n], ttl_s=60) for n in NUMBERS))
         app, seats, taken = seats_app("n")

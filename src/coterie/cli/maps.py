@@ -52,12 +52,17 @@ def get(program: Program, name: str, key: str) -> None:
         item = (
             Item(key, await found.get(key), 0) if isinstance(found, MergedMap) else await found.get_item(key)
         )
-        return None if item is None else Item(key, _plain(found.type, item.value), item.version)
+        return (
+            None if item is None else Item(key, _plain(found.type, item.value), item.version, item.expires_at)
+        )
 
     item = program.run(read, empty=lambda item: item is None)
     if item is None:
         raise NotFound(f"{name}[{key!r}] is absent")
-    print_json({"key": key, "value": item.value, "version": item.version} if program.json else item.value)
+    expiry = {"expires_at": item.expires_at} if item.expires_at else {}
+    print_json(
+        {"key": key, "value": item.value, "version": item.version, **expiry} if program.json else item.value
+    )
 
 
 def _plain(tp: object, value: object) -> object:

@@ -41,7 +41,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     schemas: tuple[tuple[str, int], ...] = ()
     """The topics that it declares, each with a fingerprint of its type."""
     indexes: tuple[str, ...] = ()
-    """The secondary indexes that it declares, as `map/id`."""
+    """The secondary indexes that it declares, as `map/id`, and again with a suffix for each detail."""
     state: MemberState = MemberState.STARTING
     started: float = 0.0
     """Seconds since 1970, by its own clock; for people."""

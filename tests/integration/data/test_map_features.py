@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from coterie import AlreadyExists, App
+from coterie import AlreadyExists, App, Unavailable
+from coterie.gateway.admin.indexes import drop_index
 from coterie.node import NodeConfig
 from coterie.node.data import import_data, open_data
 from coterie.testing import Cluster, lab
@@ -38,7 +39,10 @@ async def test_the_features_work_after_a_move(engine: str, tmp_path: Path) -> No
             open_data("club", NodeConfig(), url=url) as target,
         ):
             await import_data(source, target)
-        async with old_app.connect(url):
+        async with old_app.connect(url) as connection:
+            with pytest.raises(Unavailable, match="unique index"):
+                await old_seats.put("unindexed", -5)
+            await drop_index(connection.runtime, by_seat.path, only_unique=True)
             await old_seats.put("unindexed", 600)
         await stack.enter_async_context(Cluster(app, nodes=2, engine=url, lease_s=60))
         assert [item.key async for item in by_seat.find(600)] == ["unindexed"]

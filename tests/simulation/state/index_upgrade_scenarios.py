@@ -12,7 +12,8 @@ import pytest
 from strong_map_scenarios import Program, Universe, row, runtime
 
 from coterie import AlreadyExists, Conflict, CoterieError, EncryptionKeys, Transaction, Unavailable, as_tenant
-from coterie.gateway.admin.indexes import drop_index
+from coterie.gateway.admin.indexes import drop_index, indexes, reindex
+from coterie.state.strong.catalog import Catalog
 
 
 async def old_caller(u: Universe) -> None:
@@ -60,7 +61,7 @@ async def delayed_write(u: Universe) -> None:
 
 
 async def unique_for_old_writers(u: Universe) -> None:
-    """A version without the index, or without `unique`, obeys it while a node declares it."""
+    """A version without the index, or without `unique`, obeys it, until an operator lifts it."""
     options = {"per_tenant": True, "encrypt": EncryptionKeys("k" * 32)}
     old, new = (
         Program(row if u.world.tape.seed % 2 else None, **options),
@@ -89,10 +90,126 @@ async def unique_for_old_writers(u: Universe) -> None:
             with pytest.raises(Unavailable, match="no node that does"):
                 await old.seats.put("z", 50)
             await asyncio.sleep(15)
+            with pytest.raises(Unavailable, match="--only-unique"):
+                await old.seats.put("z", 10)
+            await drop_index(runtime(), new.index.path, only_unique=True)
             await old.seats.put("z", 50)  # The rollback is complete.
     async with u.caller(new):
         with as_tenant("one"):
             assert [await new.find(term) for term in (1, 2, 5)] == [["y"], ["x"], ["z"]]
+
+
+async def new_version_of_a_unique_index(u: Universe) -> None:
+    """It takes the place of the old one: writes go on when the last node with that has left."""
+    old, new = Program(row, unique=True), Program(lambda seat: seat // 100, unique=True, version=2)
+    await u.node("old", old)
+    await u.node("new", new)
+    u.world.kill("old")
+    await asyncio.sleep(15)
+    for program in (new, Program()):
+        async with u.caller(program):
+            await program.seats.put("x", 110)
+            with pytest.raises(AlreadyExists):
+                await program.seats.put("y", 120)
+
+
+async def unique_without_a_backfill(u: Universe) -> None:
+    """An index that has become unique stays so while all nodes are down."""
+    await u.node("old", Program(row))
+    await asyncio.sleep(2)
+    await u.node("new", Program(row, unique=True))
+    await asyncio.sleep(2)
+    for name in ("old", "new"):
+        u.world.kill(name)
+    await asyncio.sleep(15)
+    async with u.caller(Program()) as p:
+        await p.seats.delete("x")
+        with pytest.raises(Unavailable, match=r"unique index seats/row\.1"):
+            await p.seats.put("x", 10)
+
+
+async def rewritten_function(u: Universe) -> None:
+    """Other code that gives the same terms uses the same index, whatever is pending."""
+    async with u.caller(Program(row)) as old:
+        await old.index.wait_ready()
+        await old.seats.put_many({f"{n:03}": n for n in range(150)}, atomic=False)
+    async with u.caller(Program()) as without:
+        await without.seats.put("000", 1000)
+    async with u.caller(Program(lambda seat: int(seat / 10))) as new:
+        assert await new.find(100) == ["000"]
+        assert [(each.id, each.state) for each in await indexes(runtime())] == [("row.1", "ready")]
+        assert not runtime().bindings[Catalog].upkeep.counts
+
+
+async def changed_function(u: Universe) -> None:
+    """Other terms without a new version are an error, also if only the last entry shows it."""
+    old, new = Program(row), Program(lambda seat: min(seat, 149) // 10)
+    async with u.caller(old):
+        await old.index.wait_ready()
+        await old.seats.put_many({f"{n:03}": n for n in range(151)}, atomic=False)
+    async with u.caller(new):
+        for _ in range(2):
+            for refused in (lambda: new.find(14), lambda: new.seats.put("x", 200)):
+                with pytest.raises(Unavailable, match=r"(?s)'club/map/seats/150'.*raise its version"):
+                    await refused()
+            await asyncio.sleep(10)
+    async with u.caller(old):
+        assert await old.find(15) == ["150"]
+    async with u.caller(new):
+        await reindex(runtime(), "seats", "row")
+        assert "150" in await new.find(14)
+
+
+async def change_that_the_code_does_not_show(u: Universe) -> None:
+    """The function reads a dict, so its fingerprint stays the same."""
+    width = {"row": 10}
+    program = Program(lambda seat: seat // width["row"])
+    async with u.caller(program):
+        await program.seats.put("x", 15)
+        await program.index.wait_ready()
+    width["row"] = 5
+    async with u.caller(program):
+        with pytest.raises(Unavailable, match="raise its version"):
+            await program.find(3)
+
+
+async def change_that_shows_during_the_upgrade(u: Universe) -> None:
+    """The functions agree on all entries, until an old node writes another one."""
+    old, new = Program(row), Program(lambda seat: min(seat, 99) // 10)
+
+    @new.app.service
+    class Desk:
+        async def find(self, term: int) -> list[str]:
+            return await new.find(term)
+
+    await u.node("old", old)
+    await asyncio.sleep(2)
+    await u.node("new", new)
+    async with u.caller(old):
+        await old.seats.put("x", 150)
+    u.world.kill("old")
+    await asyncio.sleep(15)
+    async with u.caller(new):
+        with pytest.raises(Unavailable, match="raise its version"):
+            await new.app.client(Desk).find(9)
+
+
+async def records_of_old_writers(u: Universe) -> None:
+    """What a program without the index deletes or overwrites leaves it, although nobody looks it up."""
+    options = {"per_tenant": True, "encrypt": EncryptionKeys("k" * 32)} if u.world.tape.seed % 2 else {}
+    new = Program(row, unique=True, **options)
+    await u.node("new", new)
+    await u.node("other", Program(row, version=2, **options))
+    await asyncio.sleep(2)
+    async with u.caller(Program(**options)) as old:
+        with as_tenant("one"):
+            for key, seat in (("x", 10), ("y", 20), ("y", 30)):
+                await old.seats.put(key, seat)
+                await asyncio.sleep(310)
+            await old.seats.delete("x")
+    await asyncio.sleep(310)
+    areas = Counter(key.split("/")[4] for key in await u.keys("derived/"))
+    assert areas == {"terms": 2, "unique": 1}
 
 
 async def old_handlers(u: Universe) -> None:

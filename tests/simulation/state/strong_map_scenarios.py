@@ -44,11 +44,11 @@ FAULTS = ("partition", "latency", "pause", "kill", "clock", "engine", "schedule"
 class Program:
     """One version of the program. `term` is the function of its index, if it has one."""
 
-    def __init__(self, term: Any = None, *, unique: bool = False, **options: Any) -> None:
+    def __init__(self, term: Any = None, *, unique: bool = False, version: int = 1, **options: Any) -> None:
         self.app = App("club")
         self.seats = self.app.map("seats", int, **options)
         self.total = self.app.counter("total")
-        self.index = term and self.seats.index("row", term, unique=unique)
+        self.index = term and self.seats.index("row", term, unique=unique, version=version)
 
     async def find(self, term: int) -> list[str]:
         return [item.key async for item in self.index.find(term)]
@@ -317,7 +317,7 @@ async def wrong_clock_alone(u: Universe) -> None:
 
 async def rolling_upgrade(u: Universe) -> None:
     """An index is added, rolled back, changed and dropped. The old node never hears of the new version."""
-    old, new, changed = Program(), Program(row), Program(lambda seat: seat // 100)
+    old, new, changed = Program(), Program(row), Program(lambda seat: seat // 100, version=2)
 
     @old.app.service
     class Desk:

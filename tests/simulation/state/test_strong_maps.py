@@ -117,6 +117,37 @@ async def test_put_replaces_the_deadline_and_update_keeps_it() -> None:
 
 
 @virtual
+async def test_a_time_to_live_can_be_read_and_kept() -> None:
+    def in_one_transaction(txn: Transaction) -> None:
+        txn.put(users, "c", User(None, 2), ttl_s="keep")
+        txn.put(users, "c", User(None, 2), ttl_s="keep")
+        txn.put(users, "d", User(None), ttl_s=8)
+        txn.put(users, "d", User(None, 2), ttl_s="keep")
+        txn.delete(users, "e")
+        txn.put(users, "e", User(None, 2), ttl_s="keep")
+
+    async with Cluster(app, nodes=1) as cluster:
+        await by_age.wait_ready()
+        await users.put_many(dict.fromkeys("abcde", User(None)), ttl_s=5)
+        first = await users.get_item("a")
+        assert first is not None
+        assert first.expires_at == pytest.approx(cluster.nodes[0].runtime.ports.clock.time() + 5, abs=0.01)
+        await asyncio.sleep(2)
+        await users.put("a", User(None, 2), expect=first.version, ttl_s="keep")
+        await users.put_many(dict.fromkeys("bf", User(None, 2)), ttl_s="keep")
+        await within(in_one_transaction)
+        for items in (
+            [item async for item in users.scan()],
+            [item async for item in by_age.find(2)],
+            await within(lambda txn: txn.scan(users, limit=9)),
+        ):
+            later = [item.expires_at and round(item.expires_at - first.expires_at) for item in items]
+            assert later == [0, 0, 0, 5, None, None]
+        await asyncio.sleep(10)
+        assert await stored(cluster, "map/") == ["club/map/users/e", "club/map/users/f"]
+
+
+@virtual
 async def test_an_expired_entry_frees_its_key_and_its_unique_term() -> None:
     async with Cluster(app, nodes=1):
         await users.put("a", User("a@"), ttl_s=0.1)
@@ -336,6 +367,7 @@ async def test_bad_input_is_explained() -> None:
     texts.multi_index("letters", lambda value: value)
     for declare, words in (
         (lambda: lists.index("whole", len), "twice"),
+        (lambda: lists.index("next", len, version="2/"), "whole number"),
         (lambda: lists.index("field", "email"), "plain function"),
         (lambda: lists.cache(max_staleness_s=math.inf), "max_staleness_s"),
         (lambda: club.counter("lists"), "twice"),

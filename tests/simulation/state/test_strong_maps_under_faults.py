@@ -6,11 +6,18 @@ from typing import Any
 
 import pytest
 from index_upgrade_scenarios import (
+    change_that_shows_during_the_upgrade,
+    change_that_the_code_does_not_show,
+    changed_function,
     delayed_write,
+    new_version_of_a_unique_index,
     old_caller,
     old_handlers,
+    records_of_old_writers,
+    rewritten_function,
     two_versions_in_a_storm,
     unique_for_old_writers,
+    unique_without_a_backfill,
 )
 from safeguards import fails_without
 from strong_map_scenarios import (
@@ -56,6 +63,13 @@ SEEDS = range(6)
         unique_for_old_writers,
         existing_data,
         rotating_keys,
+        change_that_shows_during_the_upgrade,
+        change_that_the_code_does_not_show,
+        changed_function,
+        new_version_of_a_unique_index,
+        records_of_old_writers,
+        rewritten_function,
+        unique_without_a_backfill,
     ],
 )
 def test_the_promise_holds(scenario: Any) -> None:
@@ -94,7 +108,9 @@ def test_a_lookup_refuses_to_scan_a_large_map(monkeypatch: pytest.MonkeyPatch) -
         (delayed_write, "markers of pending entries"),
         (old_caller, "combined markers"),
         (old_writers_in_a_storm, "checks of markers"),
-        (rolling_upgrade, "fingerprints of indexes"),
+        (changed_function, "fingerprints of indexes"),
+        (unique_without_a_backfill, "unique indexes are in the layout"),
+        (records_of_old_writers, "markers of stale records"),
         (existing_data, "unique terms wait for the backfill"),
         (expiry_in_a_storm, "checks of entries"),
         (expiry_in_a_storm, "timers are compared with deadlines"),

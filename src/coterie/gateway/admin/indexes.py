@@ -30,7 +30,7 @@ class IndexSummary(msgspec.Struct, frozen=True):
 
     map: str
     id: str
-    """Its name and the fingerprint of its definition."""
+    """Its name and its version."""
     state: Literal["ready", "building", "obsolete"]
     """An index is obsolete if neither this program nor any running node declares it."""
     pending: int
@@ -42,7 +42,7 @@ class IndexSummary(msgspec.Struct, frozen=True):
 def _declared(catalog: Catalog) -> set[str]:
     members = catalog.runtime.block(MembershipBlock).members
     others = (path for member in members for path in member.indexes)
-    return {*catalog.indexes, *(path.removesuffix(UNIQUE) for path in others)}
+    return {*catalog.indexes, *(path.partition(":")[0] for path in others)}
 
 
 async def _existing(catalog: Catalog) -> dict[str, Entry]:
@@ -106,19 +106,24 @@ async def reindex(runtime: Runtime, name: str, index: str) -> None:
     title="Drop the index {path}?",
     consequence="The entries of the map stay. A program that declares the index has to build it again.",
     done="Dropped.",
-    json=lambda given: {"index": given.path, "absent": True},
+    json=lambda given: {"index": given.path, "absent": not given.only_unique},
 )
-async def drop_index(runtime: Runtime, path: Annotated[str, Cli(metavar="MAP/ID")]) -> None:
+async def drop_index(
+    runtime: Runtime, path: Annotated[str, Cli(metavar="MAP/ID")], *, only_unique: bool = False
+) -> None:
     """Delete an obsolete index. `coterie map indexes` shows its map and its id.
 
     Run it again if it was interrupted.
 
+    Options:
+        --only-unique: Keep the index, but allow duplicates once no running node declares it as unique.
+
     Examples:
-        coterie map drop-index club.py users/email.5f0c2a91
+        coterie map drop-index club.py users/email.1
     """
     catalog = runtime.bindings[Catalog]
     store, (name, _, index) = catalog.store, path.partition("/")
-    if path in _declared(catalog):
+    if path in _declared(catalog) and not only_unique:
         raise InvalidArgument(
             f"the index {path} is still declared", hint="remove it from the program, and upgrade every node"
         )
@@ -128,9 +133,12 @@ async def drop_index(runtime: Runtime, path: Annotated[str, Cli(metavar="MAP/ID"
         raise NotFound(
             f"there is no index {path}", hint="name it as MAP/ID; `coterie map indexes` shows both"
         )
+    if only_unique:
+        await store.withdraw(name, {INDEX + index + UNIQUE})
+        return
     # Each commit also resets the backfill, in case a program that declares the index starts meanwhile.
     reset = await store.commit(Commit((Put(key, b""),)))
-    await store.withdraw({name: INDEX + index}, Check(key, reset))
+    await store.withdraw(name, {INDEX + index, INDEX + index + UNIQUE}, Check(key, reset))
     size = store.guarantees.max_commit_keys - 1
     after, more = "", True
     while more:

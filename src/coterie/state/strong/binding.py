@@ -19,7 +19,7 @@ from ...ports.context import bound
 from ...ports.entropy import Entropy
 from ...ports.store import ABSENT, Entry, Store, version_of
 from .batches import in_batches, read_many
-from .deadlines import check_ttl, deadline_of, with_deadline
+from .deadlines import KEEP, Ttl, check_ttl, deadline_of, with_deadline
 from .draft import Chore, Draft, rehearse
 from .expiry import Expiry
 from .fencing import Fencing
@@ -150,7 +150,7 @@ class MapBinding(Generic[V]):
             draft.reads.setdefault(stored, entry)
         return draft.reads[stored]
 
-    def draft_put(self, draft: Draft, stored: str, value: V, ttl_s: float | None = None) -> None:
+    def draft_put(self, draft: Draft, stored: str, value: V, ttl_s: Ttl = None) -> None:
         """Add a put to `draft`. It keeps the fields that only a later version of the program knows."""
         former = None if stored in draft.deletes else draft.reads.get(stored)
         chores: list[Chore] = []
@@ -160,10 +160,15 @@ class MapBinding(Generic[V]):
             and stored not in draft.deletes
         ):
             chores.append(partial(self._keep_unknown_fields, stored, value))
-        if ttl_s is not None:
+        if ttl_s == KEEP and (stored in draft.puts or stored in draft.deletes):
+            ttl_s = None if stored in draft.deletes else draft.ttls.get(stored)
+        if ttl_s == KEEP:
+            chores.append(partial(self._keep_deadline, stored))
+        elif ttl_s is not None:
             check_ttl(ttl_s)
             chores.append(partial(self._expiry().add_timer, stored, ttl_s))
         draft.put(stored, self.values.encode(value, former, stored))
+        draft.ttls[stored] = ttl_s
         if chores:
             draft.defer(stored, *chores)
         if self.indexes:
@@ -178,6 +183,9 @@ class MapBinding(Generic[V]):
     async def _keep_unknown_fields(self, stored: str, value: V, draft: Draft) -> None:
         draft.puts[stored] = self.values.encode(value, await self.read(draft, stored), stored)
 
+    async def _keep_deadline(self, stored: str, draft: Draft) -> None:
+        draft.puts[stored] = with_deadline(draft.puts[stored], deadline_of(await self.read(draft, stored)))
+
     async def _update_indexes(self, draft: Draft) -> None:
         keys = [key for key in (*draft.puts, *sorted(draft.deletes)) if key.startswith(self.root)]
         await draft.read_all(keys)
@@ -186,9 +194,7 @@ class MapBinding(Generic[V]):
 
     # Writing
 
-    async def put(
-        self, key: str, value: V, *, expect: int | None, fence: Fencing | None, ttl_s: float | None
-    ) -> int:
+    async def put(self, key: str, value: V, *, expect: int | None, fence: Fencing | None, ttl_s: Ttl) -> int:
         """Implement `StrongMap.put`."""
         stored = self.locate(key, "write")
         expectation = None if expect is None else _Expectation(self, key, stored, expect, ttl_s)
@@ -215,7 +221,7 @@ class MapBinding(Generic[V]):
         await self.transact(self._step("delete", stored, expect), fence, change)
 
     async def update(
-        self, key: str, fn: Callable[[Entry | None], V], *, fence: Fencing | None, ttl_s: float | None
+        self, key: str, fn: Callable[[Entry | None], V], *, fence: Fencing | None, ttl_s: Ttl
     ) -> V:
         """Implement `StrongMap.update`."""
         stored = self.locate(key)  # `fn` sees the value, so an update also needs permission to read.
@@ -225,16 +231,14 @@ class MapBinding(Generic[V]):
         async def change(draft: Draft) -> None:
             nonlocal value
             entry = await self.read(draft, stored)
-            self.draft_put(draft, stored, value := fn(entry), ttl_s)
+            self.draft_put(draft, stored, value := fn(entry), KEEP if ttl_s is None else ttl_s)
             draft.ask(value, ttl_s, keys=self.values.encrypt)
-            if ttl_s is None:
-                draft.puts[stored] = with_deadline(draft.puts[stored], deadline_of(entry))
 
         await self.transact(begin_step(self.named("update", stored)), fence, change, by_writes=True)
         return value
 
     async def put_many(
-        self, items: Mapping[str, V], *, atomic: bool, fence: Fencing | None, ttl_s: float | None
+        self, items: Mapping[str, V], *, atomic: bool, fence: Fencing | None, ttl_s: Ttl
     ) -> None:
         """Implement `StrongMap.put_many`."""
         located, written = {key: self.locate(key, "write") for key in items}, 0
@@ -314,7 +318,7 @@ class _Expectation(Generic[V]):
     key: str
     stored: str
     version: int
-    ttl_s: float | None = None
+    ttl_s: Ttl = None
     _sent: bool = False
 
     async def add_to(self, draft: Draft) -> None:

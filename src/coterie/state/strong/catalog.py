@@ -16,7 +16,7 @@ from .expiry import Expiry
 from .foreign_indexes import CLAIM_TERMS, ForeignIndexes
 from .index_binding import IndexBinding
 from .index_records import IndexDefinition, IndexRecords
-from .layout import UNIQUE, Layout, entries_prefix, maps_prefix
+from .layout import CODE, UNIQUE, Layout, entries_prefix, maps_prefix
 from .observed import ObservedStore
 from .upkeep import Upkeep
 from .values import MapValues
@@ -46,16 +46,19 @@ class Catalog:
             self.observed = ObservedStore(self.store, maps_prefix(app), operations)
         self.indexes: dict[str, IndexBinding] = {}
         """By their paths."""
+        self._records: list[IndexRecords] = []
         self._expiries = [self.bind(mapping, indexes) for mapping, indexes in maps.items()]
         unique = [path + UNIQUE for path, index in self.indexes.items() if index.definition.unique]
-        runtime.indexes = (*self.indexes, *unique)
+        codes = [path + CODE + index.definition.code for path, index in self.indexes.items()]
+        runtime.indexes = (*self.indexes, *unique, *codes)
         if unique:
             CLAIM_TERMS.answer(runtime, self._claim_terms)
 
     def bind(self, mapping: MapValues[V], definitions: Collection[IndexDefinition[V]] = ()) -> Expiry:
         """Make the handle of a map work in this process, and return what expires its entries."""
         runtime, store, upkeep = self.runtime, self.store, self.upkeep
-        records = [IndexRecords(runtime, store, each, of=len(definitions)) for each in definitions]
+        records = [IndexRecords(upkeep, store, each, of=len(definitions)) for each in definitions]
+        self._records += records
         expiry = Expiry(upkeep, store, mapping.name, records)
         indexes = [IndexBinding(upkeep, store, self.observed, each, expiry) for each in records]
         self.indexes |= {each.definition.path: each for each in indexes}
@@ -85,9 +88,11 @@ class Catalog:
             self.upkeep.spawn("looking for entries that expire", self._probe)
 
     async def _probe(self) -> None:
-        """Find expiring entries that no living process has written, read or watched."""
+        """Find expiring entries and stale index records that no living process knows of."""
         while True:
             await asyncio.sleep(_PROBE_S)
+            for records in self._records:
+                records.start_tidying()
             for expiry in self._expiries:
                 with suppress(Unavailable):
                     await expiry.probe()

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+from typing import Final, Literal, TypeAlias
+
 from ...errors import InvalidArgument
 from ...ports.store import Entry
 
-__all__ = ["check_ttl", "deadline_of", "with_deadline", "without_deadline"]
+__all__ = ["KEEP", "Ttl", "check_ttl", "deadline_of", "expires_at", "with_deadline", "without_deadline"]
+
+Ttl: TypeAlias = float | Literal["keep"] | None
+KEEP: Final = "keep"
+"""The time to live of a write that leaves the deadline of the entry as it is."""
 
 EXPIRING = b"\xc1t"
 """No value in MessagePack begins like this."""
@@ -18,7 +24,7 @@ def check_ttl(ttl_s: object) -> None:
     if isinstance(ttl_s, bool) or not isinstance(ttl_s, int | float) or not 0 < ttl_s <= _MAX_TTL_S:
         raise InvalidArgument(
             f"ttl_s must be a number of seconds above 0 and up to 100 years, not {ttl_s!r}",
-            hint="leave it out to keep the entry forever",
+            hint='leave it out to keep the entry forever; "keep" keeps the deadline that the entry has',
         )
 
 
@@ -27,6 +33,11 @@ def deadline_of(entry: Entry | None) -> int:
     if entry is None or not entry.value.startswith(EXPIRING):
         return 0
     return int.from_bytes(entry.value[len(EXPIRING) : _HEADER])
+
+
+def expires_at(entry: Entry) -> float | None:
+    """Return `deadline_of` as an `Item` has it."""
+    return deadline_of(entry) / 1000 or None
 
 
 def with_deadline(value: bytes, deadline_ms: int) -> bytes:

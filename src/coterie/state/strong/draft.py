@@ -18,7 +18,7 @@ from ...ports import Entropy
 from ...ports.codec.encryption import EncryptionKeys
 from ...ports.store import Check, Commit, Entry, Page, Put, Range, Store, version_of
 from .batches import read_many
-from .deadlines import without_deadline
+from .deadlines import Ttl, without_deadline
 from .fencing import Fencing, all_of, commit_fenced, unapplied
 from .two_phase import Decision
 from .values import MapValues
@@ -46,6 +46,8 @@ class Draft:
         self.fences: list[Fencing] = []
         self.puts: dict[str, bytes] = {}
         self.deletes: set[str] = set()
+        self.ttls: dict[str, Ttl] = {}
+        """The time to live that each entry was last put with."""
         self.leases: dict[str, tuple[int, Retention]] = {}
         """For the puts that expire: their lease, and where it came from."""
         self.callbacks: list[Callable[[], None]] = []
@@ -213,7 +215,7 @@ class Rehearsal(Draft):
         reads, ids = _decode_reads(recorded)
         self._recorded_ids = iter(ids)
         for key, found in reads.items():
-            self.reads[key] = found and Entry(key, without_deadline(found[0]), found[1])
+            self.reads[key] = found and Entry(key, *found)
 
     def new_id(self, entropy: Entropy) -> str:
         return next(self._recorded_ids, "")
@@ -222,8 +224,9 @@ class Rehearsal(Draft):
         raise _Unrecorded
 
     async def scan(self, prefix: str, limit: int) -> Page:
-        entries = (entry for key, entry in sorted(self.reads.items()) if entry and key.startswith(prefix))
-        return Page(tuple(entries), 0, more=False)
+        found = (entry for key, entry in sorted(self.reads.items()) if entry and key.startswith(prefix))
+        unexpired = (Entry(each.key, without_deadline(each.value), each.version) for each in found)
+        return Page(tuple(unexpired), 0, more=False)
 
 
 async def rehearse(step: Step, store: Store, run: Callable[[Draft], Awaitable[T]]) -> tuple[T] | None:

@@ -2,7 +2,7 @@
 
 It cannot compute their terms. So it marks its entries as pending in the same commit, and the next lookup
 indexes them. For a unique index that would be too late. It asks a node that declares the index what the
-commit has to write and check instead.
+commit has to write and check instead. If none runs, it cannot put entries.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ _ASK_S = 2.0
 class _Foreign(NamedTuple):
     path: str
     keys: IndexKeys
+    unique: bool
     enforcers: list[str]
     """The addresses of the nodes that declare it as unique."""
 
@@ -67,12 +68,16 @@ class ForeignIndexes:
             table = Table(runtime.ports.store, f"{runtime.app.name}/member/", Member, "a member")
             members = (await unapplied(table.all())).values()
         found = list[_Foreign]()
-        for path in paths:
+        declared = [*runtime.indexes, *(path for m in members if m.address for path in m.indexes)]
+        enforced = {path.partition(".")[0] for path in declared if path.endswith(UNIQUE)}
+        for path in (each for each in paths if not each.endswith(UNIQUE)):
             enforcers = [m.address for m in members if m.address and path + UNIQUE in m.indexes]
-            if (path + UNIQUE if enforcers else path) not in runtime.indexes:
+            # Another version of a unique index takes its place.
+            unique = bool(enforcers) or (path + UNIQUE in paths and path.partition(".")[0] not in enforced)
+            if (path + UNIQUE if unique else path) not in runtime.indexes:
                 name, _, id_ = path.partition("/")
                 keys = IndexKeys(runtime.app.name, self._maps[name], id_)
-                found.append(_Foreign(path, keys, enforcers))
+                found.append(_Foreign(path, keys, unique, enforcers))
         if seen == self._membership.members:
             self._tags, self._indexes = tags, found
         return found
@@ -82,11 +87,12 @@ class ForeignIndexes:
         indexes = self._indexes if tags is self._tags else await self._load(tags)
         if not indexes:
             return commit
-        original = commit
+        original, marked = commit, list[_Foreign]()
         for index in indexes:
-            if index.enforcers and any(put.key.startswith(index.keys.entries) for put in commit.puts):
+            if index.unique and any(put.key.startswith(index.keys.entries) for put in commit.puts):
                 commit = _joined(commit, await self._ask(index, original))
-        marked = [index for index in indexes if not index.enforcers]
+            else:
+                marked.append(index)
         markers = _markers(marked, commit, combined=False)
         if size_of(commit) + len(markers) > max_keys:
             markers = _markers(marked, commit, combined=True)
@@ -103,7 +109,7 @@ class ForeignIndexes:
             index.path,
             Commit(puts, tuple(key for key in commit.deletes if key.startswith(index.keys.entries))),
         )
-        first = runtime.ports.entropy.randbelow(len(index.enforcers))
+        first = runtime.ports.entropy.randbelow(len(index.enforcers) or 1)
         for address in (index.enforcers[first:] + index.enforcers[:first])[:_MAX_ASKED]:
             with suppress(CoterieError):
                 answer = await CLAIM_TERMS.ask(runtime.channels[address], body, timeout_s=_ASK_S)
@@ -118,15 +124,16 @@ class ForeignIndexes:
         self._forget()
         raise Unavailable(
             f"this program does not declare the unique index {index.path}, and no node that does answers",
-            hint="try again, or upgrade this process",
+            hint="try again, start such a node, or upgrade this process; "
+            f"`coterie map drop-index TARGET {index.path} --only-unique` allows duplicates",
             outcome=Outcome.NOT_APPLIED,
         )
 
 
 def _markers(indexes: Iterable[_Foreign], commit: Commit, *, combined: bool) -> tuple[Put, ...]:
-    markers: list[Put] = []
+    markers, keys = list[Put](), [*(put.key for put in commit.puts), *commit.deletes]
     for index in indexes:
-        written = [put.key for put in commit.puts if put.key.startswith(index.keys.entries)]
+        written = [key for key in keys if key.startswith(index.keys.entries)]
         markers += index.keys.markers(written, combined=combined)
     return tuple(markers)
 

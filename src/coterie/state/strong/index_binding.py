@@ -12,16 +12,18 @@ from typing import Any
 import msgspec
 
 from ...errors import AlreadyExists, Conflict, InvalidArgument, Outcome, Unavailable
+from ...kernel.membership import MembershipBlock
 from ...kernel.reading import pages, read_all
-from ...ports.background import backoff_s
+from ...ports.background import backoff_s, wait_at_most
 from ...ports.codec import record_decoder
 from ...ports.store import ABSENT, Check, Commit, Entry, Put, Store, version_of
 from .batches import read_many
+from .deadlines import expires_at
 from .draft import Draft
 from .expiry import Expiry
 from .fencing import unapplied
 from .index_records import Claim, IndexDefinition, IndexRecords
-from .layout import INDEX, Layout, backfills_prefix
+from .layout import CODE, INDEX, UNIQUE, Layout, backfills_prefix
 from .terms import MAX_LENGTH, target
 from .upkeep import Upkeep
 from .values import Item
@@ -33,6 +35,8 @@ END = "~"
 _PAGE = 500
 _MAX_SCANNED = 10_000
 _UNIQUE_WAIT_S = 5.0
+_CHECK_WAIT_S = 5.0
+_CHECK_PAGE = 100
 _POLL_S = 1.0
 
 
@@ -40,8 +44,10 @@ class Backfill(msgspec.Struct, frozen=True, omit_defaults=True):
     """The progress of a backfill. Any process that declares the index can continue it."""
 
     after: str = ""
-    """The last key that has been indexed."""
+    """The last key that has been indexed. Once it is ready: that `code` was checked on, if any are left."""
     ready: bool = False
+    code: str = ""
+    """The fingerprint of the function that has built it, or that was last checked against it."""
 
 
 _decode = record_decoder(Backfill, "the state of an index")
@@ -66,16 +72,25 @@ class IndexBinding:
         self._records = records
         self._expiry = expiry
         self._state_key = backfills_prefix(upkeep.runtime.app.name) + records.definition.path
+        tag = INDEX + self.definition.id
+        self._tags = {tag, tag + UNIQUE} if self.definition.unique else {tag}
         self._ready = False
+        self._checked = asyncio.Event()
+        self._wait_until: float | None = None
+        """Until when lookups and writes wait for the check of the function. None before it has begun."""
+        self._differing = ""
+        """The key of an entry for which the function gives a term that the index lacks."""
 
     # Writing
 
     async def update(self, draft: Draft, keys: Iterable[str]) -> None:
         """Add to `draft` what its writes of `keys` change in the index. It must have read these keys."""
         written = {key: self._written_terms(draft, key) for key in keys}
-        if claims := await self._records.draft(draft, written):
-            if not self._ready:
-                await unapplied(self.wait_ready(_UNIQUE_WAIT_S))
+        claims = await self._records.draft(draft, written)
+        if not self._ready:
+            await unapplied(self.wait_ready(_UNIQUE_WAIT_S) if claims else self._is_ready())
+        await self._trust_function()
+        if claims:
             await unapplied(self._claim(draft, claims, written))
 
     def _written_terms(self, draft: Draft, stored: str) -> set[str]:
@@ -95,6 +110,7 @@ class IndexBinding:
         written |= {key: set() for key in writes.deletes}
         if not all(key.startswith(self._records.entries) for key in written):
             raise InvalidArgument(f"{self.definition!r} does not cover these keys")
+        await self._trust_function()
         draft = Draft(self._store)
         await draft.read_all(written)
         try:
@@ -157,13 +173,14 @@ class IndexBinding:
             async for place, entry, value in found:
                 if place > after and entry.key not in seen:
                     seen.add(entry.key)
-                    yield place, Item(entry.key.removeprefix(scope), value, entry.version)
+                    yield place, Item(entry.key.removeprefix(scope), value, entry.version, expires_at(entry))
                     if len(seen) == limit:
                         return
 
     async def _prepare_lookup(self, scope: str) -> bool:
         """Index the pending entries; return whether the records are complete."""
         if self._ready or await self._is_ready():  # A backfill can add markers until it ends.
+            await self._trust_function()
             await self._together(self._is_ready, partial(self._records.catch_up, scope))
         return self._ready
 
@@ -174,23 +191,22 @@ class IndexBinding:
             await self._records.catch_up(self._records.entries)
         async for page in pages(self._store, self._records.area("terms/", self._records.entries)):
             for record in page:
-                if (area := record.key.partition("|")[0]) == previous.key.partition("|")[0]:
-                    if not await self._is_current(record, area):
+                if record.key.partition("|")[0] == previous.key.partition("|")[0]:
+                    if not await self._is_current(record):
                         continue
-                    if await self._is_current(previous, area):
+                    if await self._is_current(previous):
                         return [target(previous), target(record)]
                 previous = record
             if (limit := limit - len(page)) <= 0:
                 break
         return []
 
-    async def _is_current(self, record: Entry, area: str) -> bool:
+    async def _is_current(self, record: Entry) -> bool:
         stored = self._records.entry_key(record)
-        tokens = [
-            await self._records.token(self._records.scope(stored), term)
-            for term in await self._stored_terms(stored)
-        ]
-        return area.split("/")[-2] in tokens
+        entry = await self._expiry.unexpired(await self._store.get(stored))
+        return entry is not None and any(
+            put.key == record.key for put in await self._records.records_of(entry)
+        )
 
     async def _scan(
         self,
@@ -216,13 +232,8 @@ class IndexBinding:
                 value, terms = self._records.inspect(entry)
                 by_token = {await self._records.token(scope, term): term for term in terms}
                 term = by_token.get(record.key[len(area) :].partition("/")[0])
-                if entry is not None and term is not None:
-                    if matches(term):
-                        yield record.key, entry, value
-                elif entry is None or value is not None:  # A later version may read what this one cannot.
-                    unchanged = Check(self._records.entry_key(record), version_of(entry))
-                    with suppress(Conflict, Unavailable):
-                        await self._store.commit(Commit((), (record.key,), (unchanged,)))
+                if entry is not None and term is not None and matches(term):
+                    yield record.key, entry, value
 
     async def _scan_map(
         self, scope: str, matches: Callable[[str], bool]
@@ -246,7 +257,11 @@ class IndexBinding:
     async def _is_ready(self) -> bool:
         """Return whether the backfill is complete, and help with it otherwise."""
         self._ready = read_backfill(await self._store.get(self._state_key)).ready
-        if not self._ready:
+        if self._ready:
+            self._start_check()
+            await self._trust_function()
+        else:
+            self._differing = ""
             self.start_backfill()
         return self._ready
 
@@ -288,11 +303,72 @@ class IndexBinding:
                 await store.commit(Commit((Put(key, value),), (), tuple(checks)))
                 continue
             await asyncio.sleep(_POLL_S)
+        self._start_check()
 
     async def _advance(self, state: Backfill) -> Backfill:
         """Index one page and return the new state."""
         if not state.after:
-            await self._store.announce({self._mapping.name: INDEX + self.definition.id})
+            await self._store.announce(self._mapping.name, self._tags)
         page = await self._store.scan(self._records.entries, after=state.after, limit=_PAGE)
-        await self._records.add(page.entries, defer=True)
-        return Backfill(page.entries[-1].key) if page.more else Backfill(ready=True)
+        if page.entries:
+            await self._records.add(page.entries, defer=True)
+        code = self.definition.code if not state.after or state.code == self.definition.code else ""
+        return Backfill(page.entries[-1].key if page.more else "", not page.more, code)
+
+    # The check that the function of this process gives the terms that the index has
+
+    def _start_check(self) -> None:
+        if self._wait_until is None:
+            self._wait_until = self._upkeep.runtime.ports.clock.monotonic() + _CHECK_WAIT_S
+            self._upkeep.spawn(f"checking {self.definition!r}", self._check)
+
+    async def _trust_function(self) -> None:
+        """Wait a little for the check, and raise `Unavailable` if it has failed."""
+        if self._wait_until is not None and not self._checked.is_set():
+            await wait_at_most(self._checked, self._wait_until - self._upkeep.runtime.ports.clock.monotonic())
+        if self._differing:
+            raise Unavailable(
+                f"{self.definition!r} lacks a term that its function gives for {self._differing!r}",
+                hint="if the function has changed, raise its version; otherwise run `coterie map reindex`",
+                outcome=Outcome.NOT_APPLIED,
+            )
+
+    async def _check(self) -> None:
+        await self._store.refresh()
+        if not self._tags.issubset(self._store.tags.get(self._mapping.name, ())):
+            await self._store.announce(self._mapping.name, self._tags)  # It has become unique.
+        await self._check_entries(again=False)
+        self._checked.set()
+        self._records.may_tidy = True
+        self._records.start_tidying()
+        if self._has_rivals():  # They may yet write an entry on which the two functions differ.
+            while self._has_rivals():  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)
+            await self._check_entries(again=True)
+
+    def _has_rivals(self) -> bool:
+        """Return whether a node declares this index with other code."""
+        start, members = self.definition.path + CODE, self._upkeep.runtime.block(MembershipBlock).members
+        codes = (each for member in members for each in member.indexes if each.startswith(start))
+        return any(each != start + self.definition.code for each in codes)
+
+    async def _check_entries(self, *, again: bool) -> None:
+        """Check the first entries, and all unless this code has been checked. Processes share that work."""
+        store, code, after = self._store, self.definition.code, ""
+        while (state := read_backfill(entry := await store.get(self._state_key))).ready:
+            page = await store.scan(self._records.entries, after=after, limit=_PAGE if after else _CHECK_PAGE)
+            if differing := await self._records.first_lacking(page.entries):
+                self._differing = differing
+                self._checked.set()
+                await self._trust_function()  # It raises, so the check is logged and repeated.
+            is_shared = state.code == code and not again
+            if is_shared and not state.after:
+                break
+            after = max(page.entries[-1].key, state.after if is_shared else "") if page.more else ""
+            with suppress(Conflict):
+                put = Put(self._state_key, msgspec.msgpack.encode(Backfill(after, ready=True, code=code)))
+                await store.commit(Commit((put,), (), (Check(put.key, version_of(entry)),)))
+                again = False
+            if not after:
+                break
+        self._differing = ""

@@ -22,13 +22,17 @@ __all__ = ["Index"]
 K = TypeVar("K")
 V = TypeVar("V")
 
+_Found = tuple[bytes, int, float | None]
+"""An `Item` without its key, as a journal has it."""
+
 
 class Index(IndexDefinition[V], Generic[K, V]):
     """Finds the entries of a map by a term of type `K`. Declared with `StrongMap.index` or `multi_index`.
 
     A lookup returns every entry that has the term throughout the lookup, once, and no entry without it. It
     needs permission to scan the map. While the index is being built, a lookup scans the map instead, or
-    raises `Unavailable` if that has more than 10,000 entries.
+    raises `Unavailable` if that has more than 10,000 entries. Lookups and writes also raise it if the
+    function gives other terms than the one that has built the index.
     """
 
     async def get(self, term: K) -> Item[V] | None:
@@ -86,13 +90,13 @@ class Index(IndexDefinition[V], Generic[K, V]):
                     yield item
             return
 
-        async def encoded(after: str) -> AsyncGenerator[tuple[str, str, tuple[bytes, int]], None]:
+        async def encoded(after: str) -> AsyncGenerator[tuple[str, str, _Found], None]:
             async with aclosing(lookup(after)) as items:
                 async for place, item in items:
-                    yield place, item.key, (mapping.codec.encode(item.value), item.version)
+                    yield place, item.key, (mapping.codec.encode(item.value), item.version, item.expires_at)
 
         name = binding.named(f"find {self.name} in", scope)
-        found = recorded_scan(name, encoded, tuple[bytes, int], low, high, limit=limit, keys=mapping.encrypt)
+        found = recorded_scan(name, encoded, _Found, low, high, limit=limit, keys=mapping.encrypt)
         async with aclosing(found):
-            async for key, (value, version) in found:
-                yield Item(key, mapping.codec.read(value), version)
+            async for key, (value, version, expires_at) in found:
+                yield Item(key, mapping.codec.read(value), version, expires_at)

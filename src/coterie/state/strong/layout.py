@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Set
 from contextlib import suppress
 from typing import Any, Protocol, TypeAlias
 
@@ -40,6 +40,7 @@ from ...ports.store import (
 from .fencing import unapplied
 
 __all__ = [
+    "CODE",
     "INDEX",
     "UNIQUE",
     "Amender",
@@ -56,7 +57,9 @@ Tags: TypeAlias = dict[str, list[str]]
 INDEX = "index:"
 """Starts the tag of an index. Its id follows."""
 UNIQUE = ":unique"
-"""`Member.indexes` lists a unique index a second time, with this suffix."""
+"""A unique index has a second tag with this suffix. `Member.indexes` lists it twice in the same way."""
+CODE = ":code:"
+"""`Member.indexes` also lists each index with this suffix and the fingerprint of its function."""
 LEASE_S = {Scope.PROCESS: 0.1, Scope.MACHINE: 0.25, Scope.NETWORK: 1.0}
 """All processes must agree on these."""
 _DRIFT = 1.1
@@ -132,34 +135,31 @@ class Layout:
         self._expires_at = max(self._expires_at, began + self._lease_s)
         self._renew_at = self._expires_at - self._lease_s / 2
 
-    async def announce(self, tags: Mapping[str, str]) -> Check:
-        """Tag maps, and wait until no write that ignores the tags can be acknowledged any more.
-
-        Returns a check that fails once the layout has changed again.
-        """
-        unchanged = await self._change(tags, lambda old, tag: old | {tag})
+    async def announce(self, name: str, tags: Set[str]) -> None:
+        """Tag a map, and wait until no write that ignores the tags can be acknowledged any more."""
+        await self._change(name, lambda old: old | tags)
         await asyncio.sleep(self._lease_s * _DRIFT)
-        return unchanged
 
-    async def withdraw(self, tags: Mapping[str, str], *checks: Check) -> None:
-        """Remove tags from maps. Raises `Conflict` if `checks` fail."""
-        await self._change(tags, lambda old, tag: old - {tag}, *checks)
+    async def withdraw(self, name: str, tags: Set[str], *checks: Check) -> None:
+        """Remove tags from a map, and wait until all processes know. Raises `Conflict` if `checks` fail."""
+        await self._change(name, lambda old: old - tags, *checks)
+        await asyncio.sleep(self._lease_s * _DRIFT)
         await self.refresh()
 
-    async def _change(
-        self, tags: Mapping[str, str], change: Callable[[set[str], str], set[str]], *checks: Check
-    ) -> Check:
+    async def _change(self, name: str, change: Callable[[set[str]], set[str]], *checks: Check) -> None:
         key = self.unchanged.key
         async for _ in Attempts(self._entropy):
             entry = await self._store.get(key)
             old, seen = _read_tags(entry.value) if entry else {}, Check(key, version_of(entry))
-            new = old | {name: sorted(change(set(old.get(name, ())), tag)) for name, tag in tags.items()}
-            new = {name: each for name, each in new.items() if each}
+            new = old | {name: sorted(change(set(old.get(name, ()))))}
+            new = {each: tags for each, tags in new.items() if tags}
             if new == old:
-                return seen
-            put = Put(key, msgspec.msgpack.encode(new))
+                return
             with suppress(Conflict):
-                return Check(key, await self._store.commit(Commit((put,), (), (seen, *checks))))
+                await self._store.commit(
+                    Commit((Put(key, msgspec.msgpack.encode(new)),), (), (seen, *checks))
+                )
+                return
             await self._store.commit(Commit(checks=checks))
         raise Conflict("the layout of the maps keeps changing", hint="try again")
 

@@ -17,7 +17,7 @@ from ...ports.guarantees import Consistency, Durability
 from ...ports.store import Batch, Change, Entry
 from .binding import binding_of
 from .caches import MapCache
-from .deadlines import deadline_of
+from .deadlines import Ttl, deadline_of, expires_at
 from .fencing import Fencing
 from .indexes import Index
 from .values import Item, MapValues
@@ -92,9 +92,9 @@ class StrongMap(MapValues[V]):
         return {key: self.decode(entry) for key, entry in entries.items()}
 
     async def get_item(self, key: str) -> Item[V] | None:
-        """Return the value of `key` with its version, or None when it is absent."""
+        """Return the value of `key` with its version and when it expires, or None when it is absent."""
         entry = await binding_of(self).get(key)
-        return None if entry is None else Item(key, self.decode(entry), entry.version)
+        return None if entry is None else Item(key, self.decode(entry), entry.version, expires_at(entry))
 
     async def put(
         self,
@@ -103,7 +103,7 @@ class StrongMap(MapValues[V]):
         *,
         expect: int | None = None,
         fence: Fencing | None = None,
-        ttl_s: float | None = None,
+        ttl_s: Ttl = None,
     ) -> int:
         """Write `value` under `key` and return its version.
 
@@ -111,7 +111,7 @@ class StrongMap(MapValues[V]):
         entry; otherwise raises `Conflict`. With `fence`, a lease, only if that lease is still held and no
         later holder has written; otherwise raises `Fenced`. Raises `AlreadyExists` if a unique index refuses
         the value. With `ttl_s`, the entry is deleted after so many seconds. Without, it stays, even if the
-        value that it replaces had a time to live.
+        value that it replaces had a time to live. With `ttl_s="keep"`, it expires when that value would have.
 
         The fields that a later version of the program has added to the entry are kept with `expect`, and
         also if this process has read the entry before. Otherwise the whole entry is replaced.
@@ -124,7 +124,7 @@ class StrongMap(MapValues[V]):
         *,
         atomic: bool = True,
         fence: Fencing | None = None,
-        ttl_s: float | None = None,
+        ttl_s: Ttl = None,
     ) -> None:
         """Write all `items` or none. Raises `TooLarge` if they do not fit one commit, otherwise as `put`.
 
@@ -194,7 +194,7 @@ class StrongMap(MapValues[V]):
             while left is None or left > 0:
                 entries, after = await binding.page(start, after, _PAGE if left is None else min(_PAGE, left))
                 for entry, value in self.readable(entries):
-                    item = Item(entry.key[skipped:], value, entry.version)
+                    item = Item(entry.key[skipped:], value, entry.version, expires_at(entry))
                     if observed:
                         operation.progress(Item(owner + item.key, value, entry.version))
                     yield item
@@ -232,8 +232,9 @@ class StrongMap(MapValues[V]):
         """Declare a secondary index, which every write keeps up to date in the same commit.
 
         `term(value)` returns text, bytes, a number, a date, a UUID, an enum or a tuple of these, or None to
-        leave the entry out. It must depend only on the value. Raise `version` when you change what it
-        returns. With `unique`, a write raises `AlreadyExists` if another entry has the same term.
+        leave the entry out. It must depend only on the value. The index is known by `name` and `version`, so
+        raise `version` when you change what `term` returns. With `unique`, a write raises `AlreadyExists` if
+        another entry has the same term.
         """
         return self._declare(Index(self, name, term, multi=False, unique=unique, version=version))
 

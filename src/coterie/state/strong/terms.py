@@ -6,7 +6,6 @@ tuples that begin with it, as in FoundationDB's tuple layer.
 
 from __future__ import annotations
 
-import dis
 import enum
 import hashlib
 import operator
@@ -26,7 +25,7 @@ __all__ = ["MAX_LENGTH", "encode", "fingerprint", "pointer", "shortened", "targe
 
 MAX_LENGTH = 256
 _MAX_EXPONENT = 5000
-_WITH_VALUES = {"LOAD_CONST", "RETURN_CONST", "LOAD_SMALL_INT", "COMPARE_OP", "CONTAINS_OP", "IS_OP"}
+_FOLLOWED = {FunctionType, str, bytes, int, float, bool, tuple, frozenset}
 _COMPLEMENT = str.maketrans("0123456789", "9876543210")
 
 
@@ -92,26 +91,12 @@ def target(record: Entry) -> str:
     return record.value.decode() or record.key.partition("|")[2]
 
 
-def fingerprint(function: Any, *more: object) -> str:
-    """Return a hash of the names, operators and constants that a function uses, and of `more`.
+def fingerprint(function: Any) -> str:
+    """Return a hash of the code of a function. It is a hint that the function has changed, and no proof.
 
-    Unlike its bytecode, these rarely change with the version of Python. The hash also covers the immutable
-    variables that the function reads, and the functions of its own module that it calls.
+    It covers the immutable variables that the function reads, and the functions of its module that it calls.
     """
-    return hashlib.sha256(repr([*_words(function, ()), *more]).encode()).hexdigest()[:8]
-
-
-def _code_words(code: CodeType, callers: tuple[FunctionType, ...]) -> Iterator[object]:
-    module = callers[-1].__globals__
-    for step in dis.get_instructions(code):
-        if step.opcode in dis.hasname or step.opname in _WITH_VALUES:
-            yield from _words(step.argval, callers)
-        elif step.opname.startswith("UNARY_") or (step.opname == "BINARY_OP" and step.argrepr != "[]"):
-            yield step.opname + step.argrepr
-        if step.opname == "LOAD_GLOBAL":
-            found = module.get(step.argval)
-            if not callable(found) or getattr(found, "__globals__", None) is module:
-                yield from _words(found, callers)
+    return hashlib.sha256(repr([*_words(function, ())]).encode()).hexdigest()[:8]
 
 
 def _words(part: Any, callers: tuple[FunctionType, ...]) -> Iterator[object]:
@@ -123,7 +108,10 @@ def _words(part: Any, callers: tuple[FunctionType, ...]) -> Iterator[object]:
                 used.append(cell.cell_contents)
         yield from _words(tuple(used), (*callers, part))
     elif isinstance(part, CodeType):
-        yield from _code_words(part, callers)
+        module = callers[-1].__globals__
+        named = (each for each in map(module.get, part.co_names) if type(each) in _FOLLOWED)
+        own = (each for each in named if getattr(each, "__globals__", module) is module)
+        yield from _words((part.co_code, part.co_names, part.co_consts, *own), callers)
     elif isinstance(part, tuple):
         for each in part:
             yield from _words(each, callers)

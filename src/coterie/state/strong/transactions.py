@@ -65,6 +65,7 @@ from ...ports.store import Entry, Page, Put, Range, Store, version_of
 from .binding import MapBinding, binding_of
 from .catalog import Catalog
 from .counters import StrongCounter
+from .deadlines import Ttl, expires_at
 from .draft import Draft, rehearse
 from .fencing import Fencing, unapplied
 from .maps import StrongMap
@@ -190,7 +191,8 @@ class Transaction:
         """Return the first `limit` entries whose keys start with `prefix`, in the order of their keys.
 
         The commit fails if one of them changes before then, and also if an entry is added among them: so it
-        is safe to take the first of a waiting list. Entries that the transaction has put have the version 0.
+        is safe to take the first of a waiting list. Entries that the transaction has put have the version 0,
+        and no `expires_at` yet.
         """
         draft, binding = self._own_draft(), self._binding(mapping)
         start = binding.locate_prefix(prefix)
@@ -220,11 +222,11 @@ class Transaction:
                 found[key] = Entry(key, value, 0)
         seen = (found[key] for key in sorted(found.keys() - self.draft.deletes))
         return [
-            Item(entry.key[len(binding.prefix) :], value, entry.version)
+            Item(entry.key[len(binding.prefix) :], value, entry.version, expires_at(entry))
             for entry, value in binding.values.readable(seen)
         ]
 
-    def put(self, mapping: StrongMap[V], key: str, value: V, *, ttl_s: float | None = None) -> None:
+    def put(self, mapping: StrongMap[V], key: str, value: V, *, ttl_s: Ttl = None) -> None:
         """Write `value` under `key` at the commit. Unless `get` has read the key, overwrite any value.
 
         Of an entry that was read, also before the transaction, the fields are kept that only a later version

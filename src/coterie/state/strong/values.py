@@ -30,6 +30,8 @@ class Item(msgspec.Struct, Generic[V], frozen=True):
     key: str
     value: V
     version: int
+    expires_at: float | None = None
+    """When its time to live ends, in seconds since 1970 by the cluster's clock. None if it has none."""
 
 
 class MapValues(Generic[V]):
