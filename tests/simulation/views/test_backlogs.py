@@ -273,3 +273,23 @@ async def test_more_overlap_than_a_commit_takes_is_refused() -> None:
     with pytest.raises(InvalidConfiguration, match="can be in up to 22 windows"):
         async with FaultyCluster(counting(None, Hopping(3600, every_s=1))[0]):
             pass
+
+
+@virtual
+async def test_many_windows_close_once_each_when_their_calls_begin_to_fill_the_commits() -> None:
+    app = App("closing")
+    items = app.topic("items", Item, key=lambda item: item.key, partitions=1)
+    calls = app.map("calls", int)
+
+    async def note(txn: Transaction, key: str, _count: int) -> None:
+        for copy in range(20 if key >= "300" else 0):
+            txn.put(calls, f"{key}/{copy}", await txn.get(calls, f"{key}/{copy}", 0) + 1)
+
+    counts = app.map("counts", int)
+    app.view(
+        items, into=counts, fold=lambda n, _: n + 1, initial=0, window=Tumbling(6), at=Item.time, then=note
+    )
+    async with FaultyCluster(app):
+        await items.publish_many(Item(number, "", f"{number:03}", 0) for number in range(330))
+        await asyncio.sleep(60)
+        assert [each.value async for each in calls.scan()] == [1] * 30 * 20

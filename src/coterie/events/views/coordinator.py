@@ -104,6 +104,8 @@ class Coordinator:
         self._store = runtime.ports.store
         self._clock = runtime.ports.clock
         self._batch = room_in(runtime.ports.store) // (CELL_KEYS + 1 + CALL_KEYS * bool(view.operator.then))
+        self._extra = 0
+        """How many more timers than that it tries in one commit. Most need fewer keys than they may."""
         self._keys = Keys(runtime.app.name)
         self._view = view
         self._tables = view.tables
@@ -237,8 +239,9 @@ class Coordinator:
     async def _fire_all(self, timers: _Timers, held: set[str]) -> bool:
         """Fire timers in their order; return whether all could. The calls of one that fails are set apart."""
         while timers:
-            size = self._batch
+            size = self._batch + self._extra
             while isinstance(fired := await _tried(self._fire, timers[:size], held), BaseException):
+                self._extra //= 2
                 if min(size, len(timers)) == 1:
                     self._calls_at = 0.0
                     fired = await Transactional(self._fire)(timers[:1], held, apart=True)
@@ -246,7 +249,8 @@ class Coordinator:
                 size = min(size, len(timers)) // 2
             if not fired:
                 return False
-            timers = timers[size:]
+            if timers := timers[size:]:
+                self._extra += 1
         return True
 
     async def _call_apart(self) -> set[str]:

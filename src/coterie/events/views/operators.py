@@ -54,7 +54,7 @@ class Call(msgspec.Struct, array_like=True):
     """If not empty, it only reports that `fold` has raised this when a timer fired."""
 
 
-class Buffered(msgspec.Struct, array_like=True):
+class Buffered(msgspec.Struct, array_like=True, gc=False):
     """An event that waits in a window."""
 
     time: float
@@ -201,14 +201,13 @@ class AlignedFold(Fold):
         return max(self.window.seconds, self.window.keep_s)
 
     def cells(self, event: Input) -> Sequence[tuple[str, float]]:
-        window = self.window
-        return [(window_key(event.key, start), start + window.seconds) for start in window.starts(event.time)]
+        return [(event.key + suffix, end) for suffix, end in self.window.containing(event.time)]
 
     def timers(self, time: float) -> tuple[float, ...]:
         return time, time + self.window.keep_s
 
     def is_late(self, event: Input, watermark: float) -> bool:
-        return event.time < watermark and self.window.starts(event.time)[0] + self.window.seconds <= watermark
+        return event.time < watermark and self.window.containing(event.time)[0][1] <= watermark
 
     def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[Call]:
         cell.result, cell.end = self._folded([each.value for each in events], cell.result), time

@@ -7,15 +7,18 @@ import math
 import msgspec
 
 from ...kernel import Runtime
+from ...ports.codec import record_decoder
 from ...state.strong import StrongMap
 from ...state.strong.catalog import Catalog
 from .operators import Buffered, Call, Cell
 from .windows import Position
 
-__all__ = ["CONTROL", "Control", "Tables", "Timer", "due_of", "timer", "versioned"]
+__all__ = ["CONTROL", "Control", "Tables", "Timer", "due_of", "read_cell", "timer", "versioned"]
 
 CONTROL = "control"
 """The only key of `Tables.control` and of `Tables.fired`."""
+
+_decode_cell = record_decoder(Cell, "the state of a view")
 
 
 class Control(msgspec.Struct, frozen=True):
@@ -50,7 +53,8 @@ class Tables:
         self.calls: StrongMap[list[Call]] = StrongMap(f"{name}.calls", list[Call])
         """The calls of timers that have failed, by timer. The live version makes them one by one."""
         # The keys of the others are `versioned`.
-        self.cells: StrongMap[Cell] = StrongMap(f"{name}.cells", Cell)
+        self.cells: StrongMap[bytes] = StrongMap(f"{name}.cells", bytes)
+        """See `read_cell`. A map of `Cell` would go through a long buffer six times for each change."""
         self.timers: StrongMap[Timer] = StrongMap(f"{name}.timers", Timer)
         self.positions: StrongMap[Position] = StrongMap(f"{name}.positions", Position)
         """By `topic/partition`."""
@@ -60,6 +64,11 @@ class Tables:
         """Make the maps usable on a node."""
         for table in vars(self).values():
             runtime.bindings[Catalog].bind(table)
+
+
+def read_cell(stored: bytes | None) -> Cell:
+    """Return the cell that `Tables.cells` has for a key, or an empty one."""
+    return Cell() if stored is None else _decode_cell(stored)
 
 
 def versioned(version: int, key: str = "") -> str:

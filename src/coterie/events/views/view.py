@@ -13,7 +13,7 @@ import math
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -29,11 +29,11 @@ from ...state.strong import StrongMap, Transaction
 from ...state.strong.batches import read_many
 from ...state.strong.binding import binding_of
 from ..definition import check_plain_functions
-from ..events import header, time_of
+from ..events import encode, header, time_of
 from ..handling import Shorter, Stretch
 from ..topic import Subscription
 from .operators import Call, Cell, Input, Operator
-from .tables import CONTROL, Control, Tables, Timer, timer, versioned
+from .tables import CONTROL, Control, Tables, Timer, read_cell, timer, versioned
 from .windows import Buffering, LateEvent, Position, timestamp
 
 __all__ = ["View", "ViewStatus", "is_group_of_view", "room_in"]
@@ -72,6 +72,16 @@ class ViewStatus(msgspec.Struct, frozen=True, kw_only=True):
     """About how many events this version has yet to apply."""
     watermark: datetime | None
     """The event time up to which windows have closed, if any has."""
+
+
+class _Part(NamedTuple):
+    """Events that are added to the cell `key` together."""
+
+    key: str
+    time: float
+    events: list[Input]
+    timers: list[str]
+    """The timers that they need, and that no earlier part sets."""
 
 
 class View:
@@ -139,13 +149,13 @@ class View:
     async def load(self, txn: Transaction, keys: Iterable[str]) -> dict[str, Cell]:
         """Read the cells with these keys, all at once."""
         distinct, table = [*dict.fromkeys(keys)], self.tables.cells
-        cells = await read_many(txn.draft.store, distinct, lambda key: txn.get(table, self.own(key), Cell()))
-        return dict(zip(distinct, cells, strict=True))
+        cells = await read_many(txn.draft.store, distinct, lambda key: txn.get(table, self.own(key)))
+        return dict(zip(distinct, map(read_cell, cells), strict=True))
 
     def save(self, txn: Transaction, key: str, cell: Cell) -> None:
         """Write a cell, or delete it if it is empty."""
         if cell.result or cell.events or cell.settled:
-            txn.put(self.tables.cells, self.own(key), cell)
+            txn.put(self.tables.cells, self.own(key), encode(cell))
         else:
             txn.delete(self.tables.cells, self.own(key))
 
@@ -180,16 +190,14 @@ class View:
         live = await self._take_turn(txn, partition, events)
         watermark = await txn.get(tables.watermarks, self.own(), 0.0) if operator.window else 0.0
         inputs, parts = self._plan(source, stretch, watermark, room_in(txn.draft.store))
-        cells = await self.load(txn, (key for key, _, _ in parts))
-        for done, (key, time, added) in enumerate(parts):
-            if operator.is_ahead(
-                cell := cells[key], added[0]
-            ):  # Only buffers fill, and they get single events.
+        cells = await self.load(txn, (part.key for part in parts))
+        for done, (key, time, added, timers) in enumerate(parts):
+            cell = cells[key]
+            if operator.is_ahead(cell, added[0]):  # Only buffers fill, and they get single events.
                 raise Shorter(done) if done else await self._wait_for_room(partition, key, stretch, added[0])
-            for due in (
-                operator.timers(time) if isinstance(operator.window, Buffering) or not cell.result else ()
-            ):
-                txn.put(tables.timers, self.own(timer(due, key)), Timer(key))
+            if isinstance(operator.window, Buffering) or not cell.result:
+                for name in timers:
+                    txn.put(tables.timers, self.own(name), Timer(key))
             if (calls := operator.add(cell, added, time)) and live:
                 self.show(txn, key, cell)
                 await self.call(txn, calls)
@@ -220,7 +228,7 @@ class View:
             )
             for _ in range(_POLLS):
                 await asyncio.sleep(_POLL_S)
-                if not self.operator.is_ahead(await tables.cells.get(self.own(key), Cell()), event):
+                if not self.operator.is_ahead(read_cell(await tables.cells.get(self.own(key))), event):
                     return Shorter(len(stretch.events))
         return Unavailable(
             f"{self!r} is ahead in {partition}, and waits for its other inputs", outcome=Outcome.NOT_APPLIED
@@ -228,12 +236,11 @@ class View:
 
     def _plan(
         self, source: int, stretch: Stretch, watermark: float, room: int
-    ) -> tuple[list[Input], list[tuple[str, float, list[Input]]]]:
+    ) -> tuple[list[Input], list[_Part]]:
         """Return the events, and what to add to which cell. Raises `Shorter` if that needs too many keys."""
-        operator, inputs, known = self.operator, list[Input](), set[str]()
+        operator, inputs, known, timers = self.operator, list[Input](), set[str](), set[str]()
         one_by_one = operator.reacts_at_once or isinstance(operator.window, Buffering)
-        timers = len(operator.timers(0))
-        parts: dict[object, tuple[str, float, list[Input]]] = {}
+        parts: dict[object, _Part] = {}
         for stored, value in zip(stretch.events, stretch.values, strict=True):
             try:
                 event = self._input(source, stored, value, watermark)
@@ -245,11 +252,13 @@ class View:
             room -= CALL_KEYS * operator.reacts_at_once + (not cells)
             for key, time in cells:
                 if one_by_one or key not in parts:
-                    parts[len(parts) if one_by_one else key] = key, time, [event]
-                    room -= timers + CELL_KEYS * (key not in known)
+                    new = sorted({timer(due, key) for due in operator.timers(time)} - timers)
+                    parts[len(parts) if one_by_one else key] = _Part(key, time, [event], new)
+                    room -= len(new) + CELL_KEYS * (key not in known)
+                    timers.update(new)
                     known.add(key)
                 else:
-                    parts[key][2].append(event)
+                    parts[key].events.append(event)
             if room < 0 and inputs:
                 raise Shorter(len(inputs), is_usual=True)
             inputs.append(event)

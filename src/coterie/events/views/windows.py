@@ -6,7 +6,7 @@ The terms are those of Akidau et al., "The Dataflow Model" (VLDB 2015).
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import KW_ONLY, dataclass, fields
 from datetime import UTC, datetime
 from functools import lru_cache
@@ -128,11 +128,11 @@ class Aligned(Window):
         """Return when the last window that contains `time` starts. Both are in seconds since 1970."""
         return math.floor(time / self.step_s) * self.step_s
 
-    def starts(self, time: float) -> list[float]:
-        """Return when each window that contains `time` starts, the earliest first."""
-        last = math.floor(time / self.step_s)
-        numbers = range(min(last, math.floor((time - self.seconds) / self.step_s) + 1), last + 1)
-        return [number * self.step_s for number in numbers]
+    def containing(self, time: float) -> Sequence[tuple[str, float]]:
+        """Return what the key ends with, and the end, of each window that contains `time`, in order."""
+        step_s = self.step_s
+        first, last = math.floor((time - self.seconds) / step_s) + 1, math.floor(time / step_s)
+        return _windows(first, last, step_s, self.seconds)
 
     def key(self, key: str, time: datetime) -> str:
         """Return the map's key for the last window that contains `time`: `ada/2026-12-01T12:00:00+00:00`."""
@@ -189,12 +189,13 @@ class Latest(Buffering):
 
 def window_key(key: str, start: float) -> str:
     """Return what the window of a key is called that begins at `start`."""
-    return f"{key}/{_as_text(start)}"
+    return f"{key}/{datetime.fromtimestamp(start, UTC).isoformat()}"
 
 
 @lru_cache(maxsize=256)
-def _as_text(time: float) -> str:
-    return datetime.fromtimestamp(time, UTC).isoformat()
+def _windows(first: int, last: int, step_s: float, seconds: float) -> Sequence[tuple[str, float]]:
+    starts = [number * step_s for number in range(min(first, last), last + 1)]
+    return tuple((window_key("", start), start + seconds) for start in starts)
 
 
 def timestamp(time: object) -> float:
