@@ -239,6 +239,30 @@ async def test_a_section_only_goes_on_if_no_writer_has_been_there(
 
 
 @virtual
+async def test_a_task_that_a_failed_attempt_has_left_behind_is_no_other_holder() -> None:
+    app, attempts, left = App("books"), itertools.count(), list[asyncio.Task[None]]()
+    report, books = app.map("report", int), app.lock("books")
+
+    async def look() -> None:
+        await asyncio.sleep(1)
+        async with books:
+            pass
+
+    async def code() -> None:
+        async with books:
+            await report.put("a", 1)
+            if not next(attempts):
+                left.append(asyncio.create_task(look()))
+                raise ConnectionError("only this once")
+            await report.put("b", 1)
+
+    work = as_step(app, code)
+    async with Cluster(app, nodes=1):
+        await work()
+        assert isinstance(left[0].exception(), InvalidArgument)
+
+
+@virtual
 async def test_a_handler_that_becomes_a_transaction_does_not_repeat_its_effect() -> None:
     old, new = App("bank"), App("bank")
     paid, paid_now = old.map("paid", int), new.map("paid", int)

@@ -52,6 +52,7 @@ __all__ = [
     "Step",
     "begin_step",
     "called_without_effects",
+    "check_attempt",
     "current_scope",
     "keep_reads",
     "recorded",
@@ -114,6 +115,14 @@ def current_scope() -> object:
     if not found.repeatable:
         return OUTLIVED
     return found if found.is_stopped else None
+
+
+def check_attempt() -> None:
+    """Raise if the running code is a task that a failed attempt has left behind."""
+    here = CURRENT.get(None)
+    found = None if here is None or here.execution is None else here.execution.scope()
+    if isinstance(found, Execution) and found.is_stopped and current_scope() is OUTLIVED:
+        raise OUTLIVED.refusal()
 
 
 def begin_step(name: str, *arguments: object, keys: EncryptionKeys | None = None) -> Step:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from ...errors import InvalidArgument
 from ...kernel import Operations, Requirement
-from ...kernel.executions import Payloads, recording
+from ...kernel.executions import Payloads, check_attempt, recording
 from ...ports.clock import Clock
 from ...ports.context import current
 from ...ports.entropy import Entropy
@@ -103,6 +103,7 @@ class Coordination:
 
         taken: list[Lease] = []
         if (execution := recording()) is None:
+            check_attempt()  # The next attempt would take it for another holder.
             lease = await take()
         else:
             mark = self.entropy.identifier().encode() if spec.places == 1 else b""
