@@ -413,7 +413,7 @@ def hide_evictions(patch: pytest.MonkeyPatch) -> None:
 @safeguard("events: looking into the outbox")
 def overtake_the_outbox(patch: pytest.MonkeyPatch) -> None:
     """An event goes straight to the Log although an earlier one of its key waits in the outbox."""
-    patch.setattr(outbox.Outbox, "is_clear", _always(True))
+    patch.setattr(outbox.Outbox, "stuck", _always(set()))
 
 
 @safeguard("events: waiting for the parent")

@@ -26,15 +26,17 @@ from ..ports.store import Commit, Put
 from .events import encode, journal_of
 from .keys import Keys
 from .parked import PARKED, REPLAY, ParkedJournal
-from .positions import replaced_from, start_of
+from .positions import mark_before, replaced_from, start_of
 from .progress import MAX_EVENTS, Cursor, Progress, read_cursor
 from .publishing import Publisher
 from .restored import forget_lost, offsets_of
 from .topic import Subscription
 
-__all__ = ["Checkpoint", "EventExecution", "done_step", "open_journal"]
+__all__ = ["PARENT_POLL_S", "Checkpoint", "EventExecution", "done_step", "open_journal"]
 
 _log = logging.getLogger("coterie.topics")
+
+PARENT_POLL_S = 1.0
 
 
 def open_journal(
@@ -120,8 +122,7 @@ class Checkpoint:
         subscription, where = self._subscription, (publisher.name, self._owner.partition)
         entry = await self._store.get(self._key)
         cursor = self._saved = None if entry is None else read_cursor(entry.value)
-        if cursor is None or not cursor.has_run:
-            await publisher.wait_for_parent(subscription.name, where[1])
+        held = set[str]() if cursor and cursor.has_run else await self._owed_keys(publisher)
         cursor = cursor or Cursor(await start_of(publisher.log, *where, "earliest"))
         if cursor.rewound is not None:
             cursor = await forget_lost(self.journal, self._owner, cursor, cursor.rewound)
@@ -137,15 +138,26 @@ class Checkpoint:
             )  # fmt: skip
             cursor = await forget_lost(self.journal, self._owner, cursor, new)
             handled = await self._handled()
-        if self._saved is not None and self._saved.has_run and cursor.committed < end:
+        if entry is not None and (cursor.has_run or cursor.open) and cursor.committed < end:
             deaths, at = cursor.deaths
             self._deaths = (first + (deaths if at == cursor.committed else 0), cursor.committed)
             self.suspects_below = min(end, cursor.position + MAX_EVENTS) if self._deaths[0] >= SUSPECT else 0
-        await self._write(cursor)
-        progress = Progress(cursor, subscription.group, handled, order=subscription.order)
+        marks = cursor.marks or await mark_before(publisher.log, *where, cursor.position)
+        await self._write(cursor := replace(cursor, has_run=not held, marks=marks))
+        progress = Progress(cursor, subscription.group, handled, order=subscription.order, held=held)
         progress.begun = self._sort_pages()
         progress.begun_below = 1 + max(map(self._offset, self.journal.keys), default=-1)
         return progress, [offset for offset in cursor.open if offset not in handled]
+
+    async def _owed_keys(self, publisher: Publisher) -> set[str]:
+        """Return the keys that have to wait for the parent. A view cannot skip any, so it waits for all."""
+        subscription = self._subscription
+        while subscription.order != "none":
+            owed = await publisher.owed_keys(subscription.name, self._owner.partition)
+            if not owed or subscription.order == "key":
+                return owed
+            await asyncio.sleep(PARENT_POLL_S)
+        return set()
 
     async def _handled(self) -> set[int]:
         """Return the offsets that the journal says are done."""
@@ -214,7 +226,7 @@ class Checkpoint:
         )
 
     async def _write(self, cursor: Cursor) -> None:
-        if (cursor := replace(cursor, deaths=self._deaths, has_run=True)) != self._saved:
+        if (cursor := replace(cursor, deaths=self._deaths)) != self._saved:
             self._saved = None  # The commit may take effect although it fails.
             await self._owner.commit(Commit((Put(self._key, encode(cursor)),)))
             self._saved = cursor

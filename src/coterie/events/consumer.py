@@ -26,7 +26,7 @@ from ..kernel.partitions.groups import Ownership
 from ..kernel.telemetry.logs import unexpected
 from ..ports.background import Background
 from ..ports.store import Commit
-from .checkpoints import Checkpoint, EventExecution, done_step
+from .checkpoints import PARENT_POLL_S, Checkpoint, EventExecution, done_step
 from .delegation import AssistantDied, delegate
 from .events import journal_of
 from .fetching import Fetcher
@@ -146,6 +146,7 @@ class _Dispatcher:
         self.finishing = False
         self._owner = owner
         self._handler = handler
+        self._publisher = publisher
         self._channels = runtime.channels
         self._supervisor = runtime.supervisor
         self._random = runtime.ports.entropy.random
@@ -178,6 +179,7 @@ class _Dispatcher:
             "reading": self.fetcher.follow,
             "rereading": self.fetcher.resume,
             "verifying": self.fetcher.keep_verifying,
+            "releasing keys of": self._follow_parent,
             "saving": self._keep_saving,
         }
         if self._shared is not None:
@@ -574,6 +576,14 @@ class _Dispatcher:
             return
         worker.began = self._loop.time()  # It is cancelled again if its clean-up takes as long.
         task.cancel()
+
+    async def _follow_parent(self) -> None:
+        while self.progress.held:
+            await asyncio.sleep(PARENT_POLL_S)
+            self.progress.hold_only(
+                await self._publisher.owed_keys(self._subscription.name, self._owner.partition)
+            )
+            self._dispatch()
 
     async def _keep_saving(self) -> NoReturn:
         while True:

@@ -42,7 +42,7 @@ OMITTED = "coterie-omitted"
 SEEN = "coterie-seen"
 """The header with the causal context of the publisher."""
 TIME = "coterie-time"
-"""The header of a dead letter, and of its replay, that says when its event was published."""
+"""The header that says when an event was published, if it has come through the outbox."""
 RESERVED = frozenset({JOURNAL, NUMBER, ONLY})
 """The headers that steer consumers. A program's own headers with these names are `escaped`."""
 PARTITION = "coterie-partition"

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 from ..errors import CoterieError, InvalidArgument, Overloaded
-from ..kernel import Runtime
+from ..kernel import Runtime, read_all
 from ..kernel.clock import ClusterClock
 from ..kernel.membership import MembershipBlock
 from ..kernel.questions import Question
@@ -89,22 +89,20 @@ class Outbox:
             raise InvalidArgument(f"an event is published after 0 s to 10 years, not {after_s!r} s")
         return await self._runtime.bindings[ClusterClock].after(after_s) if after_s else None
 
-    async def is_clear(self, partition: int, keys: Container[str]) -> bool:
-        """Wait a moment for the events with these keys to reach the Log, and return whether they have."""
-        prefix, waiting = self._keys.outbox(self._topic, partition), None
-        pauses = iter(_PAUSES_S)
-        while True:
-            page = await self._store.scan(prefix, limit=_PAGE)
-            if not page.more:
-                if waiting is None:  # Those that come later are not earlier.
-                    waiting = {each.key for each in page.entries if read_outgoing(each.value).key in keys}
-                if waiting.isdisjoint(each.key for each in page.entries):
-                    return True
-            if self._stalled.get(partition) == page.entries[0].key or not (pause_s := next(pauses, 0)):
-                self._stalled[partition] = page.entries[0].key
-                return False
-            self.wake(partition)
-            await asyncio.sleep(pause_s)
+    async def stuck(self, partition: int, keys: Container[str]) -> set[str]:
+        """Wait a moment for the events with these keys to reach the Log; return the keys that stay."""
+        prefix = self._keys.outbox(self._topic, partition)
+        entries = await read_all(self._store, prefix)
+        waiting = {each.key: key for each in entries if (key := read_outgoing(each.value).key) in keys}
+        if waiting and self._stalled.get(partition) != entries[0].key:
+            for pause_s in _PAUSES_S:
+                self.wake(partition)
+                await asyncio.sleep(pause_s)
+                entries = await read_all(self._store, prefix)
+                if not (waiting := {each.key: waiting[each.key] for each in entries if each.key in waiting}):
+                    return set()
+            self._stalled[partition] = entries[0].key
+        return {*waiting.values()}
 
     def _admit(self, partition: int, size: int) -> None:
         if partition in self._full:

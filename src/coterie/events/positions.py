@@ -21,6 +21,7 @@ __all__ = [
     "checked_start",
     "count_events",
     "find_time",
+    "mark_before",
     "parse_start",
     "replaced_from",
     "start_of",
@@ -74,6 +75,12 @@ class Mark(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def of(cls, stored: Stored) -> Mark:
         """Return the mark of a record."""
         return cls(stored.offset, stored.time, zlib.crc32(stored.record.value))
+
+
+async def mark_before(log: Log, topic: str, partition: int, offset: int) -> tuple[Mark, ...]:
+    """Return the mark of the record right before an offset, if there is one."""
+    found = (await log.read(topic, partition, offset - 1, limit=1)).records if offset else ()
+    return tuple(Mark.of(each) for each in found if each.offset < offset)
 
 
 async def replaced_from(log: Log, topic: str, partition: int, marks: Iterable[Mark]) -> int | None:

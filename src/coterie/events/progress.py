@@ -10,7 +10,7 @@ A handler's journal fits only the events that it was given. So a `Batch` stays t
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Set
 from operator import attrgetter
 from typing import Literal, TypeAlias
 
@@ -64,7 +64,7 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     waiting: int = 0
     """How many handlers have had an effect, and have met nothing but outages for long."""
     has_run: bool = False
-    """Whether a consumer has written it. Until then, it only says where to begin."""
+    """Whether a consumer has written it that no longer waits for the parent of its partition."""
     marks: tuple[Mark, ...] = ()
     """See `Progress.marks`."""
 
@@ -137,7 +137,13 @@ class Progress:
     """The open events of `group` in a partition. `handled` are offsets that were done after `cursor`."""
 
     def __init__(
-        self, cursor: Cursor, group: str = "", handled: Iterable[int] = (), *, order: Order = "key"
+        self,
+        cursor: Cursor,
+        group: str = "",
+        handled: Iterable[int] = (),
+        *,
+        order: Order = "key",
+        held: Set[str] = frozenset(),
     ) -> None:
         self.ready: deque[Lane] = deque()
         """The lanes whose next event can be handled. Whoever takes one must `release` it."""
@@ -157,7 +163,10 @@ class Progress:
         self._last: Stored | None = None
         self._bytes = 0
         self._number = cursor.number
-        self._lanes: dict[str | int, Lane] = {}
+        self.held: set[str] = set(held)
+        """The keys whose earlier events are in another partition, and are not done yet."""
+        self._lanes: dict[str | int, Lane] = {key: Lane(key, []) for key in sorted(held)}
+        self.stuck.update(self._lanes)
         self._groups = {"", group}
         self._handled = set(handled)
         batches = [Batch(offsets, Counter(), is_saved=True) for offsets in cursor.batches]
@@ -192,8 +201,16 @@ class Progress:
             retrying=retrying,
             batches=tuple(sorted({lane.batch.offsets for lane in self._lanes.values() if lane.batch})),
             waiting=sum(lane.waiting for lane in self.stuck.values()),
+            has_run=not self.held,
             marks=self.marks,
         )
+
+    def hold_only(self, keys: Set[str]) -> None:
+        """Let the events of all `held` keys go but these."""
+        for key in sorted(self.held - keys):
+            self.stuck.pop(key, None)
+            self.release(self._lanes[key])
+        self.held &= keys
 
     # Events come in.
 

@@ -6,9 +6,9 @@ import asyncio
 import zlib
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import islice, takewhile
+from itertools import islice
 from typing import Any, NamedTuple
 
 import msgspec
@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from ..errors import Conflict, CoterieError, InvalidConfiguration, LeaseLost, Outcome, Unavailable
 from ..kernel import Operations, Retention, Runtime
+from ..kernel.clock import ClusterClock
 from ..kernel.commits import EXECUTION_KEYS, fitting
 from ..kernel.executions import PLAIN, Step, begin_step
 from ..kernel.telemetry import Meter
@@ -28,7 +29,7 @@ from ..ports.usage import Usage
 from ..state.strong.fencing import commit_fenced, unapplied
 from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
 from .definition import TopicDefinition
-from .events import PARTITION, encode, with_header
+from .events import PARTITION, TIME, encode, header, with_header
 from .external import ExternalLog
 from .keys import Keys
 from .outbox import Outbox
@@ -46,6 +47,7 @@ _MAX_CHUNK_BYTES = 4 * 1024 * 1024
 """So much of `publish_many` is in memory at a time."""
 _SMALL_BYTES = 16 * 1024
 _POLL_S = 0.5
+_PAGE = 200
 
 
 class Publication(msgspec.Struct, frozen=True):
@@ -81,13 +83,14 @@ class Publisher:
         self.name: str = f"{runtime.app.name}.{topic.name}"
         """What the Log calls the topic."""
         self.routing: Routing = Routing(runtime, topic, log, self.name, is_external=external is not None)
-        self.log: Log = log if external is not None else GrownLog(log, self.routing)
+        self.log: Log = log if external is not None else GrownLog(log, self.routing, topic)
         self.tail: Tail[Any] = Tail(topic, self, runtime.ports.entropy.random)
         self.sender: Publisher = sender or self
         """Takes what the program publishes. For a topic on a queue, it is one that writes to the queue."""
         self.operations: Operations = runtime.operations
         self.meter: Meter = Meter("topic")
         self._clock = runtime.ports.clock
+        self._cluster_clock = runtime.bindings[ClusterClock]
         self._topic = topic
         self._keys = keys
         self._store: Store = runtime.ports.store
@@ -190,21 +193,41 @@ class Publisher:
         keys = {each.key for each in records} - {""}
         layout = await self.routing.current() if keys else self.routing.layout
         if keys and layout.has_outbox:
-            for outbox in {lane} if self._external else {self._lane_of(key, layout.base) for key in keys}:
-                if not await unapplied(self.outbox.is_clear(outbox, keys)):
-                    parts = chunks(records, size_of, MAX_APPEND_BYTES, fitting(self._store))
-                    await _in_turn(self._commit(part, None, PLAIN) for part in parts)
-                    return
-            layout = await self.routing.current()
+            others = await self._beside_the_outbox(lane, records, keys, layout)
+            with _after_a_write(has_written=len(others) < len(records)):
+                await self._append_routed(lane, others, await self.routing.current())
+        else:
+            await self._append_routed(lane, records, layout)
+
+    async def _append_routed(self, lane: int, records: Sequence[Record], layout: Layout) -> None:
         began, parts_by = self._clock.monotonic(), defaultdict[int, list[Record]](list)
-        if self._external or layout.partitions == layout.base == self._topic.declared_partitions:
+        if records and (
+            self._external or layout.partitions == layout.base == self._topic.declared_partitions
+        ):
             await self.append(lane, records)
         else:
             for each in records:
                 parts_by[layout.partition_of(each.key) if each.key else layout.place(lane)].append(each)
             await _in_turn(self.append(*each) for each in parts_by.items())
-        if keys and not self._external and self._clock.monotonic() - began > APPEND_S:
+        if (
+            self._clock.monotonic() - began > APPEND_S
+            and not self._external
+            and any(each.key for each in records)
+        ):
             await self._check_in_order(layout)
+
+    async def _beside_the_outbox(
+        self, lane: int, records: Sequence[Record], keys: set[str], layout: Layout
+    ) -> Sequence[Record]:
+        """Put the records whose keys stay in the outbox behind those events, and return the others."""
+        stuck = set[str]()
+        for outbox in {lane} if self._external else {self._lane_of(key, layout.base) for key in keys}:
+            stuck |= await unapplied(self.outbox.stuck(outbox, keys))
+        parts = chunks(
+            (each for each in records if each.key in stuck), size_of, MAX_APPEND_BYTES, fitting(self._store)
+        )
+        await _in_turn(self._commit(part, None, PLAIN) for part in parts)
+        return [each for each in records if each.key not in stuck]
 
     async def _check_in_order(self, routed_by: Layout) -> None:
         """After a slow append: raise if it may have landed behind a split."""
@@ -240,6 +263,8 @@ class Publisher:
         # With room for the headers that it will get.
         validate_records((with_header(event, id_, " " * 128),), self.log.guarantees)
         base = (await self.routing.with_outbox()).base
+        if self._external is None and not header(event, TIME):  # It may wait there for long.
+            event = with_header(event, TIME, str(round((due or await self._cluster_clock.now()) * 1e6)))
         if partition is not None and self._external is None:
             event = with_header(event, PARTITION, str(partition))
         outbox = self._lane_of(event.key, base) if partition is None else partition % base
@@ -280,25 +305,31 @@ class Publisher:
         while (offset := await self.routing.split(partition)) is None:
             self.wake(partition % layout.base)
             await asyncio.sleep(_POLL_S)
-        return parent, offset
+        return parent, min(offset, (await self.log.bounds(self.name, parent)).next)  # It may be a new one.
 
-    async def wait_for_parent(self, unit: str, partition: int) -> None:
-        """Wait until a group has handled the earlier events of the keys that have moved to a partition."""
-        if (split := await self.parent_of(partition)) is not None:
-            moved = replace(self.routing.layout, partitions=partition + 1)
-            while await self._owes(unit, *split, lambda key: moved.partition_of(key) == partition):  # noqa: ASYNC110
-                await asyncio.sleep(_POLL_S)  # Another node may have the parent.
+    async def owed_keys(self, unit: str, partition: int) -> set[str]:
+        """Return the keys of an added partition of which a group has yet to handle events in the parent.
 
-    async def _owes(self, unit: str, partition: int, end: int, concerns: Callable[[str], bool]) -> bool:
-        """Return whether a group has yet to handle an event below `end` whose key `concerns` the caller."""
-        cursor = (await self.backlog(unit, partition)).cursor
-        if not cursor.has_run or await self.count(partition, cursor.position, end):
-            return True
-        for offset in takewhile(end.__gt__, cursor.open):
-            found = (await self.log.read(self.name, partition, offset, limit=1)).records
-            if found and found[0].record.key and concerns(found[0].record.key):
-                return True
-        return any(rest.offset < end and concerns(key) for key, rest in cursor.parked.items())
+        It waits until the group has read the parent up to the split.
+        """
+        if (split := await self.parent_of(partition)) is None:
+            return set()
+        parent, end = split
+        while True:  # Another node may have the parent.
+            cursor = (await self.backlog(unit, parent)).cursor
+            if not await self.count(parent, cursor.position, end):
+                break
+            await asyncio.sleep(_POLL_S)
+        keys = {key for key, rest in cursor.parked.items() if rest.offset < end}
+        if not cursor.has_run:  # It may have been added as well.
+            keys |= await self.owed_keys(unit, parent)
+        still_open = {offset for offset in cursor.open if offset < end}
+        while still_open:
+            segment = await self.log.read(self.name, parent, first := min(still_open), limit=_PAGE)
+            keys.update(each.record.key for each in segment.records if each.offset in still_open)
+            still_open = {offset for offset in still_open if offset >= max(first + 1, segment.next_offset)}
+        moved = replace(self.routing.layout, partitions=partition + 1)
+        return {key for key in keys if key and moved.partition_of(key) == partition}
 
     async def fix_start(self, unit: str, start: Start) -> None:
         """Decide where a new group begins. Partitions that are added later are read from their beginning."""
@@ -342,11 +373,18 @@ class Publisher:
 
 async def _in_turn(writes: Iterable[Awaitable[object]]) -> None:
     """Await one write after the other. Once one has succeeded, the outcome of an error is unknown."""
-    has_written = False
-    try:
-        for write in writes:
+    rest = iter(writes)
+    for first in islice(rest, 1):
+        await first
+    with _after_a_write(has_written=True):
+        for write in rest:
             await write
-            has_written = True
+
+
+@contextmanager
+def _after_a_write(*, has_written: bool) -> Iterator[None]:
+    try:
+        yield
     except CoterieError as error:
         error.outcome = Outcome.UNKNOWN if has_written else error.outcome
         raise

@@ -25,7 +25,7 @@ from ..ports.log import Log, Segment, Stored
 from .appending import size_of
 from .definition import TopicDefinition
 from .events import ONLY, SEEN, Event, event_of, header, number_of
-from .positions import Start, start_of
+from .positions import Start, find_time, mark_before, start_of
 from .routing import Routing
 
 __all__ = ["Gap", "Position", "Reader", "Tail"]
@@ -47,6 +47,8 @@ class Position(NamedTuple):
     """The next offset to read."""
     number: int = 0
     """The highest outbox number seen. A record that is not above it is a duplicate from the relay."""
+    before: int = 0
+    """If not 0: the last record was appended before this second. A later one there is of a new stream."""
 
     def repeats(self, stored: Stored) -> bool:
         """Return whether the reader has seen this event before, at another offset."""
@@ -54,7 +56,9 @@ class Position(NamedTuple):
 
     def after(self, stored: Stored) -> Position:
         """Return the position behind a record."""
-        return Position(stored.offset + 1, max(self.number, number_of(stored.record)))
+        return Position(
+            stored.offset + 1, max(self.number, number_of(stored.record)), max(0, int(stored.time)) + 1
+        )
 
 
 class Gap(NamedTuple):
@@ -127,6 +131,9 @@ class Tail(Generic[E]):
         for end in ends[len(self.caches) :]:
             self._add_partition(end.offset)
         reader = Reader(self, positions, ends, key, owner)
+        for partition, position in enumerate(positions):
+            if position.before:
+                reader.replaced |= await self._replaced(partition, position)
         self._readers.append(reader)
         try:
             yield reader
@@ -135,6 +142,13 @@ class Tail(Generic[E]):
             if not self._readers:
                 self.caches = []
                 await self.close()
+
+    async def _replaced(self, partition: int, position: Position) -> dict[int, Position]:
+        """Return where the new events of a partition begin, if it is not the one that `position` is of."""
+        where = self._log, self._name, partition
+        if any(mark.time >= position.before for mark in await mark_before(*where, position.offset)):
+            return {partition: Position(await find_time(*where, position.before))}
+        return {}
 
     def _add_partition(self, offset: int) -> None:
         partition = len(self.caches)
@@ -150,11 +164,12 @@ class Tail(Generic[E]):
         """Follow the partitions that have been added."""
         count = (await self._source.routing.current()).partitions
         await self._find_parents(count)
-        while len(self.caches) < count:
-            self._add_partition(0)
-        for reader in self._readers:
-            if added := len(self.caches) - len(reader.positions):
-                reader.positions += [Position(0)] * added
+        if any(len(reader.positions) < count for reader in self._readers):
+            starts = (await self.positions("earliest"))[:count]
+            for start in starts[len(self.caches) :]:
+                self._add_partition(start.offset)
+            for reader in self._readers:
+                reader.positions += starts[len(reader.positions) :]
                 reader.changed.set()
 
     async def events(self, start: Start) -> AsyncGenerator[Event[E], None]:
@@ -230,17 +245,20 @@ class Reader(Generic[E]):
         self._page_end = 0
         self._empty_until: dict[int, int] = {}
         """The ends of partitions at which a read found only unused offsets."""
-        self._ahead = {at: end for at, end in enumerate(ends) if self.positions[at].offset > end.offset}
+        self.replaced: dict[int, Position] = {
+            at: end for at, end in enumerate(ends) if self.positions[at].offset > end.offset
+        }
+        """Where to continue in the partitions that no longer have its position."""
 
     async def next(self, *, wait: bool = True) -> Event[E] | Gap | None:
         """Return the next event, however long that takes. Cancelling the call loses nothing.
 
         Without `wait`, it returns None at the end of the topic, and raises the errors of an outage.
         """
-        if self._ahead:
-            partition, end = self._ahead.popitem()
+        if self.replaced:
+            partition, end = self.replaced.popitem()
             self.positions[partition] = end
-            return Gap(partition, "the partition ends before this position; was an older copy restored?")
+            return Gap(partition, "the partition no longer has this position; was an older copy restored?")
         while wait or self.changed.is_set():
             await self.changed.wait()
             try:
@@ -267,9 +285,11 @@ class Reader(Generic[E]):
                 self.seen = "" if topic.at else header(record, SEEN)
             except InvalidArgument as error:
                 found = Gap(partition, f"the event at offset {stored.offset} is unreadable: {error.message}")
-        number = position.after(self._page.popleft()).number
+        behind = position.after(self._page.popleft())
         # Past unused offsets, too: retention must not seem to have deleted something there.
-        self.positions[partition] = Position(self._page[0].offset if self._page else self._page_end, number)
+        self.positions[partition] = behind._replace(
+            offset=self._page[0].offset if self._page else self._page_end
+        )
         return found
 
     def _has_turn(self, partition: int) -> bool:
@@ -285,7 +305,7 @@ class Reader(Generic[E]):
         await asyncio.sleep(0)  # Some engines answer without waiting. A long backlog must not block the loop.
         for _ in self.positions:
             partition = self._partition = (self._partition + 1) % len(self.positions)
-            offset, number = self.positions[partition]
+            offset, number, before = self.positions[partition]
             end = self._tail.caches[partition].end
             if max(offset, self._empty_until.get(partition, 0)) < end and self._has_turn(partition):
                 segment, first = await self._tail.page(partition, offset)
@@ -294,7 +314,7 @@ class Reader(Generic[E]):
                     return Gap(partition, f"retention has deleted the offsets {offset} to {first - 1}")
                 self._page, self._page_end = deque(segment.records), segment.next_offset
                 if not segment.records:
-                    self.positions[partition] = Position(max(offset, segment.next_offset), number)
+                    self.positions[partition] = Position(max(offset, segment.next_offset), number, before)
                 if segment.next_offset <= offset:
                     self._empty_until[partition] = end
                 return None

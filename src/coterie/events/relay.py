@@ -30,10 +30,10 @@ from ..kernel.partitions.groups import Ownership
 from ..kernel.timers import Timers
 from ..ports.background import wait_at_most
 from ..ports.codec import record_decoder
-from ..ports.log import Record
+from ..ports.log import Record, Stored
 from ..ports.store import Commit, Entry, Put
 from .appending import MAX_APPEND_BYTES, chunks
-from .events import NUMBER, PARTITION, encode, header, number_of, read_outgoing, with_header
+from .events import NUMBER, PARTITION, encode, header, number_of, read_outgoing, time_of, with_header
 from .keys import RELAY, SENDING, Keys
 from .letters import letter_of
 from .log_clock import LogClock
@@ -196,7 +196,9 @@ class Relay:
     async def _give_up(self, key: str, record: Record, error: InvalidArgument) -> None:
         letters = self._runtime.bindings[Publisher, self._topic.dead_letters]
         place = self._topic.name.removesuffix(SENDING), RELAY, self._owner.partition, number_of(record)
-        put, outbox = await letters.stage(letter_of(record, self._clock.time(), place, 1, error))
+        put, outbox = await letters.stage(
+            letter_of(record, time_of(Stored(0, record, self._clock.time())), place, 1, error)
+        )
         await self._owner.commit(Commit((put,), (key,)))
         letters.wake(outbox)
         _log.error(

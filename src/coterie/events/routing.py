@@ -165,7 +165,8 @@ def _added(topic: str, partition: int) -> str:
 class GrownLog:
     """A `Log` that shows the added partitions of one topic. Each is a topic of its own in the engine."""
 
-    def __init__(self, inner: Log, routing: Routing) -> None:
+    def __init__(self, inner: Log, routing: Routing, topic: TopicDefinition[Any]) -> None:
+        self._topic = topic
         self._inner = inner
         self._routing = routing
         self.guarantees: LogGuarantees = inner.guarantees
@@ -176,8 +177,8 @@ class GrownLog:
 
     def _place(self, topic: str, partition: int) -> tuple[str, int]:
         layout = self._routing.layout
-        if partition >= layout.partitions:
-            raise no_partition(topic, partition, layout.partitions)
+        if partition >= (count := max(layout.partitions, self._topic.partitions)):
+            raise no_partition(topic, partition, count)
         return (topic, partition) if partition < layout.base else (_added(topic, partition), 0)
 
     async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:

@@ -46,7 +46,7 @@ PARAMETERS = {
 _MAX_TICKET_BYTES = 4096
 _MAX_PARTITIONS = 256
 """An id has a position for each partition, and must fit into a header."""
-_POSITION = re.compile(r"([0-9]{1,16})(?:-([0-9]{1,19}))?")
+_POSITION = re.compile(r"([0-9]{1,16})(?:-([0-9]{1,19}))?(?:_([0-9a-f]{1,12}))?")
 
 
 class TicketRequest(msgspec.Struct, frozen=True):
@@ -258,8 +258,13 @@ def _query(exchange: Exchange) -> dict[str, str]:
 
 
 def _id(positions: Sequence[Position]) -> str:
-    """Return the id of a message: `12.0.7-3` is three partitions, the last with an outbox number."""
-    return ".".join([f"{offset}-{number}" if number else str(offset) for offset, number in positions])
+    """Return the id of a message: `12.0.7-3_69` is three positions, the last with a `number` and a time."""
+    return ".".join(
+        [
+            f"{offset}{f'-{number}' if number else ''}{f'_{before:x}' if before else ''}"
+            for offset, number, before in positions
+        ]
+    )
 
 
 def _positions(id_: str, topic: Topic[Any]) -> list[Position]:
@@ -270,4 +275,4 @@ def _positions(id_: str, topic: Topic[Any]) -> list[Position]:
             f"{id_[:100]!r} is not the id of a message of the topic {topic.name!r}",
             hint="send the last id unchanged, or leave it out and use start=",
         )
-    return [Position(int(each[1]), int(each[2] or 0)) for each in found if each]
+    return [Position(int(each[1]), int(each[2] or 0), int(each[3] or "0", 16)) for each in found if each]

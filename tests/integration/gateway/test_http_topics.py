@@ -169,7 +169,7 @@ async def test_a_client_that_resumes_gets_each_event_once_in_order(protocol: str
 @pytest.mark.parametrize("broken", [False, True], ids=["as it is", "mutant: ids without numbers"])
 async def test_duplicates_and_replays_stay_hidden(broken: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if broken:
-        monkeypatch.setattr("coterie.gateway.topics.Position", lambda offset, _: Position(offset))
+        monkeypatch.setattr("coterie.gateway.topics.Position", lambda offset, *_: Position(offset))
     async with served("sse") as site:
         once = record("once", number="1")
         await append(once, once, record("for one group", number="2", only="mail"), record("next"))

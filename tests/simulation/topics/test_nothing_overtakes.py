@@ -15,7 +15,7 @@ from numbers_topic import collect, declare, values
 from safeguards import fails_without
 from virtual import FaultyCluster, deploy, simulate, until, virtual
 
-from coterie import App, Event, InvalidArgument, Retry, Topic, Transaction
+from coterie import App, Event, InvalidArgument, Retry, Topic, Transaction, Unavailable
 from coterie.events.dead_letters import DeadLetters
 from coterie.ports.log import Record
 
@@ -247,3 +247,56 @@ async def test_retention_waits_for_a_group_or_says_that_it_does_not(
         mended.set()
         await asyncio.sleep(30)
         assert not (await cluster.log.read("post.numbers", 0, 0)).records
+
+
+@virtual
+async def test_a_key_that_is_stuck_in_the_parent_holds_up_no_other_of_an_added_partition() -> None:
+    handled, down = list[int](), [True]
+
+    def version(partitions: int) -> tuple[App, Topic[int]]:
+        app, numbers, _ = declare(key_of, partitions=partitions)
+
+        @numbers.subscribe(group="g")
+        async def handle(number: int) -> None:
+            if number < KEYS // 2 and down:
+                raise Unavailable("their server is down")
+            handled.append(number)
+
+        return app, numbers
+
+    (app, numbers), (wider, more) = version(1), version(4)
+    async with FaultyCluster(app) as cluster:
+        await numbers.publish_many(range(KEYS))
+        await deploy(cluster, wider)
+        await more.publish_many(range(KEYS, 2 * KEYS))
+        await asyncio.sleep(20)
+        await cluster.replace()
+        await asyncio.sleep(20)
+        assert sorted(handled) == [number for number in range(2 * KEYS) if number % KEYS >= KEYS // 2]
+        down.clear()
+        await asyncio.sleep(20)
+    assert_in_order(handled, 2 * KEYS)
+
+
+@virtual
+async def test_only_the_keys_that_wait_in_the_outbox_are_put_behind_them() -> None:
+    app, numbers, _ = declare(key_of)
+    async with FaultyCluster(app) as cluster, cluster.caller(store=cluster.store):
+        await cluster.stop(0)
+        await numbers.publish(0, id="first")
+        await numbers.publish_many(range(1, 2 * KEYS))
+        assert len((await cluster.log.read("post.numbers", 0, 0)).records) == 2 * KEYS - 2
+
+
+@virtual
+async def test_a_reader_that_resumes_in_a_longer_stream_is_told_and_misses_nothing() -> None:
+    app, numbers, _ = declare(None)
+    async with FaultyCluster(app) as cluster:
+        await numbers.publish_many(range(3))
+        async with numbers.binding().tail.reader("earliest") as reader:
+            await asyncio.sleep(2)
+            assert [getattr(await reader.next(), "value", None) for _ in range(3)] == [0, 1, 2]
+        cluster.log._partition("post.numbers", 0).records.clear()
+        await numbers.publish_many(range(10, 15))
+        async with numbers.binding().tail.reader(reader.positions) as resumed:
+            assert [getattr(await resumed.next(), "value", "gap") for _ in range(3)] == ["gap", 10, 11]

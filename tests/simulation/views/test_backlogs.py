@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import sys
 from collections import defaultdict
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -64,7 +65,7 @@ def program() -> App:
 
     view("tumbling", Tumbling(WINDOW_S, **times))
     view("hopping", Hopping(WINDOW_S, every_s=EVERY_S, **times))
-    view("session", SessionWindow(WINDOW_S, most=MOST, **times))
+    view("session", SessionWindow(WINDOW_S, **times))
     view("sliding", Sliding(WINDOW_S, most=MOST, **times), widest)
     for name, window in (
         ("near", Sliding(WINDOW_S, most=MOST, **times)),
@@ -163,11 +164,11 @@ class Reading(NamedTuple):
 
 
 def counting(
-    then: Any, window: Any, *, retention_s: float = 1e6, **options: Any
+    then: Any, window: Any, *, retention_s: float = 1e6, partitions: int = 4, **options: Any
 ) -> tuple[App, Topic[Reading]]:
     app = App("plant")
     readings = app.topic(
-        "readings", Reading, key=lambda each: each.sensor, partitions=4, retention_s=retention_s
+        "readings", Reading, key=lambda each: each.sensor, partitions=partitions, retention_s=retention_s
     )
     at = window and (lambda each: each.time)
     counts = app.map("counts", int)
@@ -293,3 +294,115 @@ async def test_many_windows_close_once_each_when_their_calls_begin_to_fill_the_c
         await items.publish_many(Item(number, "", f"{number:03}", 0) for number in range(330))
         await asyncio.sleep(60)
         assert [each.value async for each in calls.scan()] == [1] * 30 * 20
+
+
+async def errors(cluster: FaultyCluster, topic: Topic[Any]) -> list[str]:
+    letters = DeadLetters(cluster.nodes[0].runtime, topic)
+    return [dict(each.stored.record.headers)["error"] async for each in letters.open()]
+
+
+def reading(sensor: str, off_s: float = 0) -> Reading:
+    return Reading(sensor, datetime.now(UTC) + timedelta(seconds=off_s))
+
+
+@pytest.mark.parametrize("before", [None, Tumbling(86400), Sliding(2, most=10)], ids=repr)
+@virtual
+async def test_a_rebuild_gets_through_more_events_than_a_buffer_holds(before: Any) -> None:
+    (app, readings), (new, more) = counting(None, before), counting(None, Sliding(2, most=10), version=2)
+    async with FaultyCluster(app) as cluster:
+        for _ in range(30):
+            await readings.publish(reading("a"))
+            await asyncio.sleep(1)
+        await deploy(cluster, new)
+        await more.publish(reading("b"))
+        await asyncio.sleep(100)
+        assert (await new.views["counts"].status()).ready
+
+
+@virtual
+async def test_raising_the_retention_does_not_bring_events_back() -> None:
+    version = partial(counting, None, Tumbling(5, keep_s=1000))
+    app, readings = version(retention_s=10)
+    async with FaultyCluster(app) as cluster:
+        await readings.publish(reading("a"))
+        await asyncio.sleep(40)
+        with pytest.raises(InvalidConfiguration, match="retention has deleted events"):
+            await deploy(cluster, version(retention_s=2000, version=2)[0])
+
+
+@virtual
+async def test_a_session_takes_a_burst_and_survives_a_fold_that_exits() -> None:
+    app, closed = App("plant"), list[int]()
+    topic = app.topic("numbers", int, key=lambda _: "one", partitions=1)
+    app.view(
+        topic,
+        into=app.map("sums", int),
+        fold=lambda total, number: total + 1 if number != 7 else sys.exit(),
+        initial=0,
+        window=SessionWindow(5),
+        then=lambda _txn, _key, total: closed.append(total),
+    )
+    async with FaultyCluster(app) as cluster:
+        await topic.publish_many(range(1200))
+        await asyncio.sleep(60)
+        assert (closed, len(await errors(cluster, topic))) == ([1199], 1)
+
+
+@virtual
+async def test_a_window_that_hangs_delays_the_others_only_by_seconds() -> None:
+    closed = set[str]()
+
+    async def report(_txn: Transaction, key: str, _count: int) -> None:
+        if key.startswith("bad"):
+            await asyncio.Event().wait()
+        closed.add(key)
+
+    app, readings = counting(report, Tumbling(30))
+    async with FaultyCluster(app):
+        for _ in range(10):
+            await readings.publish_many(map(reading, ("bad", "good")))
+            await asyncio.sleep(30)
+        assert len(closed) >= 8
+
+
+@virtual
+async def test_an_event_of_the_future_makes_no_delayed_feed_late() -> None:
+    app, readings = counting(None, Tumbling(10))
+    async with FaultyCluster(app) as cluster:
+        for second in range(60):
+            await readings.publish(reading("a", 1e7 if second == 5 else -60))
+            await asyncio.sleep(1)
+        assert await errors(cluster, readings) == []
+
+
+@virtual
+async def test_a_backlog_keeps_the_times_of_the_outbox_and_its_large_events() -> None:
+    app, pairs = App("documents"), list[int]()
+    left, right = (app.topic(name, bytes, key=lambda _: "one", partitions=1) for name in ("left", "right"))
+    app.join("pairs", left, right, window=Sliding(1), then=lambda _txn, a, b: pairs.append(a[0] - b[0]))
+    async with FaultyCluster(app) as cluster, cluster.caller(store=cluster.store):
+        await cluster.stop(0)
+        for number in range(60):
+            await left.publish(bytes([number]) * 20_000, id=str(number))
+            await right.publish(bytes([number]) * 20_000)
+            await asyncio.sleep(2)
+        await cluster.add()
+        await asyncio.sleep(60)
+        assert (len(pairs) >= 60, {*pairs}, await errors(cluster, left)) == (True, {0}, [])
+
+
+@virtual
+async def test_the_watermark_of_an_old_node_waits_for_added_partitions() -> None:
+    def version(partitions: int) -> tuple[App, Topic[Reading]]:
+        return counting(None, Tumbling(1, late_s=1), partitions=partitions)
+
+    app, readings = version(1)
+    async with FaultyCluster(app) as cluster, cluster.caller(store=cluster.store):
+        for turn in range(60):
+            if turn in {0, 1, 30}:
+                cluster.app = version(1 + turn // 30)[0]
+                await cluster.add()
+            await readings.publish_many(reading(f"sensor {number}") for number in range(8))
+            await asyncio.sleep(0.5)
+        await asyncio.sleep(30)
+        assert sum([item.value async for item in app.maps["counts"].scan()]) == 480

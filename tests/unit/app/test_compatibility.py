@@ -380,7 +380,7 @@ def publishing(tp: Any = int, group: Any = None, **options: Any) -> App:
     [
         ({"tp": int | None}, "two steps", "the old version cannot read"),
         ({"tp": str}, "breaks", "the new version cannot read"),
-        ({"partitions": 2}, "breaks", "16 partitions"),
+        ({"partitions": 2}, "compatible", "16 partitions"),
         ({"format": Json()}, "breaks", "MessagePack"),
         ({"at": "nats://events.example/orders"}, "breaks", "it has moved"),
         ({"key": str}, "compatible", "any order"),

@@ -49,7 +49,7 @@ _NEARLY = 1000
 """A standby may stop the live version when it is at most so many events behind in each partition."""
 _MAX_TIMERS = 500
 """How many timers fire before the coordinator looks at the versions again."""
-_TIMEOUT_S = 60.0
+_TIMEOUT_S = 10.0
 """How long the functions of the program may take for the timers of one commit."""
 _SAMPLE_S = 5.0
 _CALLS_S = 5.0
@@ -85,7 +85,7 @@ async def check_version(runtime: Runtime, view: View) -> None:
             if needed >= min(bounds.first, item.value.offset):
                 continue
             lack = f"retention has deleted events of {group.topic!r} that version {live} has counted"
-            if not view.partial_rebuild and group.topic.retention_s < view.operator.memory_s:
+            if not view.partial_rebuild and item.value.retention_s < view.operator.memory_s:
                 hint = "keep the version, or pass partial_rebuild=True to replace the results all the same"
                 raise InvalidConfiguration(f"{view!r} cannot be rebuilt: {lack}", hint=hint)
             _log.warning("%r is rebuilt although %s: its oldest results will be incomplete", view, lack)
@@ -141,6 +141,8 @@ class Coordinator:
         """Do nothing: the next coordinator continues wherever this one stops."""
 
     async def _positions(self, version: int) -> dict[str, Position]:
+        for each in self._view.subscriptions:  # Another node may have added partitions.
+            await each.topic.binding().routing.current()
         stored = {item.key: item.value async for item in self._tables.positions.scan(versioned(version))}
         return {name: stored.get(versioned(version, name), Position()) for name in self._partitions}
 
@@ -242,15 +244,34 @@ class Coordinator:
             size = self._batch + self._extra
             while isinstance(fired := await _tried(self._fire, timers[:size], held), BaseException):
                 self._extra //= 2
-                if min(size, len(timers)) == 1:
-                    self._calls_at = 0.0
-                    fired = await Transactional(self._fire)(timers[:1], held, apart=True)
+                if min(size, len(timers)) == 1 or isinstance(fired, TimeoutError):
+                    fired = await self._fire_apart(timers[:size], held)
                     break
                 size = min(size, len(timers)) // 2
             if not fired:
                 return False
             if timers := timers[size:]:
                 self._extra += 1
+        return True
+
+    async def _fire_apart(self, timers: _Timers, held: set[str]) -> bool:
+        """Fire timers without making their calls. One that fails even so is dropped, and reported."""
+        self._calls_at = 0.0
+        for each in timers:
+            fired = await _tried(partial(self._fire, apart=True), [each], held)
+            if isinstance(fired, BaseException):
+                if is_outage(fired) or type(fired) in {Conflict, TimeoutError}:
+                    raise fired
+                fired = await Transactional(self._drop)(*each, repr(fired))
+            if not fired:
+                return False
+        return True
+
+    async def _drop(self, txn: Transaction, name: str, timer: Timer, error: str) -> bool:
+        txn.delete(self._tables.timers, self._view.own(name))
+        txn.put(
+            self._tables.calls, name, [Call(timer.key, (timer.event.value,) if timer.event else (), error)]
+        )
         return True
 
     async def _call_apart(self) -> set[str]:
@@ -299,19 +320,31 @@ class Coordinator:
         """Return the watermark, or any time before `due` if it has not reached that."""
         now, partitions = self._clock.monotonic(), {}
         positions = await self._positions(self._view.version)
+        paused = await self._paused(positions)
         for name, position in positions.items():
-            if name not in self._moved or self._moved[name][0] != position:
+            if name not in self._moved or self._moved[name][0].published != position.published:
                 self._moved[name] = position, now
                 self._ends.pop(name, None)
-            if not await self._waits_for_parent(name, positions):
+            if name not in paused and not await self._waits_for_parent(name, positions):
                 partitions[name] = Activity(position, now - self._moved[name][1])
-        if window.watermark(partitions.values()) < due:
+        if not partitions or window.watermark(partitions.values()) < due:
             return 0.0
         for name, each in partitions.items():
             if each.silent_s > window.idle_s and await self._has_backlog(name):
                 partitions[name] = Activity(each.position, 0.0)
         real_time = await self._runtime.bindings[ClusterClock].now()
         return min(window.watermark(partitions.values()), real_time - window.late_s)
+
+    async def _paused(self, positions: Mapping[str, Position]) -> set[str]:
+        """Return the partitions in which a standby waits for the live version, while it rebuilds others."""
+        if (live := (await self._tables.control.get(CONTROL, Control(0))).live) == self._view.version:
+            return set()
+        paused = {
+            name
+            for name, each in (await self._positions(live)).items()
+            if each.offset <= positions.get(name, each).offset
+        }
+        return set() if paused >= positions.keys() else paused
 
     async def _waits_for_parent(self, name: str, positions: Mapping[str, Position]) -> bool:
         """Return whether a partition was added, and its parent has yet to get to the split."""
@@ -343,7 +376,7 @@ class Coordinator:
             return True
         self._ends[name] = end, now
         position = await self._tables.positions.get(self._view.own(name), Position())
-        return now - at > _SAMPLE_S or position != self._moved[name][0]
+        return now - at > _SAMPLE_S or position.published != self._moved[name][0].published
 
     async def _advance(self, txn: Transaction, watermark: float) -> None:
         if watermark > await txn.get(self._tables.watermarks, self._view.own(), 0.0):
@@ -354,27 +387,28 @@ class Coordinator:
         view, tables, operator = self._view, self._tables, self._view.operator
         live = (await txn.get(tables.control, CONTROL, Control(0))).live == view.version
         fired = await (txn.get(tables.fired, CONTROL, "") if live else tables.fired.get(CONTROL, ""))
-        # A standby leaves the timers alone whose calls have not been made: it may have to make them.
-        allowed = [each for each in timers if live or each[0] <= fired]
-        cells = await view.load(txn, (each.key for _, each in allowed))
-        for name, each in allowed:
+        cells = await view.load(txn, (each.key for _, each in timers))
+        for name, each in timers:
             key, event, cell = each.key, each.event, cells[each.key]
+            before = cell.result
             calls = (
                 operator.expire(cell, key, due_of(name)) if event is None else operator.meet(cell, key, event)
             )
+            if calls and name > fired and not live:
+                return False  # Nobody has made these calls, so a standby may yet have to.
             txn.delete(tables.timers, view.own(name))
-            if event is None:
+            if event is None or cell.result != before:
                 view.save(txn, key, cell)
-                if live:
-                    view.show(txn, key, cell)
-            if name > fired:
+            if live and cell.result != before:
+                view.show(txn, key, cell)
+            if live and name > fired:
                 txn.put(tables.fired, CONTROL, name)
                 if calls and (apart or calls[0].key in held):  # Behind the earlier ones of their key.
                     held.add(calls[0].key)
                     txn.put(tables.calls, name, calls)
                 else:
                     await view.call(txn, calls)
-        return len(allowed) == len(timers)
+        return True
 
 
 async def _tried(transaction: Callable[..., Awaitable[bool]], *arguments: object) -> bool | BaseException:

@@ -26,6 +26,9 @@ __all__ = ["Call", "Cell", "Input", "Operator", "Source", "fold_over", "join_ove
 
 Then: TypeAlias = Callable[..., Awaitable[None] | None]
 
+_MAX_BYTES = 256 * 1024
+"""An input waits when a buffer is so large. That leaves room for the others in one value of the Store."""
+
 
 class Source(NamedTuple):
     """A topic that a view reads, and how to find the key and the time of an event, if not the topic's own."""
@@ -51,7 +54,7 @@ class Call(msgspec.Struct, array_like=True):
     key: str
     arguments: tuple[bytes, ...]
     error: str = ""
-    """If not empty, it only reports that `fold` has raised this when a timer fired."""
+    """If not empty, it only reports that a timer was dropped for this error."""
 
 
 class Buffered(msgspec.Struct, array_like=True, gc=False):
@@ -69,11 +72,12 @@ class Cell(msgspec.Struct, omit_defaults=True):
     result: bytes = b""
     """What the view's map shows for the key, encoded."""
     events: list[Buffered] = []
+    start: float = 0.0
     end: float = 0.0
-    """When the window of `result` ends."""
+    """When the window of `result` begins, and when it ends."""
     closed: bool = False
-    settled: tuple[float, float, bytes] | None = None
-    """What has become of the events that have left the buffer: their first and last time, and a value."""
+    settled: Buffered | None = None
+    """In a table: the latest event that has left the buffer."""
 
 
 class Operator(abc.ABC):
@@ -101,6 +105,10 @@ class Operator(abc.ABC):
         """Return when to `expire` a cell. At the first of these times, an event leaves the buffer."""
         return ()
 
+    def closes(self, time: float) -> tuple[float, ...]:
+        """Return when to `expire` the cell of an event that waits in a timer, because it has no `cells`."""
+        return ()
+
     def is_late(self, event: Input, watermark: float) -> bool:
         """Return whether state that an event needs may be gone."""
         return self.window is not None and event.time < watermark
@@ -114,7 +122,7 @@ class Operator(abc.ABC):
         return []
 
     def meet(self, cell: Cell, key: str, event: Buffered) -> list[Call]:
-        """Return the calls for an event that belongs to no cell, once the watermark has passed it."""
+        """Take an event that has waited in a timer. They come in the order of their times."""
         return []
 
     @abc.abstractmethod
@@ -126,12 +134,16 @@ class Operator(abc.ABC):
 
         So a backlog fills a buffer no more than its events would have done as they came.
         """
-        if not isinstance(self.window, Buffering) or len(cell.events) < self.window.most:
+        if not isinstance(self.window, Buffering):
             return False
-        if len(held := self._held(cell, event)) < self.window.most:
+        oldest = next((each for each in cell.events if each.source == event.source), None)
+        if (
+            oldest is None
+            or math.ceil(self.timers(oldest.time)[0]) > min(event.time, event.published) - self.window.late_s
+        ):
             return False
-        due = math.ceil(self.timers(held[0].time)[0])
-        return due <= min(event.time, event.published) - self.window.late_s
+        is_large = sum([len(each.value) for each in cell.events]) > _MAX_BYTES
+        return is_large or len(cell.events) >= self.window.most <= len(self._held(cell, event))
 
     def buffered(self, event: Input) -> Buffered:
         """Return an event as it is stored."""
@@ -247,11 +259,7 @@ class SlidingFold(Fold):
 
     def expire(self, cell: Cell, key: str, now: float) -> list[Call]:
         cell.events = [each for each in cell.events if each.time + self.window.seconds > now]
-        try:
-            cell.result = self._until(cell, max(cell.end, now))
-        except Exception as error:  # noqa: BLE001 - the program's own function
-            cell.result = b""
-            return [Call(key, (), repr(error))]
+        cell.result = self._until(cell, max(cell.end, now))
         return []
 
     def _until(self, cell: Cell, end: float) -> bytes:
@@ -272,33 +280,23 @@ class SessionFold(Fold):
     def memory_s(self) -> float:
         return self.window.gap_s
 
-    def timers(self, time: float) -> tuple[float, ...]:
-        return math.floor(time) + 1, time + self.window.gap_s
+    def cells(self, event: Input) -> Sequence[tuple[str, float]]:
+        return ()
 
-    def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[Call]:
-        (event,) = events
-        self._buffer(cell, event, self.window.most)
-        return []
+    def closes(self, time: float) -> tuple[float, ...]:
+        return (time + self.window.gap_s,)
 
-    def expire(self, cell: Cell, key: str, now: float) -> list[Call]:
-        calls = []
-        while cell.events and (event := cell.events[0]).time < now:
-            del cell.events[0]
-            calls += self._close(cell, key, event.time)
-            start, _, value = cell.settled or (event.time, 0.0, b"")
-            try:
-                cell.settled = start, event.time, self._folded([self._value(event)], value)
-            except Exception as error:  # noqa: BLE001 - the program's own function
-                calls.append(Call(key, (event.value,), repr(error)))
-        calls += self._close(cell, key, now)
-        cell.result = cell.settled[2] if cell.settled else b""
+    def meet(self, cell: Cell, key: str, event: Buffered) -> list[Call]:
+        calls = self.expire(cell, key, event.time)
+        cell.start, cell.end = cell.start if cell.result else event.time, event.time + self.window.gap_s
+        cell.result = self._folded([self._value(event)], cell.result)
         return calls
 
-    def _close(self, cell: Cell, key: str, now: float) -> list[Call]:
-        if cell.settled is None or now < cell.settled[1] + self.window.gap_s:
+    def expire(self, cell: Cell, key: str, now: float) -> list[Call]:
+        if not cell.result or now < cell.end:
             return []
-        (start, _, value), cell.settled = cell.settled, None
-        return self._announce(key, [value], window_key(key, start))
+        result, cell.result = cell.result, b""
+        return self._announce(key, [result], window_key(key, cell.start))
 
 
 @dataclass
@@ -378,7 +376,7 @@ class TableJoin(Join):
         return not event.source and event.time < watermark  # A late change of the table holds from now on.
 
     def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[Call]:
-        if cell.settled is None or cell.settled[1] <= time:
+        if cell.settled is None or cell.settled.time <= time:
             self._buffer(cell, events[0], self.window.most)
         return []
 
@@ -386,11 +384,11 @@ class TableJoin(Join):
         if passed := [each for each in cell.events if each.time < now - 1]:
             del cell.events[: len(passed)]
             last = passed[-1]
-            cell.settled = None if self._value(last) is None else (last.time, last.time, last.value)
+            cell.settled = None if self._value(last) is None else last
         return []
 
     def meet(self, cell: Cell, key: str, event: Buffered) -> list[Call]:
-        rows = [Buffered(*cell.settled[1:], 1)] if cell.settled else []
+        rows = [cell.settled] if cell.settled else []
         rows += [each for each in cell.events if each.time <= event.time]
         if not rows or self._value(rows[-1]) is None:
             return self._alone(key, [event])

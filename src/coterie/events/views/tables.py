@@ -13,7 +13,17 @@ from ...state.strong.catalog import Catalog
 from .operators import Buffered, Call, Cell
 from .windows import Position
 
-__all__ = ["CONTROL", "Control", "Tables", "Timer", "due_of", "read_cell", "timer", "versioned"]
+__all__ = [
+    "CONTROL",
+    "Control",
+    "Tables",
+    "Timer",
+    "due_of",
+    "read_cell",
+    "timer",
+    "timer_of_event",
+    "versioned",
+]
 
 CONTROL = "control"
 """The only key of `Tables.control` and of `Tables.fired`."""
@@ -76,9 +86,14 @@ def versioned(version: int, key: str = "") -> str:
     return f"{version:06}/{key}"
 
 
-def timer(due: float, name: str) -> str:
-    """Return the key of a timer. Timers sort by time, and those of one name within a second are the same."""
-    return f"{math.ceil(due):012}/{name}"
+def timer(due: float, key: str) -> str:
+    """Return the timer of a cell. Timers sort by time, and those of a cell within one second are the same."""
+    return f"{math.ceil(due):012}/k{key}"
+
+
+def timer_of_event(time: float, partition: int, offset: int) -> str:
+    """Return the timer in which an event waits. It comes before those of cells that are due with it."""
+    return f"{math.floor(time) + 1:012}/e{time % 1:.6f}/{partition}.{offset:016}"
 
 
 def due_of(timer: str) -> int:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import math
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from functools import partial
@@ -29,11 +28,11 @@ from ...state.strong import StrongMap, Transaction
 from ...state.strong.batches import read_many
 from ...state.strong.binding import binding_of
 from ..definition import check_plain_functions
-from ..events import encode, header, time_of
+from ..events import ONLY, encode, header, time_of
 from ..handling import Shorter, Stretch
 from ..topic import Subscription
 from .operators import Call, Cell, Input, Operator
-from .tables import CONTROL, Control, Tables, Timer, read_cell, timer, versioned
+from .tables import CONTROL, Control, Tables, Timer, read_cell, timer, timer_of_event, versioned
 from .windows import Buffering, LateEvent, Position, timestamp
 
 __all__ = ["View", "ViewStatus", "is_group_of_view", "room_in"]
@@ -173,7 +172,7 @@ class View:
         for each in calls:
             if each.error:
                 raise InvalidArgument(
-                    f"fold has raised {each.error} for the key {each.key!r}", hint="drop the letter"
+                    f"a timer of the key {each.key!r} was dropped for {each.error}", hint="drop the letter"
                 )
             if inspect.isawaitable(result := self.operator.run(txn, each)):
                 await result
@@ -186,7 +185,8 @@ class View:
     async def _apply(self, source: int, stretch: Stretch, txn: Transaction) -> None:
         """Apply consecutive events of one partition."""
         operator, tables, events = self.operator, self.tables, stretch.events
-        partition = f"{operator.sources[source].topic.name}/{stretch.partition}"
+        topic = operator.sources[source].topic
+        partition = f"{topic.name}/{stretch.partition}"
         live = await self._take_turn(txn, partition, events)
         watermark = await txn.get(tables.watermarks, self.own(), 0.0) if operator.window else 0.0
         inputs, parts = self._plan(source, stretch, watermark, room_in(txn.draft.store))
@@ -209,10 +209,13 @@ class View:
         if operator.window is not None:
             for event, stored in zip(inputs, events, strict=True):
                 position = operator.window.seen(position, event.time, event.published)
-                if not parts and not operator.cells(event):
-                    name = timer(math.floor(event.time) + 1, f"/{stretch.partition}.{stored.offset:016}")
+                if not parts:
+                    name = timer_of_event(event.time, stretch.partition, stored.offset)
                     txn.put(tables.timers, self.own(name), Timer(event.key, operator.buffered(event)))
-        txn.put(tables.positions, self.own(partition), replace(position, offset=events[-1].offset + 1))
+                    for due in operator.closes(event.time):
+                        txn.put(tables.timers, self.own(timer(due, event.key)), Timer(event.key))
+        position = replace(position, offset=events[-1].offset + 1, retention_s=topic.retention_s)
+        txn.put(tables.positions, self.own(partition), position)
 
     async def _wait_for_room(self, partition: str, key: str, stretch: Stretch, event: Input) -> Exception:
         """Wait for the other inputs, or for the timers, to catch up with an event. Return what to raise."""
@@ -249,7 +252,7 @@ class View:
                     raise Shorter(len(inputs) or 1) from None
                 raise
             cells = operator.cells(event)
-            room -= CALL_KEYS * operator.reacts_at_once + (not cells)
+            room -= CALL_KEYS * operator.reacts_at_once + (not cells) * (1 + len(operator.closes(0)))
             for key, time in cells:
                 if one_by_one or key not in parts:
                     new = sorted({timer(due, key) for due in operator.timers(time)} - timers)
@@ -297,6 +300,8 @@ class View:
             raise InvalidArgument(f"a key of the view {self.name!r} must be a non-empty str, not {key!r:.60}")
         published = time_of(stored) if stored.record.headers else stored.time
         event = Input(source, key, published if at is None else timestamp(at(value)), published, value)
+        if at is None and self.operator.is_late(event, watermark) and not header(stored.record, ONLY):
+            event.time = event.published = stored.time  # Only its outbox was slow.
         if self.operator.is_late(event, watermark):
             raise LateEvent(
                 f"the event is {watermark - event.time:.1f} s behind the watermark; "

@@ -31,8 +31,10 @@ __all__ = [
 
 _MAX_S = 10 * 366 * 86400
 _MAX_EVENTS = 10_000
-_PUNCTUAL_S = 1.0
-"""An event is punctual if it is published within this time and `late_s` of its own."""
+_PUNCTUAL_S = 300.0
+"""An event is punctual if it is published within so many seconds of its time."""
+_AHEAD_S = 1.0
+"""An event is of the future if it is dated so many seconds, and `late_s`, after it was published."""
 
 
 class LateEvent(Exception):
@@ -55,7 +57,9 @@ class Position(msgspec.Struct, frozen=True):
     published: float = 0.0
     """When the last event was published."""
     punctual: tuple[float, float] = (0.0, 0.0)
-    """From when to when it has last had an unbroken series of events that were published at their time."""
+    """From when to when it has last had an unbroken series of events that were published on time."""
+    retention_s: float = 0.0
+    """What the version has declared for the topic."""
 
 
 class Activity(NamedTuple):
@@ -84,9 +88,11 @@ class Window:
         return type(self), *(getattr(self, each.name) for each in fields(self) if not each.kw_only)
 
     def seen(self, before: Position, time: float, published: float) -> Position:
-        """Return the position in a partition after an event. One from the future counts as one of now."""
+        """Return the position in a partition after an event. One of the future says nothing about time."""
+        if time > published + self.late_s + _AHEAD_S:
+            return before
         since, until = before.punctual
-        if abs(published - time) <= self.late_s + _PUNCTUAL_S:
+        if published - time <= _PUNCTUAL_S:
             since, until = since if published - until <= self.idle_s else published, published
         newest = max(before.newest, min(time, published))
         return Position(before.first, before.offset, newest, published, (since, until))
@@ -100,13 +106,11 @@ class Window:
         """
         active = [each.position for each in partitions if each.silent_s <= self.idle_s]
         if not active:
-            newest = max(each.position.newest for each in partitions)
+            newest = max(each.position.newest for each in partitions) or math.inf  # All were of the future.
             return newest + min(each.silent_s for each in partitions) - self.late_s
         overdue = min(each.published for each in active) - self.idle_s
-        series = (each.position.punctual for each in partitions)
-        real = [
-            min(until, overdue) - self.late_s - _PUNCTUAL_S for since, until in series if 0 < since <= overdue
-        ]
+        live = (each.position for each in partitions if 0 < each.position.punctual[0] <= overdue)
+        real = [each.newest - max(0, each.punctual[1] - overdue) for each in live]
         return max([min(each.newest for each in active), *real]) - self.late_s
 
 
@@ -176,7 +180,7 @@ class Sliding(Buffering):
 
 
 @dataclass(frozen=True)
-class SessionWindow(Buffering):
+class SessionWindow(Window):
     """A window for each burst of a key's events. It ends when there is none for `gap_s`."""
 
     gap_s: _Length
