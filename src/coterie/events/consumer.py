@@ -102,7 +102,7 @@ class Consumer:
 
 
 def _is_passing(error: BaseException) -> bool:
-    return is_outage(error) or type(error) is Conflict
+    return is_outage(error) or type(error) in {Conflict, Shorter}
 
 
 class _Worker(msgspec.Struct, eq=False):
@@ -442,14 +442,7 @@ class _Dispatcher:
         if await self._checkpoint.resolve(events, error):
             self._done(lanes)
             return
-        if len(events) > 1 and self._subscription.gives == "stretch" and not _is_passing(error):
-            shorter = (
-                error
-                if isinstance(error, Shorter)
-                else Shorter(len(events) // 2, is_usual=type(error) is TooLarge)
-            )
-            self._most, self._fits, rerun = shorter.events, 0 if shorter.is_usual else _STEADY, True
-        if rerun or isinstance(error, Shorter):
+        if rerun or self._shorten(len(events), error):
             self._release(lanes)
             return
         self.progress.begun.add(events[-1].offset)
@@ -474,6 +467,14 @@ class _Dispatcher:
             for each, count in lanes.items():
                 each.alone = count
             self._release(lanes)
+
+    def _shorten(self, events: int, error: BaseException) -> bool:
+        """Return whether a view gets fewer events instead. After an error it gets half, until one is left."""
+        if events > 1 and self._subscription.gives == "stretch" and not _is_passing(error):
+            error = Shorter(events // 2, is_usual=type(error) is TooLarge)
+        if isinstance(error, Shorter):
+            self._most, self._fits = error.events, 0 if error.is_usual else _STEADY
+        return isinstance(error, Shorter)
 
     async def _dissolve(self, lanes: Iterable[Lane]) -> None:
         """Let the events of a batch go their own ways, since it has changed nothing after all."""

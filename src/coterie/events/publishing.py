@@ -129,8 +129,10 @@ class Publisher:
         """Return which of so many queues or outboxes an event takes. Without a key, they take turns."""
         if self._external is not None:
             return self._external.partition_of(key)
+        if key:
+            return zlib.crc32(key.encode()) % lanes
         self._turn += 1
-        return (zlib.crc32(key.encode()) if key else self._turn) % lanes
+        return self._turn % lanes
 
     def publish(
         self, record: Record, id_: str = "", after_s: float = 0.0, known_as: object = None
@@ -200,20 +202,15 @@ class Publisher:
             await self._append_routed(lane, records, layout)
 
     async def _append_routed(self, lane: int, records: Sequence[Record], layout: Layout) -> None:
-        began, parts_by = self._clock.monotonic(), defaultdict[int, list[Record]](list)
-        if records and (
-            self._external or layout.partitions == layout.base == self._topic.declared_partitions
-        ):
-            await self.append(lane, records)
+        routed_at, parts = self.routing.read_at, defaultdict[int, list[Record]](list)
+        if self._external or layout.partitions == layout.base == self._topic.declared_partitions:
+            parts[lane] += records
         else:
             for each in records:
-                parts_by[layout.partition_of(each.key) if each.key else layout.place(lane)].append(each)
-            await _in_turn(self.append(*each) for each in parts_by.items())
-        if (
-            self._clock.monotonic() - began > APPEND_S
-            and not self._external
-            and any(each.key for each in records)
-        ):
+                parts[layout.partition_of(each.key) if each.key else layout.place(lane)].append(each)
+        await _in_turn(self.append(partition, part) for partition, part in parts.items() if part)
+        is_slow = self._clock.monotonic() - routed_at > APPEND_S
+        if is_slow and not self._external and any(each.key for each in records):
             await self._check_in_order(layout)
 
     async def _beside_the_outbox(
@@ -305,7 +302,7 @@ class Publisher:
         while (offset := await self.routing.split(partition)) is None:
             self.wake(partition % layout.base)
             await asyncio.sleep(_POLL_S)
-        return parent, min(offset, (await self.log.bounds(self.name, parent)).next)  # It may be a new one.
+        return parent, min(offset, (await self.log.bounds(self.name, parent)).next)  # It may be replaced.
 
     async def owed_keys(self, unit: str, partition: int) -> set[str]:
         """Return the keys of an added partition of which a group has yet to handle events in the parent.
@@ -338,14 +335,10 @@ class Publisher:
             return
 
         async def fix(partition: int) -> None:
-            key, offset = (
-                self._keys.cursor(unit, partition),
-                await start_of(self.log, self.name, partition, start),
-            )
+            cursor = Cursor(await start_of(self.log, self.name, partition, start))
+            put = Put(self._keys.cursor(unit, partition), encode(cursor))
             with suppress(Conflict):  # Another node was first.
-                await self._store.commit(
-                    Commit((Put(key, encode(Cursor(offset))),), (), (Check(key, ABSENT),))
-                )
+                await self._store.commit(Commit((put,), (), (Check(put.key, ABSENT),)))
 
         await asyncio.gather(*map(fix, range(1, self._topic.partitions)))
         await fix(0)  # It says that all are fixed.

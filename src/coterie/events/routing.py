@@ -80,7 +80,8 @@ class Routing:
     ) -> None:
         self.is_external: bool = is_external
         self._layout = Layout(topic.declared_partitions, topic.declared_partitions)
-        self._read_at = -math.inf
+        self.read_at: float = -math.inf
+        """When the last read of the layout began, by the monotonic clock."""
         self._store = runtime.ports.store
         self._monotonic = runtime.ports.clock.monotonic
         self._keys = Keys(runtime.app.name)
@@ -96,7 +97,7 @@ class Routing:
 
     async def current(self) -> Layout:
         """Return the layout by which to route now. It creates the topic, if that is new."""
-        if self._monotonic() - self._read_at > _COPY_S:
+        if self._monotonic() - self.read_at > _COPY_S:
             await unapplied(self._change(lambda layout: layout))
         return self.layout
 
@@ -139,10 +140,10 @@ class Routing:
                 await self._store.commit(
                     Commit((Put(key, encode(layout)),), (), (Check(key, version_of(entry)),))
                 )
-        if began >= self._read_at:
-            if not self.is_external and (layout != self._layout or self._read_at == -math.inf):
+        if began >= self.read_at:
+            if not self.is_external and (layout != self._layout or self.read_at == -math.inf):
                 self._topic.partitions = layout.partitions
-            self._layout, self._read_at = layout, began
+            self._layout, self.read_at = layout, began
 
     async def _found(self) -> Layout:
         """Return the layout of a topic that the Store does not know. The Log may know it."""

@@ -52,6 +52,7 @@ _MAX_TIMERS = 500
 _TIMEOUT_S = 10.0
 """How long the functions of the program may take for the timers of one commit."""
 _SAMPLE_S = 5.0
+"""For how long the end of a partition says whether the view has given up all that has come since."""
 _CALLS_S = 5.0
 """How often it looks for calls whose dead letters have been replayed."""
 
@@ -74,22 +75,25 @@ async def check_version(runtime: Runtime, view: View) -> None:
                 hint="raise every_s, or use a Sliding window",
             )
     live = (await tables.control.get(CONTROL, Control(view.version))).live
-    positions = (
-        [each async for each in tables.positions.scan(versioned(live))] if live != view.version else []
-    )
-    for item in positions:
-        topic, _, number = item.key.removeprefix(versioned(live)).rpartition("/")
-        for group in (each for each in view.subscriptions if each.topic.name == topic):
-            cursor, bounds, _ = await group.topic.binding().backlog(group.name, int(number))
-            needed = cursor.committed if cursor.has_run else item.value.first
-            if needed >= min(bounds.first, item.value.offset):
-                continue
+    for group in view.subscriptions if live != view.version else ():
+        if (retention_s := await _lacks_events(view, group, live)) is not None:
             lack = f"retention has deleted events of {group.topic!r} that version {live} has counted"
-            if not view.partial_rebuild and item.value.retention_s < view.operator.memory_s:
+            if not view.partial_rebuild and retention_s < view.operator.memory_s:
                 hint = "keep the version, or pass partial_rebuild=True to replace the results all the same"
                 raise InvalidConfiguration(f"{view!r} cannot be rebuilt: {lack}", hint=hint)
             _log.warning("%r is rebuilt although %s: its oldest results will be incomplete", view, lack)
-            return
+
+
+async def _lacks_events(view: View, group: Subscription[Any], live: int) -> float | None:
+    """If `group` cannot get all events that the live version has had, return that one's retention."""
+    prefix = versioned(live, f"{group.topic.name}/")
+    async for item in view.tables.positions.scan(prefix):
+        cursor, bounds, _ = await group.topic.binding().backlog(
+            group.name, int(item.key.removeprefix(prefix))
+        )
+        if (cursor.committed if cursor.has_run else item.value.first) < min(bounds.first, item.value.offset):
+            return item.value.retention_s
+    return None
 
 
 def _unit_prefix(view: View) -> str:

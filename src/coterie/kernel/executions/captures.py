@@ -74,10 +74,8 @@ class Captures:
         try:
             digest = self._digest(function, used, ())
             opaque = [each for each in used if each.outline is OPAQUE]
-            if (
-                opaque
-                and self._opaque.setdefault((getattr(function, "__code__", None), digest), opaque) != opaque
-            ):
+            call = getattr(function, "__code__", None), digest
+            if opaque and self._opaque.setdefault(call, opaque) != opaque:
                 raise InvalidArgument(
                     f"{function!r} has captured a {type(opaque[0].value).__name__} that cannot be told from "
                     "an earlier one, so another attempt could take one for the other",
