@@ -406,3 +406,24 @@ async def test_the_watermark_of_an_old_node_waits_for_added_partitions() -> None
             await asyncio.sleep(0.5)
         await asyncio.sleep(30)
         assert sum([item.value async for item in app.maps["counts"].scan()]) == 480
+
+
+@virtual
+async def test_an_event_that_leaves_the_result_as_it_is_prolongs_its_session() -> None:
+    app = App("visits")
+    visits = app.topic("visits", str, key=lambda name: name, partitions=1)
+    seen, closed = app.map("seen", bool), app.map("closed", bool)
+    app.view(
+        visits,
+        into=seen,
+        fold=lambda _seen, _visit: True,
+        initial=False,
+        window=SessionWindow(30),
+        then=lambda txn, key, value: txn.put(closed, key, value),
+    )
+    async with FaultyCluster(app):
+        for _ in range(5):
+            await visits.publish("ada")
+            await asyncio.sleep(20)
+        await asyncio.sleep(60)
+        assert len([each async for each in closed.scan()]) == 1

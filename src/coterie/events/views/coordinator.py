@@ -401,7 +401,7 @@ class Coordinator:
             if calls and name > fired and not live:
                 return False  # Nobody has made these calls, so a standby may yet have to.
             txn.delete(tables.timers, view.own(name))
-            if event is None or cell.result != before:
+            if event is None or cell.result:  # A session gets longer even if its result stays the same.
                 view.save(txn, key, cell)
             if live and cell.result != before:
                 view.show(txn, key, cell)
