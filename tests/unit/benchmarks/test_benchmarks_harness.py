@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 from benchmarks import __main__ as command
+from benchmarks import nexmark
 from benchmarks._harness import Goal, Sample, compare, percentile, take_turns
+from benchmarks._nexmark_events import QUERIES, generate
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -104,3 +106,12 @@ def test_the_harness_runs(tmp_path: Path) -> None:
     assert {"coterie", "coterie run"} <= {row["name"] for row in rows}
     assert all(row["median"] > 0 for row in rows if row["name"].startswith("coterie"))
     assert any(row["goals"] for row in rows)
+
+
+@pytest.mark.engines
+@pytest.mark.parametrize("query", QUERIES)
+def test_a_query_of_nexmark_has_the_results_of_a_plain_loop(query: int, tmp_path: Path) -> None:
+    events = generate(QUERIES[query].kinds, 1000)
+    expected = dict(QUERIES[query].results(events))
+    assert len(expected) > 1
+    assert nexmark.coterie(query, events, expected, tmp_path) > 0  # It raises if they differ.
