@@ -19,7 +19,7 @@ from ..kernel import Runtime, read_all
 from ..kernel.commits import erase
 from ..ports.log import Bounds, Record, Stored
 from ..ports.store import ABSENT, Check, Commit, Put
-from .events import ID, JOURNAL, OMITTED, ONLY, header, number_of
+from .events import ID, JOURNAL, OMITTED, ONLY, default_id, header, number_of
 from .keys import RELAY, Keys
 from .letters import CALL, FAILURE
 from .parked import BATCH, PARKED, REPLAY
@@ -50,9 +50,14 @@ class DeadLetter(msgspec.Struct, frozen=True):
         return int(self.id.partition(":")[0])
 
     @property
+    def offset(self) -> int:
+        """The offset that its event had."""
+        return int(self.id.partition(":")[2])
+
+    @property
     def is_follower(self) -> bool:
         """Whether another letter stands for its batch."""
-        return bool(self.journal) and int(self.id.partition(":")[2]) < int(self.journal)
+        return bool(self.journal) and self.offset < int(self.journal)
 
     @property
     def execution(self) -> tuple[str, int, str]:
@@ -100,7 +105,9 @@ class DeadLetters:
                 )
             return await self._resolve(letter, view.retried(record))
         own = record.headers[: max(at for at, (name, _) in enumerate(record.headers) if name == "topic")]
-        id_ = dict(own).get(ID) or f"{self._topic.name}/{letter.id.replace(':', '/')}"
+        id_ = dict(own).get(ID) or default_id(
+            self._topic.name, letter.partition, letter.offset, letter.stored
+        )
         headers = tuple(each for each in own if each[0] != ID)
         if letter.group == RELAY:  # The broker has refused it, so no group has had it.
             publisher = publisher.sender

@@ -130,6 +130,11 @@ def number_of(record: Record) -> int:
     return int(number) if number.isdecimal() else 0
 
 
+def default_id(topic: str, partition: int, offset: int, event: Stored) -> str:
+    """Return the id of an event that has none. Its time tells it from one of an earlier stream there."""
+    return f"{topic}/{partition}/{offset}/{round(time_of(event) * 1e6) // 1_000_000}"
+
+
 def event_of(value: E, topic: str, partition: int, stored: Stored, attempt: int = 1) -> Event[E]:
     """Return an event for its handler."""
     record = stored.record
@@ -139,7 +144,7 @@ def event_of(value: E, topic: str, partition: int, stored: Stored, attempt: int 
     return Event(
         value=value,
         key=record.key,
-        id=id_ or f"{topic}/{partition}/{stored.offset}",
+        id=id_ or default_id(topic, partition, stored.offset, stored),
         time=datetime.fromtimestamp(min(max(time_of(stored), 0), _LAST_TIME), UTC),
         partition=partition,
         offset=journal_of(stored),

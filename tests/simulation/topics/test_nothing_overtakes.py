@@ -171,6 +171,7 @@ async def replace_the_stream(*, running: bool, kept: int) -> None:
         await asyncio.sleep(30)
     assert {*values(events)} == {*range(30)}
     assert running or len(events) == 30
+    assert len({each.id for each in events}) == 30
 
 
 @pytest.mark.parametrize("running", [False, True])
