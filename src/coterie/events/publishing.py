@@ -220,10 +220,10 @@ class Publisher:
         stuck = set[str]()
         for outbox in {lane} if self._external else {self._lane_of(key, layout.base) for key in keys}:
             stuck |= await unapplied(self.outbox.stuck(outbox, keys))
-        parts = chunks(
-            (each for each in records if each.key in stuck), size_of, MAX_APPEND_BYTES, fitting(self._store)
-        )
-        await _in_turn(self._commit(part, None, PLAIN) for part in parts)
+        if diverted := [each for each in records if each.key in stuck]:
+            with self.operations.begin("divert", self._topic.name, diverted):
+                parts = chunks(diverted, size_of, MAX_APPEND_BYTES, fitting(self._store))
+                await _in_turn(self._commit(part, None, PLAIN) for part in parts)
         return [each for each in records if each.key not in stuck]
 
     async def _check_in_order(self, routed_by: Layout) -> None:

@@ -46,6 +46,7 @@ Kind: TypeAlias = Literal[
     "inherit",  # a handler's causal session begins with the contexts of its events; subject: the events
     "handle",  # a handler runs, until its transaction has committed if it has one; subject: the `Delivery`
     "message",  # an actor handles a call, a reminder or a timer, until it is saved; subject: the `Turn`
+    "divert",  # events go to the outbox after all, behind others of their keys; subject: the records
     "dead_letter",  # a group gives an event up; subject: the `Delivery`
 ]
 KINDS: frozenset[Kind] = frozenset(get_args(Kind))

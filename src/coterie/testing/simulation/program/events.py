@@ -64,6 +64,8 @@ class EventLedger(MemoryWatch):
         """What is in an outbox now, by its key in the Store."""
         self.ids: set[tuple[str, str]] = set()
         """The topics and ids of all events that have been in an outbox."""
+        self.diverted: dict[int, Record] = {}
+        """By `id`, the direct events that went to an outbox after all. They count as published there."""
         self._owners: dict[str, str] = {}
         self._markers: dict[str, tuple[str, Delivery]] = {}
 
@@ -127,7 +129,7 @@ class EventLedger(MemoryWatch):
 
 
 class _EventObserver(Observer):
-    kinds: frozenset[Kind] = frozenset({"publish", "handle", "transaction"})
+    kinds: frozenset[Kind] = frozenset({"publish", "divert", "handle", "transaction"})
 
     def __init__(self, host: str, ledger: EventLedger) -> None:
         self._host = host
@@ -143,6 +145,8 @@ class _EventObserver(Observer):
             )
             self._under_way[operation] = attempt = Handled(noted, subject.partition, noted.argument)
             ledger.attempts[name].append(attempt)
+        elif operation.kind == "divert":
+            ledger.diverted.update({id(record): record for record in subject})
         elif operation.kind == "publish":
             noted = ledger.notebook.begin(self._host, "publish", name)
             self._under_way[operation] = published = Published(noted, subject.records, "direct")

@@ -145,7 +145,7 @@ def _publishes(ledger: EventLedger, topic: str) -> tuple[dict[Hashable, _Event],
         for record in records:
             # Direct events may be equal, but the stand-in engine keeps the very objects. The others have ids.
             identity = id(record) if route == "direct" else _content(record)
-            if identity not in events:
+            if identity not in events and id(record) not in ledger.diverted:
                 stream = f"{record.key} ({route})" if record.key and route != "delayed" else ""
                 events[identity] = _Event(stream, f"#{len(events) + 1} {text_of(record.value)}")
                 labels[stream].append(events[identity].label)
