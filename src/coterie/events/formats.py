@@ -106,7 +106,9 @@ class Json(Format):
 
     def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as JSON."""
-        return codec.encode_json(written_out(event)), {_CONTENT_TYPE: self.content_type}
+        encoded = codec.encode_json(written_out(event))
+        codec.screen.json(encoded)  # As its readers will.
+        return encoded, {_CONTENT_TYPE: self.content_type}
 
     def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
         """Return the event."""

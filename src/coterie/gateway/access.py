@@ -112,7 +112,7 @@ class Access:
 
     def _answers_preflight(self, exchange: Exchange) -> bool:
         """Check the host, add the CORS headers, and return whether they are all that was asked for."""
-        if self._hosts is not None:
+        if self._hosts is not None and exchange.path != "/healthz":  # A probe uses the address of the pod.
             self._check_host(exchange.headers)
         if not self._origins:
             return False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections import Counter
 from collections.abc import Awaitable, Sequence
 from contextlib import nullcontext, suppress
 from functools import cached_property
@@ -85,6 +86,7 @@ class TopicStreams:
                     hint="publish what browsers need to a smaller topic",
                 )
         self.open: set[RequestGuard] = set()
+        self._of_tenant: Counter[str] = Counter()
         self._backend = backend
         self._config = config
         self._access = access
@@ -187,15 +189,21 @@ class TopicStreams:
             raise Unavailable("the node is shutting down", hint="ask another node")
         if len(self.open) >= (limit := self._config.max_topic_streams):
             raise Overloaded(f"{limit} clients follow topics, which is the limit", hint="try again later")
+        if wanted.tenant and self._of_tenant[wanted.tenant] >= limit - len(self.open):
+            raise Overloaded(
+                "this tenant has as many followers as the node has places left", hint="try again later"
+            )
         guard.called(wanted.seconds + self._config.stall_timeout_s, watch_now=True)
         self._access.watch_revocation(exchange, guard)
         self.open.add(guard)
+        self._of_tenant[wanted.tenant] += 1
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(wanted.seconds):
                     await self._follow(wanted, exchange)
         finally:
             self.open.discard(guard)
+            self._of_tenant -= Counter([wanted.tenant])
         guard.answered()
         await self._unless_stalled(exchange.end_stream())
 

@@ -27,7 +27,7 @@ class Quota(msgspec.Struct, frozen=True, kw_only=True):
     in_flight: Annotated[int, Range(0)] = 0
     """Calls and streams that one node answers at once."""
     stored_bytes: Annotated[int, Range(0)] = 0
-    """Keys and values in all per-tenant maps, and the states and reminders of per-tenant actors."""
+    """Keys and values in all that is per tenant: maps, actors with their reminders, and schedules."""
 
     def __post_init__(self) -> None:
         check_fields(self)

@@ -15,14 +15,16 @@ from typing import Any, cast
 
 import msgspec
 
+from ..calls.services import ServiceBlock
 from ..calls.services.contracts import VERSION, Export, Gatekeeper, Provider, Route
 from ..calls.services.declarations import ServiceDeclarations
 from ..calls.services.outcomes import withheld
-from ..errors import InvalidConfiguration, NotFound, Outcome, PermissionDenied, RemoteError
+from ..errors import InvalidArgument, InvalidConfiguration, NotFound, Outcome, PermissionDenied, RemoteError
 from ..kernel import Block, Channels, Runtime
 from ..kernel.membership import Endpoint, MemberDirectory
 from ..kernel.membership.membership import Membership
 from ..kernel.telemetry.baggage import checked_baggage
+from ..ports.codec import UNREADABLE
 from ..ports.context import Metadata, Principal
 from ..ports.wire import Channel, Failure, Handlers, Request
 from .permissions import Permissions
@@ -111,6 +113,7 @@ class _Guard:
         self._exports = runtime.app.declared(Export)
         self._permissions: Permissions = runtime.bindings.get(Permissions) or Permissions(runtime.app)
         self._inner = inner
+        self._services = runtime.block(ServiceBlock)
         self._tracer = runtime.operations.tracer
 
     def handlers(self) -> Handlers:
@@ -176,6 +179,11 @@ class _Guard:
                 f"{provider} exports {export.name} {' and '.join(export.versions)}, not {version}"
             )
         self._permissions.check(who, "call", method)
+        if (dispatcher := self._services.dispatcher) is not None and (spec := dispatcher.method(method)):
+            try:
+                spec.arguments_json.screen.msgpack(request.body)
+            except UNREADABLE as error:
+                raise InvalidArgument(f"{self._app} refuses the arguments: {error}") from None
         metadata = request.metadata or Metadata()
         if self._tracer is not None:
             metadata = self._tracer.admit(metadata, "other apps")

@@ -29,6 +29,7 @@ from ..state.merged.block import ReplicationBlock
 from ..state.strong import StrongMap
 from ..state.strong.binding import MapBinding
 from ..work.actors.spec import ActorSpec
+from ..work.schedules.stored import Schedules
 
 __all__ = ["TenantBlock"]
 
@@ -146,7 +147,7 @@ class TenantBlock(Block):
         self._measuring.discard(tenant)
 
     def _prefixes(self, tenant: str) -> Iterator[str]:
-        """Yield where the Store keeps a tenant's entries of strong maps, states of actors, and reminders."""
+        """Yield where the Store keeps a tenant's entries of strong maps, actors, reminders and schedules."""
         runtime = self.runtime
         for declared in runtime.app.declared(StrongMap).values():
             if declared.per_tenant:
@@ -154,6 +155,9 @@ class TenantBlock(Block):
         for spec in runtime.app.declared(ActorSpec).values():
             if spec.per_tenant:
                 yield from spec.keys.reminders_of(tenant)
+        for schedules in runtime.app.declared(Schedules).values():
+            if schedules.workflow.per_tenant:
+                yield schedules.prefix_for(runtime.app.name, tenant)
 
     def _of(self, tenant: str) -> _Usage:
         if tenant not in self._usage:

@@ -13,14 +13,16 @@ import asyncpg
 import msgspec
 import pytest
 from redis.asyncio import Redis
+from virtual import until
 
-from coterie import App
+from coterie import Actor, App
 from coterie.engines.etcd.fences import Fences
 from coterie.engines.etcd.watch import EtcdWatch
 from coterie.engines.nats.config import NatsConfig
 from coterie.engines.nats.jetstream import JetStream
 from coterie.engines.redis.follower import Follower
 from coterie.errors import CoterieError, Fenced, LeaseLost, Unavailable
+from coterie.kernel.membership import MembershipBlock
 from coterie.node import Node, NodeConfig, open_engine
 from coterie.ports import Engine, Store
 from coterie.ports.store import Check, Commit, Fence, Put
@@ -298,4 +300,36 @@ async def test_watches_configurations_and_schedules_go_back_with_the_server(
             await tick_twice()
         finally:
             showing.cancel()
+            await node.close()
+
+
+@pytest.mark.servers("redis")
+async def test_the_actors_of_a_running_node_answer_again_after_a_restore(tmp_path: Path) -> None:
+    app = App("shop")
+    prices = app.map("prices", int)
+
+    @app.actor
+    class Cart(Actor[int]):
+        async def size(self) -> int:
+            return self.state
+
+    async with lab.start("redis") as cluster:
+        config = NodeConfig(engine=cluster.engine_url, listen="127.0.0.1:0", http="off")
+        await asyncio.create_task((node := Node(app, config)).start())
+        await node.close()
+        await cluster.stop(0)
+        shutil.copytree(cluster.members[0].data, tmp_path / "copy")
+        await cluster.restart(0)
+        await (node := Node(app, config)).start()
+        try:
+            for price in range(300):  # The claims of the node get versions that the copy is far from.
+                await prices.put("tea", price)
+            size = app.client(Cart).for_key("ada").size
+            await again(size)
+            membership = node.runtime.block(MembershipBlock).membership
+            lease = membership.lease
+            await put_back(cluster, tmp_path / "copy")
+            await until(lambda: membership.lease not in {None, lease})
+            await again(size)
+        finally:
             await node.close()

@@ -95,3 +95,20 @@ async def test_reminders_take_room_until_they_are_cancelled() -> None:
         with suppress(TooLarge):  # It makes the node measure again.
             await diaries.for_key("0").note("x" * 1000)
         assert await fill() >= 7
+
+
+@app.workflow(per_tenant=True)
+async def report(text: str) -> None: ...
+
+
+reports = app.schedules(report)
+
+
+@on_cluster(app)
+async def test_schedules_count_as_stored_bytes() -> None:
+    with as_tenant("greedy"):
+        for number in range(20):
+            with suppress(TooLarge, RateLimited):
+                await reports.add(str(number), "x" * 4000, every_s=86400)
+            await asyncio.sleep(20)
+        assert len(await reports.list()) in {2, 3}  # The limit is soft.

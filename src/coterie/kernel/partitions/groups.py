@@ -270,7 +270,7 @@ class Groups:
                         taking.append(
                             self._take_one(unit, partition, Check(key, version if holder else ABSENT))
                         )
-                    elif mine is not None and holder != me and version > mine.version:
+                    elif mine is not None and self._is_lost(mine, holder, version):
                         self._lose(mine)
                     elif mine is not None and member != me and not mine.leaving:
                         mine.leaving = True
@@ -282,6 +282,11 @@ class Groups:
                 if error is not None:
                     raise error
             await wait_at_most(self._to_take, _POLL_S)
+
+    def _is_lost(self, mine: Ownership, holder: str, version: int) -> bool:
+        """Return whether a claim has ended. Versions do not show that after the Store was restored."""
+        is_replaced = holder != self.runtime.id and version > mine.version
+        return is_replaced or self._membership.membership.lease not in {None, mine.lease}
 
     async def _take_one(self, unit: Unit, partition: int, check: Check) -> None:
         key, lease = check.key, self._membership.membership.lease

@@ -39,17 +39,18 @@ def written_out(value: Any, may_be_plain: bool = True) -> Any:
     if cls in PLAIN:
         return value
     if (found := _twin(cls)) is not None:
-        twin, names, nested = found
+        twin, names, nested, never_none = found
         if not nested and getattr(value, "__dict__", {}).keys() >= names:
             return value
         held = [getattr(value, name, msgspec.UNSET) for name in twin.__struct_fields__]
         for at in nested:
             held[at] = written_out(held[at])
+        for at in never_none:  # With `note: str = None`, a reader would refuse the default.
+            held[at] = msgspec.UNSET if held[at] is None else held[at]
         return twin(*held)
     if isinstance(value, dict):
-        with suppress(
-            TypeError, ValueError, msgspec.DecodeError
-        ):  # This is much quicker than looking inside.
+        # This is much quicker than looking inside.
+        with suppress(OverflowError, TypeError, ValueError, msgspec.DecodeError):
             if may_be_plain and msgspec.msgpack.decode(msgspec.msgpack.encode(value)) == value:
                 return value
         return dict(zip(_each(value, False), _each(value.values(), False), strict=True))
@@ -62,8 +63,11 @@ def _each(values: Any, may_be_plain: bool) -> tuple[Any, ...]:
 
 
 @lru_cache(maxsize=1024)
-def _twin(cls: type) -> tuple[type[msgspec.Struct], set[str], list[int]] | None:
-    """Return a Struct without defaults that is encoded as `cls` is, its fields, and which may omit any."""
+def _twin(cls: type) -> tuple[type[msgspec.Struct], set[str], list[int], list[int]] | None:
+    """Return a Struct without defaults that is encoded as `cls` is, and its fields.
+
+    Then come the places of those that may omit any, and of those whose default None is not of their type.
+    """
     form: dict[str, Any] = {}
     if issubclass(cls, msgspec.Struct):
         names = list(cls.__struct_fields__)
@@ -73,6 +77,15 @@ def _twin(cls: type) -> tuple[type[msgspec.Struct], set[str], list[int]] | None:
         names = [field.name for field in dataclasses.fields(cls)]
     else:
         return None
-    types = {field.name: field.type for field in fields_of(described(cls))}
+    fields = {field.name: field for field in fields_of(described(cls))}
     twin = msgspec.defstruct(cls.__name__, names, eq=False, **form)  # Without `eq`, it can be a key.
-    return twin, set(names), [at for at, name in enumerate(names) if may_omit(types.get(name))]
+    nested = [at for at, name in enumerate(names) if name not in fields or may_omit(fields[name].type)]
+    never_none = [at for at, name in enumerate(names) if name in fields and _has_wrong_none(fields[name])]
+    return twin, set(names), nested, [] if form.get("array_like") else never_none
+
+
+def _has_wrong_none(field: inspect.Field) -> bool:
+    choices = getattr(field.type, "types", [field.type])
+    return field.default is None and not any(
+        isinstance(each, inspect.NoneType | inspect.AnyType) for each in choices
+    )

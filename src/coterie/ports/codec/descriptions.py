@@ -12,6 +12,8 @@ from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 from msgspec import Meta, inspect
 
+from ..annotations import with_types
+
 __all__ = [
     "LISTS",
     "Portable",
@@ -196,7 +198,8 @@ def hashed_types(tp: Any) -> list[Any]:
             if is_model(each):
                 pending += [field.annotation for field in each.model_fields.values()]
             elif isinstance(cls := get_origin(each) or each, type):
-                pending += _field_types(cls)
+                types = dict(zip(getattr(cls, "__parameters__", ()), get_args(each), strict=False))
+                pending += [with_types(field, types) for field in _field_types(cls)]
                 if issubclass(cls, Set | Mapping):
                     found += [member for member in get_args(each)[:1] if member not in found]
     return found

@@ -7,11 +7,12 @@ of numbers, UUIDs and tuples are no secret: a set of n members with one hash tak
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property
 from typing import Any
+from uuid import UUID
 
 import msgspec
 
@@ -31,10 +32,11 @@ _untyped_json = msgspec.json.Decoder(float_hook=str).decode  # A `Decimal` needs
 
 
 class Screen:
-    """Checks data before it is decoded as the type `tp`. Raises what msgspec's decoders raise."""
+    """Checks data before it is decoded as the type `tp`, with `hook`. Raises what decoders raise."""
 
-    def __init__(self, tp: object) -> None:
+    def __init__(self, tp: object, hook: Callable[[Any, Any], Any]) -> None:
         self._type = tp
+        self._hook = hook
 
     @cached_property
     def _hashed(self) -> list[Any]:
@@ -54,8 +56,23 @@ class Screen:
     def _check(self, value: object) -> None:
         large = [each for each in _containers(value, _MAX_DEPTH) if len(each) > _MAX_SAME_HASH]
         for members in reversed(large):  # The innermost first, since those of a set may be sets.
-            if any(_collide(members, each) for each in self._hashed):
+            if any(self._collide(members, each) for each in self._hashed):
                 raise msgspec.DecodeError(f"more than {_MAX_SAME_HASH} members or keys have the same hash")
+
+    def _collide(self, members: _Container, tp: Any) -> bool:
+        """Return whether too many different `members` would have the same hash as values of `tp`."""
+        by_hash = defaultdict[int, list[object]](list)
+        for each in members:
+            with suppress(TypeError, ValueError, msgspec.ValidationError):
+                is_uuid = tp is UUID and isinstance(each, str)  # A model reads more forms than msgspec.
+                value = (
+                    UUID(str(each))
+                    if is_uuid
+                    else msgspec.convert(each, tp, strict=False, dec_hook=self._hook)
+                )
+                by_hash[hash(value)].append(each)
+        crowded = (each for each in by_hash.values() if len(each) > _MAX_SAME_HASH)
+        return any(len({*map(repr, each)}) > _MAX_SAME_HASH for each in crowded)
 
 
 def shallow(encode: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
@@ -88,12 +105,3 @@ def _containers(value: object, max_depth: int) -> list[_Container]:
         found += inner
         level = [part for each in inner for part in (each.values() if isinstance(each, dict) else each)]
     raise msgspec.DecodeError(f"it is nested too deeply; the limit is {max_depth} levels")
-
-
-def _collide(members: _Container, tp: Any) -> bool:
-    """Return whether too many different `members` would have the same hash as values of `tp`."""
-    hashes = Counter[int]()
-    for each in {repr(each): each for each in members}.values():
-        with suppress(msgspec.ValidationError, TypeError):
-            hashes[hash(msgspec.convert(each, tp, strict=False))] += 1
-    return max(hashes.values(), default=0) > _MAX_SAME_HASH

@@ -135,7 +135,7 @@ class Codec(Generic[T]):
         if nests_freely(self.info):
             self.encode = shallow(self.encode)
         self.read = msgspec.msgpack.Decoder(tp, dec_hook=received_hook).decode
-        self.screen: Screen = Screen(tp)
+        self.screen: Screen = Screen(tp, received_hook)
         """For data from outside the app. `decode_json` uses it by itself."""
         self._from_json = msgspec.json.Decoder(tp, dec_hook=decode_hook).decode
 

@@ -288,6 +288,8 @@ class IndexRecords(IndexKeys):
             marked = self._marked(page)
             lacking = [key for key in lacking if wanted[key].key not in marked]
         for key in lacking:  # It may have been indexed or written meanwhile.
+            if all(put.key != key for put in await self.records_of(wanted[key])):
+                continue  # The entry lacks a field whose default is new at each read.
             if await self._store.get(key) is None and await self._store.get(wanted[key].key) == wanted[key]:
                 return wanted[key].key
         return ""

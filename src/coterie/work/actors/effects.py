@@ -83,7 +83,9 @@ class Effects:
         id_ = derived_id(self._id, key)
         reminder = Reminder(id_, actor.path, target, actor.seal(body), due, every_s, seen=save_session())
         value = encode(reminder)
-        if self._spec.per_tenant and (budgets := actor.resources.runtime.bindings.get(Budgets)) is not None:
+        budgets = actor.resources.runtime.bindings.get(Budgets) if self._spec.per_tenant else None
+        # A reminder that renews itself takes no more room, and must not end when its tenant has none.
+        if budgets is not None and not (self.check and self.check.key == key):
             budgets.charge(self._spec.split(actor.path)[0], len(key) + len(value))
         self.writes[key], self._new[key] = value, reminder
 

@@ -35,6 +35,7 @@ from ...kernel.names import quoted, unquoted
 from ...kernel.reading import pages
 from ...kernel.rules import acting_as
 from ...kernel.table import Table
+from ...kernel.tenancy import Budgets, tenant_of
 from ...ports.background import Background
 from ...ports.codec import ENCODER, record_decoder
 from ...ports.codec.encryption import key_id
@@ -111,7 +112,7 @@ class StoredJob(Job):
             return await super().run(tick)
 
     def prefix(self, here: Coordination) -> str:
-        return f"{_prefix_of(self._workflow, here)}{quoted(self._path)}/"
+        return f"{_prefix_of(self._workflow, here.app)}{quoted(self._path)}/"
 
     def first_record(self, now: float) -> ScheduleRecord:
         raise NotFound(f"the schedule {self.name!r} was removed")
@@ -263,6 +264,8 @@ class Schedules(Generic[*Ts]):
                     hint="remove some, or let one schedule serve many. Or raise app.schedules(..., limit=): "
                     "each takes some kilobytes of memory on every node",
                 )
+            if self.workflow.per_tenant and (budgets := current().bindings.get(Budgets)) is not None:
+                budgets.charge(tenant_of(path), len(put.puts[0].key) + len(put.puts[0].value))
             with suppress(Conflict):
                 await send_with(step, joined(put, await self._count(path, 1)))
                 return
@@ -290,8 +293,12 @@ class Schedules(Generic[*Ts]):
             )
         return self.workflow.id_prefix() + id_
 
+    def prefix_for(self, app: str, tenant: str) -> str:
+        """Return where the Store keeps a tenant's schedules of a workflow that is per tenant."""
+        return _prefix_of(self.workflow, app) + quoted(f"{quoted(tenant)}/")
+
     def _table(self) -> Table[ScheduleRecord]:
-        return Table(bound().store, _prefix_of(self.workflow, bound()), ScheduleRecord, "a schedule")
+        return Table(bound().store, _prefix_of(self.workflow, bound().app), ScheduleRecord, "a schedule")
 
 
 class _Running(NamedTuple):
@@ -307,7 +314,7 @@ class StoredRunners:
     def __init__(self, workflow: Workflow[..., Any], here: Coordination, clock: ClusterClock) -> None:
         self._workflow = workflow
         self._here = here
-        self._prefix = _prefix_of(workflow, here)
+        self._prefix = _prefix_of(workflow, here.app)
         turn = asyncio.Semaphore(_AT_ONCE)
         self._runner = partial(JobRunner, here=here, clock=clock, longest_sleep_s=_MAX_SLEEP_S, turn=turn)
         self._running: dict[str, _Running] = {}
@@ -376,8 +383,8 @@ def _essence(job: StoredJob) -> tuple[object, ...]:
     return job.schedule, job.policy, job.arguments, job.owner and job.owner.identity
 
 
-def _prefix_of(workflow: Workflow[..., Any], here: Coordination) -> str:
-    return f"{here.app}/schedules/{quoted(workflow.base)}/"
+def _prefix_of(workflow: Workflow[..., Any], app: str) -> str:
+    return f"{app}/schedules/{quoted(workflow.base)}/"
 
 
 def _record_key(path: str) -> str:

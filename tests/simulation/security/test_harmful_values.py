@@ -1,0 +1,111 @@
+"""Values that are of their type and still do harm are refused; harmless ones that look odd are not."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import sys
+from contextlib import suppress
+from dataclasses import dataclass, field, make_dataclass
+from typing import Any, Generic, TypeVar
+from uuid import UUID
+
+import msgspec
+import pydantic
+import pytest
+from virtual import deploy, virtual
+
+from coterie import Actor, App, CoterieError, InvalidArgument, Quota, as_tenant
+from coterie.events import Json
+from coterie.ports.codec import codec_for
+from coterie.testing import Cluster
+
+T = TypeVar("T")
+COLLIDING = [str(UUID(int=1 + number * sys.hash_info.modulus)) for number in range(100)]
+
+
+@dataclass
+class Selection(Generic[T]):
+    ids: set[T]
+
+
+class Folder(pydantic.BaseModel):
+    ids: set[UUID]
+
+
+class Reference(pydantic.BaseModel, frozen=True):
+    id: UUID
+
+
+@pytest.mark.parametrize(
+    ("tp", "value"),
+    [
+        (Selection[UUID], {"ids": COLLIDING}),
+        (Folder, {"ids": [f"urn:uuid:{each}" for each in COLLIDING]}),
+        (set[Reference], [{"id": each} for each in COLLIDING]),
+    ],
+    ids=["generic", "another form", "models"],
+)
+def test_colliding_hashes_are_found_in_any_type(tp: Any, value: object) -> None:
+    with pytest.raises(InvalidArgument, match="have the same hash"):
+        codec_for(tp).decode_json(msgspec.json.encode(value))
+
+
+@virtual
+async def test_an_event_in_json_is_refused_only_if_no_reader_would_take_it() -> None:
+    app = App("json")
+    topic = app.topic("events", dict[str, Any], partitions=1, format=Json())
+    async with Cluster(app, nodes=1):
+        await topic.publish({"wei": 10**20})
+        with pytest.raises(InvalidArgument, match="nested too deeply"):
+            await topic.publish(msgspec.json.decode('{"a":' * 101 + "1" + "}" * 101))
+
+
+@dataclass
+class Loose:
+    sku: str
+    note: str = None  # type: ignore[assignment] # as programs without a type checker have it
+
+
+def test_a_default_that_is_not_of_its_type_is_not_written_out() -> None:
+    codec = codec_for(Loose)
+    assert codec.decode(codec.encode(codec.decode_json(b'{"sku": "tea"}'))).sku == "tea"
+
+
+@virtual
+async def test_a_default_that_is_new_at_each_read_stops_no_index() -> None:
+    old, new = App("users"), App("users")
+    before = make_dataclass("User", [("name", str)])
+    after = make_dataclass(
+        "User", [("name", str), ("id", int, field(default_factory=itertools.count().__next__))]
+    )
+    old_users, users = old.map("users", before), new.map("users", after)
+    by_id = users.index("id", lambda user: int(vars(user)["id"]))
+    async with Cluster(old, nodes=1) as cluster:
+        await old_users.put("ada", before("ada"))
+        await deploy(cluster, new)
+        await asyncio.sleep(60)
+        await users.put("bob", after("bob", -1))
+        assert [item.key async for item in by_id.find(-1)] == ["bob"]
+
+
+@virtual
+async def test_a_reminder_renews_itself_although_its_tenant_is_full() -> None:
+    app, ticks = App("billing"), list[int]()
+    app.tenants(Quota(stored_bytes=2000))
+    files = app.map("files", str, per_tenant=True)
+
+    @app.actor(per_tenant=True)
+    class Billing(Actor[None]):
+        async def bill(self) -> None:
+            ticks.append(1)
+            self.remind(self.bill, after_s=10)
+
+    async with Cluster(app, nodes=1):
+        with as_tenant("ada"):
+            await app.client(Billing).for_key("it").bill()
+            for number in range(200):
+                with suppress(CoterieError):
+                    await files.put(str(number), "x")
+                await asyncio.sleep(1)
+    assert len(ticks) >= 20
