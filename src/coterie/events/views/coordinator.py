@@ -324,7 +324,7 @@ class Coordinator:
         """Return the watermark, or any time before `due` if it has not reached that."""
         now, partitions = self._clock.monotonic(), {}
         positions = await self._positions(self._view.version)
-        paused = await self._paused(positions)
+        paused = await self._paused(positions, window.idle_s)
         for name, position in positions.items():
             if name not in self._moved or self._moved[name][0].published != position.published:
                 self._moved[name] = position, now
@@ -339,16 +339,17 @@ class Coordinator:
         real_time = await self._runtime.bindings[ClusterClock].now()
         return min(window.watermark(partitions.values()), real_time - window.late_s)
 
-    async def _paused(self, positions: Mapping[str, Position]) -> set[str]:
-        """Return the partitions in which a standby waits for the live version, while it rebuilds others."""
+    async def _paused(self, positions: Mapping[str, Position], idle_s: float) -> set[str]:
+        """Return the partitions that were idle at the time that a standby has got to in the others.
+
+        It cannot apply their newer events before the live version has, so they must not count as stalled.
+        """
         if (live := (await self._tables.control.get(CONTROL, Control(0))).live) == self._view.version:
             return set()
-        paused = {
-            name
-            for name, each in (await self._positions(live)).items()
-            if each.offset <= positions.get(name, each).offset
-        }
-        return set() if paused >= positions.keys() else paused
+        limits = await self._positions(live)
+        behind = {name for name, each in positions.items() if each.offset < limits.get(name, each).offset}
+        reached = min((positions[name].published for name in behind), default=0.0)
+        return {name for name in positions.keys() - behind if positions[name].published + idle_s < reached}
 
     async def _waits_for_parent(self, name: str, positions: Mapping[str, Position]) -> bool:
         """Return whether a partition was added, and its parent has yet to get to the split."""
