@@ -42,7 +42,7 @@ OMITTED = "coterie-omitted"
 SEEN = "coterie-seen"
 """The header with the causal context of the publisher."""
 TIME = "coterie-time"
-"""The header that says when an event was published, if it has come through the outbox."""
+"""The header that says when an event was published, if that was long before it reached the Log."""
 RESERVED = frozenset({JOURNAL, NUMBER, ONLY})
 """The headers that steer consumers. A program's own headers with these names are `escaped`."""
 PARTITION = "coterie-partition"

@@ -20,7 +20,7 @@ from ..ports.store import Put
 from .events import ID, encode, read_outgoing, with_header
 from .keys import RELAY, Keys
 
-__all__ = ["Outbox"]
+__all__ = ["Outbox", "staged_at"]
 
 _RELAY = Question[int, None]("relay")
 _MAX_EVENTS = 10_000
@@ -34,6 +34,11 @@ _PAGE = 250
 _WAKE_S = 1.0
 _PAUSES_S = [0.001 * 2**n for n in range(9)]
 _MAX_DELAY_S = 10 * 366 * 86400.0
+
+
+def staged_at(key: str) -> float:
+    """Return when the event under a key of an outbox was published, by the clock of its publisher."""
+    return float(key.split("/")[-2])
 
 
 class Outbox:

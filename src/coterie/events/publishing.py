@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from ..errors import Conflict, CoterieError, InvalidConfiguration, LeaseLost, Outcome, Unavailable
 from ..kernel import Operations, Retention, Runtime
-from ..kernel.clock import ClusterClock
 from ..kernel.commits import EXECUTION_KEYS, fitting
 from ..kernel.executions import PLAIN, Step, begin_step
 from ..kernel.telemetry import Meter
@@ -29,7 +28,7 @@ from ..ports.usage import Usage
 from ..state.strong.fencing import commit_fenced, unapplied
 from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
 from .definition import TopicDefinition
-from .events import PARTITION, TIME, encode, header, with_header
+from .events import PARTITION, encode, with_header
 from .external import ExternalLog
 from .keys import Keys
 from .outbox import Outbox
@@ -90,7 +89,6 @@ class Publisher:
         self.operations: Operations = runtime.operations
         self.meter: Meter = Meter("topic")
         self._clock = runtime.ports.clock
-        self._cluster_clock = runtime.bindings[ClusterClock]
         self._topic = topic
         self._keys = keys
         self._store: Store = runtime.ports.store
@@ -260,8 +258,6 @@ class Publisher:
         # With room for the headers that it will get.
         validate_records((with_header(event, id_, " " * 128),), self.log.guarantees)
         base = (await self.routing.with_outbox()).base
-        if self._external is None and not header(event, TIME):  # It may wait there for long.
-            event = with_header(event, TIME, str(round((due or await self._cluster_clock.now()) * 1e6)))
         if partition is not None and self._external is None:
             event = with_header(event, PARTITION, str(partition))
         outbox = self._lane_of(event.key, base) if partition is None else partition % base

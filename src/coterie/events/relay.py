@@ -33,11 +33,11 @@ from ..ports.codec import record_decoder
 from ..ports.log import Record, Stored
 from ..ports.store import Commit, Entry, Put
 from .appending import MAX_APPEND_BYTES, chunks
-from .events import NUMBER, PARTITION, encode, header, number_of, read_outgoing, time_of, with_header
+from .events import NUMBER, PARTITION, TIME, encode, header, number_of, read_outgoing, time_of, with_header
 from .keys import RELAY, SENDING, Keys
 from .letters import letter_of
 from .log_clock import LogClock
-from .outbox import Outbox
+from .outbox import Outbox, staged_at
 from .publishing import Publisher
 from .retention import trim
 from .routing import APPEND_S, Layout
@@ -112,16 +112,20 @@ class Relay:
         await self._publisher.routing.current()
         entry = await self._store.get(self._relay)
         plan = _Plan() if entry is None else _read_plan(entry.value)
+        away_since = plan.first / 1e6  # No number is below the time at which it was given.
         if plan.keys:  # The last relay may have died before it had appended them.
             found = await asyncio.gather(*map(self._store.get, plan.keys))
             await self._append(plan, [each for each in found if each is not None])
             for deleting in in_parts(self._store, Commit((), plan.keys), reserve=1):
                 await self._owner.commit(deleting)  # The plan may come from an engine with larger commits.
             plan = _Plan(plan.next)
+        is_first = not self._publisher.routing.is_external
         while True:
             self._told.clear()
             waiting, (due, next_due) = await asyncio.gather(self._waiting(), self._later.due(self._most))
             layout = await self._publisher.routing.current()  # Not earlier: it must be as new as the events.
+            if is_first:
+                waiting, is_first = [self._dated(each, away_since) for each in waiting], False
             for part in chunks(waiting + due, lambda each: len(each.value), MAX_APPEND_BYTES, self._most):
                 plan = await self._next_plan(plan, part)
                 await self._append(plan, part)
@@ -134,6 +138,13 @@ class Relay:
                     await trim(self._runtime, self._topic, partition, self._log_clock)
             due_in_s = next_due - self._cluster_clock.time()
             await wait_at_most(self._told, min(_TRIM_S, max(0.0, due_in_s), self._trim_at - now))
+
+    def _dated(self, entry: Entry, away_since: float) -> Entry:
+        """Let an event that has waited for a relay keep its time, if that is credible."""
+        if header(record := read_outgoing(entry.value), TIME):
+            return entry
+        time = min(max(staged_at(entry.key), away_since), self._clock.time())
+        return replace(entry, value=encode(with_header(record, TIME, str(round(time * 1e6)))))
 
     async def _next_plan(self, appended: _Plan, entries: Sequence[Entry]) -> _Plan:
         """Number `entries`, and delete the events of the last plan from the outbox."""

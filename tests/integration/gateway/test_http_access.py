@@ -94,8 +94,9 @@ async def test_no_answer_allows_other_origins_to_read_it(client: httpx.AsyncClie
 async def test_trusted_hosts_replace_those_of_loopback(serve: Serve) -> None:
     server = await serve(trusted_hosts=("shop.example",))
     async with httpx.AsyncClient(base_url=f"http://{server.address}", verify=False) as client:
-        assert (await client.get("/healthz", headers={"host": "shop.example"})).status_code == 200
-        assert (await client.get("/healthz")).status_code == 403
+        assert (await client.get("/readyz", headers={"host": "shop.example"})).status_code == 200
+        assert (await client.get("/readyz")).status_code == 403
+        assert (await client.get("/healthz")).status_code == 200, "a probe knows only the address"
 
 
 async def test_a_port_in_use_is_told(server: HttpServer, backend: SampleBackend) -> None:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from ....errors import CoterieError, NotFound
 from ....events import Subscription
-from ....events.events import NUMBER
+from ....events.events import NUMBER, TIME
 from ....node import App
 from ....ports import Log
 from ....ports.log import Record
@@ -155,7 +155,7 @@ def _publishes(ledger: EventLedger, topic: str) -> tuple[dict[Hashable, _Event],
 
 
 def _content(record: Record) -> Hashable:
-    return record.key, record.value, tuple(each for each in record.headers if each[0] != NUMBER)
+    return record.key, record.value, tuple(each for each in record.headers if each[0] not in {NUMBER, TIME})
 
 
 def _places(handled: Handled) -> list[tuple[int, int]]:
