@@ -14,7 +14,7 @@ import pytest
 from over_http import http
 from virtual import FaultyCluster, virtual
 
-from coterie import App, CoterieError, Outcome, Overloaded, RateLimited, errors
+from coterie import App, CoterieError, Outcome, Overloaded, Quota, RateLimited, as_tenant, errors
 from coterie.gateway.problems import problem_of
 from coterie.testing import Cluster
 
@@ -197,3 +197,27 @@ async def test_a_client_is_not_asked_back_for_a_service_of_another_part_of_the_a
         await cluster.add()
         await asyncio.sleep(1)
         assert (await front.post("/Bank/charge")).status_code == 404
+
+
+@virtual
+async def test_an_endpoint_passes_the_refusal_of_a_quota_on_unless_an_earlier_call_got_through() -> None:
+    app = App("drive")
+    app.tenants(Quota(calls_per_s=0.001, burst=3))
+
+    @app.service
+    class Drive:
+        async def search(self) -> None: ...
+
+    async def twice(_scope: Any, _receive: Any, send: Any) -> None:
+        with as_tenant("acme"):
+            await app.client(Drive).search()
+            await app.client(Drive).search()
+        await send({"type": "http.response.start", "status": 200, "headers": []})
+        await send({"type": "http.response.body", "body": b""})
+
+    transport = httpx.ASGITransport(app.asgi().middleware(twice))
+    async with (
+        Cluster(app, nodes=1),
+        httpx.AsyncClient(transport=transport, base_url="http://localhost") as web,
+    ):
+        assert [(await web.get("/")).status_code for _ in range(3)] == [200, 502, 429]
