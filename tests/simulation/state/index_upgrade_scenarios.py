@@ -13,6 +13,7 @@ from strong_map_scenarios import Program, Universe, row, runtime
 
 from coterie import AlreadyExists, Conflict, CoterieError, EncryptionKeys, Transaction, Unavailable, as_tenant
 from coterie.gateway.admin.indexes import drop_index, indexes, reindex
+from coterie.state.strong import index_binding
 from coterie.state.strong.catalog import Catalog
 
 
@@ -160,8 +161,26 @@ async def changed_function(u: Universe) -> None:
         assert "150" in await new.find(14)
 
 
+async def change_in_a_large_map(u: Universe) -> None:
+    """Until the check comes to the entry that shows it, lookups are refused and nodes are not ready."""
+    old, new = Program(row), Program(lambda seat: min(seat, 1199) // 10)
+    async with u.caller(old):
+        await old.index.wait_ready()
+        await old.seats.put_many({f"{n:04}": n for n in range(1201)}, atomic=False)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(index_binding, "_CHECK_WAIT_S", 0)
+        patch.setattr(index_binding, "_NEW_CODE_WAIT_S", 0)
+        async with u.caller(new):
+            with pytest.raises(Unavailable, match="not all entries are checked"):
+                await new.find(119)
+            assert "checked against new code" in str(runtime().not_ready())
+            await asyncio.sleep(10)
+            with pytest.raises(Unavailable, match="raise its version"):
+                await new.find(119)
+
+
 async def change_that_the_code_does_not_show(u: Universe) -> None:
-    """The function reads a dict, so its fingerprint stays the same."""
+    """What the function reads changes after its fingerprint was taken."""
     width = {"row": 10}
     program = Program(lambda seat: seat // width["row"])
     async with u.caller(program):

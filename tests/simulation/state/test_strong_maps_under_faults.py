@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from index_upgrade_scenarios import (
+    change_in_a_large_map,
     change_that_shows_during_the_upgrade,
     change_that_the_code_does_not_show,
     changed_function,
@@ -63,6 +64,7 @@ SEEDS = range(6)
         unique_for_old_writers,
         existing_data,
         rotating_keys,
+        change_in_a_large_map,
         change_that_shows_during_the_upgrade,
         change_that_the_code_does_not_show,
         changed_function,

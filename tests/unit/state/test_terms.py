@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import sys
 from datetime import UTC, datetime, timedelta, timezone
 from operator import attrgetter
+from types import ModuleType
 from typing import Any
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coterie.state.strong.terms import encode, fingerprint
+from coterie.state.strong.fingerprints import fingerprint
+from coterie.state.strong.terms import encode
 
 KINDS = (
     st.text("a/.0\0é\U0001f600", max_size=3),
@@ -75,3 +78,49 @@ def test_a_fingerprint_follows_helpers_and_constants(monkeypatch: pytest.MonkeyP
     before = fingerprint(lambda v: bucket(v.a))
     monkeypatch.setitem(globals(), "SIZE", 20)
     assert fingerprint(lambda v: bucket(v.a)) != before
+
+
+HELPERS = """
+import functools, re
+SYNONYMS = {"uk": "gb"}
+SPACES = re.compile(" +")
+class Settings:
+    def __init__(self): self.width, self.host = 10, "one"
+settings = Settings()
+@functools.cache
+def tidy(text): return SPACES.sub("", text)[: settings.width]
+def country(text): return SYNONYMS.get(text, tidy(text))
+def unrelated(): return 1
+class Address:
+    def normal(self): return self.text.lower()
+class Person:
+    address: Address | None
+    age: int
+    @property
+    def place(self): return country(self.address.normal())
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "counts"),
+    [
+        ('"gb"', '"uk"', True),
+        ('" +"', '" "', True),
+        ("= 10,", "= 11,", True),
+        ("lower", "upper", True),
+        ("country(self", "tidy(self", True),
+        ("return 1", "return 2", False),
+        ('"one"', '"two"', False),
+        ("age: int", "age: float", False),
+    ],
+)
+def test_a_fingerprint_follows_properties_and_other_modules(
+    old: str, new: str, counts: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def taken(source: str) -> str:
+        monkeypatch.setitem(sys.modules, "people", module := ModuleType("people"))
+        exec(source, vars(module))
+        return fingerprint(lambda person: person.place, module.Person)
+
+    assert old in HELPERS
+    assert (taken(HELPERS) != taken(HELPERS.replace(old, new))) == counts

@@ -68,9 +68,14 @@ class StateBlock(Block):
 
     async def run(self) -> None:
         if self._catalog is not None:
-            self._catalog.run()
+            await self._catalog.run()
         if self._coordinator is not None and self.runtime.app.declared(Database):
             self._coordinator.run()
+
+    def not_ready(self) -> Iterable[str]:
+        for index in () if self._catalog is None else self._catalog.indexes.values():
+            if index.has_new_code:
+                yield f"{index.definition!r} is being checked against new code"
 
     def queues(self) -> Iterable[Usage]:
         return queues_of(*self.runtime.ports.databases.values())

@@ -80,10 +80,10 @@ class Catalog:
         path, writes = question
         return await self.upkeep.shared(object(), partial(self.indexes[path].amendment, writes))
 
-    def run(self) -> None:
+    async def run(self) -> None:
         """Start what a node does by itself."""
         for index in self.indexes.values():
-            index.start_backfill()
+            await self.runtime.with_engine(index.begin)
         if self._expiries:
             self.upkeep.spawn("looking for entries that expire", self._probe)
 

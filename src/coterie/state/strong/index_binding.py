@@ -36,6 +36,7 @@ _PAGE = 500
 _MAX_SCANNED = 10_000
 _UNIQUE_WAIT_S = 5.0
 _CHECK_WAIT_S = 5.0
+_NEW_CODE_WAIT_S = 30.0
 _CHECK_PAGE = 100
 _POLL_S = 1.0
 
@@ -74,6 +75,8 @@ class IndexBinding:
         self._state_key = backfills_prefix(upkeep.runtime.app.name) + records.definition.path
         tag = INDEX + self.definition.id
         self._tags = {tag, tag + UNIQUE} if self.definition.unique else {tag}
+        self.has_new_code: bool = False
+        """Whether the function is not the one that the entries were checked with, until they have been."""
         self._ready = False
         self._checked = asyncio.Event()
         self._wait_until: float | None = None
@@ -122,6 +125,7 @@ class IndexBinding:
 
     async def _claim(self, draft: Draft, claims: dict[str, Claim], written: dict[str, set[str]]) -> None:
         """Raise `AlreadyExists` if another entry has a term; make the commit fail if one gets it first."""
+        await self._await_check()
         scopes = sorted({self._records.scope(each.stored) for each in claims.values()})
         await self._together(
             partial(draft.read_all, claims), *(partial(self._records.catch_up, s) for s in scopes)
@@ -180,7 +184,7 @@ class IndexBinding:
     async def _prepare_lookup(self, scope: str) -> bool:
         """Index the pending entries; return whether the records are complete."""
         if self._ready or await self._is_ready():  # A backfill can add markers until it ends.
-            await self._trust_function()
+            await self._await_check()
             await self._together(self._is_ready, partial(self._records.catch_up, scope))
         return self._ready
 
@@ -256,14 +260,19 @@ class IndexBinding:
 
     async def _is_ready(self) -> bool:
         """Return whether the backfill is complete, and help with it otherwise."""
-        self._ready = read_backfill(await self._store.get(self._state_key)).ready
-        if self._ready:
-            self._start_check()
-            await self._trust_function()
+        await self.begin()
+        await self._trust_function()
+        return self._ready
+
+    async def begin(self) -> None:
+        """Start the backfill in the background, or the check of the function if the backfill is complete."""
+        state = read_backfill(await self._store.get(self._state_key))
+        self._ready = state.ready
+        if state.ready:
+            self._start_check(state)
         else:
             self._differing = ""
-            self.start_backfill()
-        return self._ready
+            self._upkeep.spawn(f"building {self.definition!r}", self._backfill)
 
     async def wait_ready(self, timeout_s: float) -> None:
         """Return when the backfill is complete, or raise `Unavailable`."""
@@ -282,10 +291,6 @@ class IndexBinding:
             retry_after_s=_POLL_S,
         )
 
-    def start_backfill(self) -> None:
-        """Run the backfill in the background until it is complete."""
-        self._upkeep.spawn(f"building {self.definition!r}", self._backfill)
-
     async def _backfill(self) -> None:
         key, layout, store = self._state_key, self._store, self._upkeep.runtime.ports.store
         while not (state := read_backfill(entry := await store.get(key))).ready:
@@ -303,7 +308,7 @@ class IndexBinding:
                 await store.commit(Commit((Put(key, value),), (), tuple(checks)))
                 continue
             await asyncio.sleep(_POLL_S)
-        self._start_check()
+        self._start_check(state)
 
     async def _advance(self, state: Backfill) -> Backfill:
         """Index one page and return the new state."""
@@ -317,8 +322,9 @@ class IndexBinding:
 
     # The check that the function of this process gives the terms that the index has
 
-    def _start_check(self) -> None:
+    def _start_check(self, state: Backfill) -> None:
         if self._wait_until is None:
+            self.has_new_code = state.code != self.definition.code or bool(state.after)
             self._wait_until = self._upkeep.runtime.ports.clock.monotonic() + _CHECK_WAIT_S
             self._upkeep.spawn(f"checking {self.definition!r}", self._check)
 
@@ -333,11 +339,25 @@ class IndexBinding:
                 outcome=Outcome.NOT_APPLIED,
             )
 
+    async def _await_check(self) -> None:
+        """Raise `Unavailable` unless the records can be relied on. New code needs the whole check."""
+        if self.has_new_code:
+            await wait_at_most(self._checked, _NEW_CODE_WAIT_S)
+        await self._trust_function()
+        if self.has_new_code:
+            raise Unavailable(
+                f"{self.definition!r} has new code, and not all entries are checked against it yet",
+                hint="a node is not ready during that check, so send it traffic only once it is",
+                outcome=Outcome.NOT_APPLIED,
+                retry_after_s=_POLL_S,
+            )
+
     async def _check(self) -> None:
         await self._store.refresh()
         if not self._tags.issubset(self._store.tags.get(self._mapping.name, ())):
             await self._store.announce(self._mapping.name, self._tags)  # It has become unique.
         await self._check_entries(again=False)
+        self.has_new_code = False
         self._checked.set()
         self._records.may_tidy = True
         self._records.start_tidying()

@@ -18,7 +18,7 @@ import hmac
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from inspect import iscoroutinefunction
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -34,8 +34,9 @@ from ...ports.store import ABSENT, Check, Commit, Entry, Put, Store, version_of
 from .batches import concurrently, in_batches, read_many
 from .draft import Draft
 from .fencing import unapplied
+from .fingerprints import fingerprint
 from .layout import derived_prefix, entries_prefix
-from .terms import encode, fingerprint, pointer, shortened, target
+from .terms import encode, pointer, shortened, target
 from .upkeep import Upkeep
 from .values import MapValues
 
@@ -79,12 +80,16 @@ class IndexDefinition(Generic[V]):
             )
         self.id: str = f"{name}.{version}{'' if mapping.encrypt is None else '.hashed'}"
         self.path: str = f"{mapping.name}/{self.id}"
-        self.code: str = fingerprint(function)
         self._function = function
         self._multi = multi
 
     def __repr__(self) -> str:
         return f"the index {self.name!r} of the map {self.mapping.name!r}"
+
+    @cached_property
+    def code(self) -> str:
+        """The fingerprint of the function. It is taken late: what that calls may be defined after it."""
+        return fingerprint(self._function, self.mapping.type)
 
     def terms_of(self, value: V) -> set[str]:
         """Return the encoded terms of a value."""

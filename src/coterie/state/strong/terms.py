@@ -8,24 +8,18 @@ from __future__ import annotations
 
 import enum
 import hashlib
-import operator
-from collections.abc import Iterator
-from contextlib import suppress
 from datetime import UTC, date, datetime
 from decimal import Decimal
-from functools import partial
-from types import CodeType, FunctionType
 from typing import Any
 from uuid import UUID
 
 from ...errors import InvalidArgument
 from ...ports.store import Entry, Put
 
-__all__ = ["MAX_LENGTH", "encode", "fingerprint", "pointer", "shortened", "target"]
+__all__ = ["MAX_LENGTH", "encode", "pointer", "shortened", "target"]
 
 MAX_LENGTH = 256
 _MAX_EXPONENT = 5000
-_FOLLOWED = {FunctionType, str, bytes, int, float, bool, tuple, frozenset}
 _COMPLEMENT = str.maketrans("0123456789", "9876543210")
 
 
@@ -89,39 +83,3 @@ def pointer(prefix: str, key: str) -> Put:
 def target(record: Entry) -> str:
     """Return the key that a `pointer` points to."""
     return record.value.decode() or record.key.partition("|")[2]
-
-
-def fingerprint(function: Any) -> str:
-    """Return a hash of the code of a function. It is a hint that the function has changed, and no proof.
-
-    It covers the immutable variables that the function reads, and the functions of its module that it calls.
-    """
-    return hashlib.sha256(repr([*_words(function, ())]).encode()).hexdigest()[:8]
-
-
-def _words(part: Any, callers: tuple[FunctionType, ...]) -> Iterator[object]:
-    part = getattr(part, "__func__", part)
-    if isinstance(part, FunctionType) and part not in callers:
-        used = [part.__code__, part.__defaults__, *(part.__kwdefaults__ or {}).values()]
-        for cell in part.__closure__ or ():
-            with suppress(ValueError):  # The variable has no value yet.
-                used.append(cell.cell_contents)
-        yield from _words(tuple(used), (*callers, part))
-    elif isinstance(part, CodeType):
-        module = callers[-1].__globals__
-        named = (each for each in map(module.get, part.co_names) if type(each) in _FOLLOWED)
-        own = (each for each in named if getattr(each, "__globals__", module) is module)
-        yield from _words((part.co_code, part.co_names, part.co_consts, *own), callers)
-    elif isinstance(part, tuple):
-        for each in part:
-            yield from _words(each, callers)
-    elif isinstance(part, frozenset):
-        yield from sorted(map(repr, _words(tuple(part), callers)))
-    elif isinstance(part, slice):
-        yield from _words((part.start, part.stop, part.step), callers)
-    elif isinstance(part, partial):
-        yield from _words((part.func, part.args, *part.keywords.items()), callers)
-    elif isinstance(part, str | bytes | int | float | operator.attrgetter | operator.itemgetter):
-        yield part
-    elif part is not None:
-        yield getattr(part, "__qualname__", type(part).__qualname__)
