@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import ssl
 from base64 import b64encode
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Any, TypeVar
 from urllib.parse import quote, unquote, urlsplit
@@ -19,6 +21,7 @@ from uuid import UUID
 from ..errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 from ..ports.engine import mask_url
 from ..ports.external import as_bytes
+from ..ports.tls import strict
 from .formats import Headers, Pending
 
 __all__ = ["Registry", "prefix_of", "split_prefix", "versions_path"]
@@ -105,7 +108,9 @@ class Registry:
             InvalidConfiguration: there is no such subject, or the registry refuses the schema.
             Unavailable: anything else, even a wrong URL or password. The event is not to blame for it.
         """
-        connect = HTTPSConnection if self._url.scheme == "https" else HTTPConnection
+        connect: Callable[..., HTTPConnection] = HTTPConnection
+        if self._url.scheme == "https":
+            connect = partial(HTTPSConnection, context=strict(ssl.create_default_context()))
         method, data = ("GET", None) if body is None else ("POST", json.dumps(body))
         try:
             with closing(connect(self._url.netloc.rpartition("@")[2], timeout=_TIMEOUT_S)) as connection:

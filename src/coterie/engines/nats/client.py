@@ -71,6 +71,13 @@ class EndableClient(Client):
         transport: Any = self._transport
         keep_transport_from_children(transport._io_writer.transport)  # noqa: SLF001 - as above
 
+    async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
+        if initial_connection and "tls" in self.options:
+            # The greeting comes before TLS, so anybody on the path can write it. nats-py would obey it, and
+            # send the password in plain text, or to another server.
+            info.update(tls_required=True, connect_urls=[])
+        await super()._process_info(info, initial_connection)
+
     async def _flush_pending(self, force_flush: bool = False) -> Any:
         # nats-py swallows a cancellation here, and every write comes through here.
         task: Any = asyncio.current_task()

@@ -1,0 +1,94 @@
+"""Somebody on the path poses as a server that a node reaches by TLS, and waits for its password."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import ssl
+import subprocess
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from coterie import App, CoterieError
+from coterie.events.registry import Registry
+
+PASSWORD = "hunter2"
+
+
+def certify(folder: Path, flaw: str) -> ssl.SSLContext:
+    """Write the authority that clients trust to `ca.crt`, and return the context of a server."""
+
+    def make(name: str, options: str) -> None:
+        command = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:prime256v1"
+        command += f" -subj /CN={name} -keyout {name}.key -out {name}.crt {options}"
+        subprocess.run(command.split(), cwd=folder, check=True, capture_output=True)
+
+    make("ca", "" if flaw == "no key usage" else "-addext keyUsage=keyCertSign")
+    issuer = "" if flaw == "another authority" else "-CA ca.crt -CAkey ca.key"
+    name = "DNS:evil.example" if flaw == "another name" else "IP:127.0.0.1"
+    make("server", f"{issuer} -addext subjectAltName={name} -addext basicConstraints=CA:FALSE")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(folder / "server.crt", folder / "server.key")
+    return context
+
+
+@asynccontextmanager
+async def posing(tls: ssl.SSLContext | None, **greeting: object) -> AsyncIterator[tuple[str, list[bytes]]]:
+    """Yield the address of a server, and what clients tell it. With a `greeting`, it begins as NATS does."""
+    heard: list[bytes] = []
+
+    async def listen(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(OSError):
+            if greeting:
+                writer.write(f"INFO {json.dumps(greeting)}\r\n".encode())
+                if tls:
+                    await writer.start_tls(tls)
+            heard.append(await reader.read(4096))
+            writer.write(b"-ERR go away\r\n")
+        writer.transport.abort()
+
+    async with await asyncio.start_server(listen, "127.0.0.1", ssl=None if greeting else tls) as server:
+        yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}", heard
+
+
+async def connect(scheme: str, address: str, folder: Path) -> None:
+    url = f"{scheme}://ann:{PASSWORD}@{address}"
+    with pytest.raises(CoterieError):  # noqa: PT012 - one of the two
+        if scheme == "https":
+            await asyncio.to_thread(Registry(url).request, "schemas/ids/1")
+        else:
+            async with App("shop").connect(engine=f"{url}?ca_file={folder / 'ca.crt'}"):
+                pass
+
+
+@pytest.mark.parametrize("flaw", ["", "another authority", "another name", "no key usage"])
+@pytest.mark.parametrize("scheme", ["natss", "rediss", "https"])
+async def test_only_a_server_with_a_proper_certificate_is_told_anything(
+    scheme: str, flaw: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt"))
+    greeting = {"tls_required": True, "auth_required": True} if scheme == "natss" else {}
+    async with posing(certify(tmp_path, flaw), **greeting) as (address, heard):
+        await connect(scheme, address, tmp_path)
+    assert any(heard) == (not flaw)
+
+
+async def test_the_greeting_of_nats_cannot_switch_tls_off(tmp_path: Path) -> None:
+    certify(tmp_path, "")
+    async with posing(None, auth_required=True) as (address, heard):
+        await connect("natss", address, tmp_path)
+    assert heard
+    assert PASSWORD.encode() not in b"".join(heard)
+
+
+async def test_the_greeting_of_nats_cannot_name_another_server(tmp_path: Path) -> None:
+    tls = certify(tmp_path, "")
+    async with (
+        posing(tls, tls_required=True, auth_required=True) as (other, heard),
+        posing(tls, tls_required=True, connect_urls=[other]) as (address, _),
+    ):
+        await connect("natss", address, tmp_path)
+    assert not heard
