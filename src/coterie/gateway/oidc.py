@@ -106,13 +106,17 @@ class Issuer:
         claims, kind = token.claims, str(token.header.get("typ", "")).lower().removeprefix("application/")
         if "events" in claims or kind in {"logout+jwt", "secevent+jwt"}:
             raise PermissionDenied("the token reports a logout or another event")
+        if "+" in kind and kind not in {"at+jwt", "id_token+jwt"}:
+            raise PermissionDenied("the token's type says that it is not for access")
         audiences = claims["aud"] if isinstance(claims.get("aud"), list) else [claims.get("aud")]
         client = claims.get("azp", audiences[0] if len(audiences) == 1 else None)
         # Any client may get an access token for this audience. An ID token has its own among the audiences.
         is_access = kind == "at+jwt" or "scope" in claims or "scp" in claims
-        is_id = client in audiences or not claims.keys().isdisjoint({"nonce", "at_hash", "c_hash"})
+        looks_like_id = not is_access and (client in audiences or "nonce" in claims)
+        says_id = kind == "id_token+jwt" or claims.get("typ") == "ID" or claims.get("token_use") == "id"
+        is_id = is_login or looks_like_id or says_id or "at_hash" in claims or "c_hash" in claims
         ours = [self.config.client_id] if is_login else [self.config.client_id, self.config.audience]
-        if (is_login or (is_id and not is_access)) and client not in ours:
+        if is_id and not (client and client in ours):
             raise PermissionDenied("the token is an ID token of another client")
 
     def _principal(self, claims: dict[str, Any]) -> Principal:

@@ -61,6 +61,14 @@ async def test_a_token_that_was_made_for_something_else_is_refused() -> None:
             (token(aud=both, azp="game"), "another client"),
             (token(aud=both, nonce="n"), "another client"),
             (token(azp="game", at_hash="h"), "another client"),
+            (token(header={"typ": "logout+jwt; v=1"}), "not for access"),
+            (token(header={"typ": "token-introspection+jwt"}), "not for access"),
+            (token(header={"typ": "vc+sd-jwt"}), "not for access"),
+            (token(header={"typ": "id_token+jwt"}, azp="game"), "another client"),
+            (token(aud=both, azp="game", at_hash="h", scope="openid"), "another client"),
+            (token(aud=both, azp="", nonce="n"), "another client"),
+            (token(azp="game", typ="ID"), "another client"),
+            (token(aud=both, token_use="id"), "another client"),
         ]:
             answer = await buy(made)
             assert (answer.status_code, reason in answer.text) == (401, True), reason
@@ -70,6 +78,8 @@ async def test_a_token_that_was_made_for_something_else_is_refused() -> None:
             token(aud=both, azp="game", scope="buy"),
             token(header={"typ": "at+jwt"}, aud=both, azp="game"),
             token(aud=both, azp="shop", nonce="n"),
+            token(aud=both, azp="game", nonce="n", scope="buy", typ="Bearer"),
+            token(header={"typ": "id_token+jwt"}),
         ]:
             assert (await buy(made)).status_code == 200
 
