@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from contextlib import nullcontext
 from datetime import datetime
 from typing import Any
 
@@ -187,6 +188,24 @@ async def test_their_number_is_limited() -> None:
         await c.letters.add("more", "ada", every_s=1e6)
         with pytest.raises(TooLarge):
             await c.letters.add("7", "ada", every_s=1e6)
+
+
+@pytest.mark.parametrize("per_tenant", [True, False])
+@virtual
+async def test_each_tenant_has_a_limit_of_its_own(per_tenant: bool) -> None:
+    async with Post(limit=2, per_tenant=per_tenant) as c:
+        for tenant in ("evil", "evil/1", "acme"):
+            with as_tenant(tenant):
+                for number in range(2):
+                    await c.letters.add(f"{tenant} {number}", "ada", every_s=1e6)
+                with pytest.raises(TooLarge):
+                    await c.letters.add("more", "ada", every_s=1e6)
+        with as_tenant("evil") if per_tenant else nullcontext():
+            await c.letters.remove("evil 0")
+        with as_tenant("acme"), pytest.raises(TooLarge):
+            await c.letters.add("more", "ada", every_s=1e6)
+        with as_tenant("evil"):
+            await c.letters.add("more", "ada", every_s=1e6)
 
 
 @pytest.mark.parametrize("old", [None, EncryptionKeys("o" * 32)], ids=["plain", "encrypted"])

@@ -151,7 +151,7 @@ class Schedules(Generic[*Ts]):
 
         `id` has 1 to 100 bytes. The runs have the ids `ID@TIME`, and act for the caller. Adding the same
         schedule again does nothing. Raises `AlreadyExists` if the id has another one, `InvalidArgument`, and
-        `TooLarge` for arguments of more than 4 KiB, or if the workflow has its `limit` of schedules.
+        `TooLarge` for arguments of more than 4 KiB, or if the caller's tenant has its `limit` of schedules.
         """
         workflow, path, schedule = self.workflow, self._path(id), _schedule(cron, tz, every_s)
         start = workflow.to_start(args, {}, Options(id=id), None, id)
@@ -198,12 +198,14 @@ class Schedules(Generic[*Ts]):
                 return
             async for _ in Attempts(bound().entropy):
                 row = await table.get(_record_key(path))
-                if row is None or not self._may_access(StoredJob(self.workflow, path, row.value.definition)):
+                if row is None or not self._may_access(
+                    job := StoredJob(self.workflow, path, row.value.definition)
+                ):
                     await step.saw(b"")
                     return
                 with suppress(Conflict):
                     await send_with(
-                        step, joined(table.delete(row.key, expect=row.version), await self._count(path, -1))
+                        step, joined(table.delete(row.key, expect=row.version), await self._count(job, -1))
                     )
                     return
             raise Conflict(f"the schedule {id!r} changed during each attempt to remove it", hint="try again")
@@ -249,7 +251,7 @@ class Schedules(Generic[*Ts]):
     async def _insert(self, job: StoredJob, path: str, record: ScheduleRecord, step: Step) -> None:
         put = self._table().put(_record_key(path), record, expect=ABSENT)
         async for _ in Attempts(bound().entropy):
-            is_full = sum((await self._counts().all()).values()) >= self._limit
+            is_full = sum((await self._counts(job).all()).values()) >= self._limit
             if definition := await self.definition_of(path):
                 if _essence(StoredJob(self.workflow, path, definition)) != _essence(job):
                     raise AlreadyExists(
@@ -267,20 +269,22 @@ class Schedules(Generic[*Ts]):
             if self.workflow.per_tenant and (budgets := current().bindings.get(Budgets)) is not None:
                 budgets.charge(tenant_of(path), len(put.puts[0].key) + len(put.puts[0].value))
             with suppress(Conflict):
-                await send_with(step, joined(put, await self._count(path, 1)))
+                await send_with(step, joined(put, await self._count(job, 1)))
                 return
         raise Conflict(f"other schedules changed during each attempt to add {job.id!r}", hint="try again")
 
-    async def _count(self, path: str, change: int) -> Commit:
+    async def _count(self, job: StoredJob, change: int) -> Commit:
         """Return the commit that changes the number of schedules."""
-        counts, key = self._counts(), str(crc32(path.encode()) % _COUNTS)
+        counts, key = self._counts(job), str(crc32(job.id.encode()) % _COUNTS)
         _, count, version = await counts.get(key) or (key, 0, ABSENT)
         if count + change > 0:
             return counts.put(key, count + change, expect=version)
         return counts.delete(key, expect=version)
 
-    def _counts(self) -> Table[int]:
-        prefix = f"{bound().app}/schedule-counts/{quoted(self.name)}/"
+    def _counts(self, job: StoredJob) -> Table[int]:
+        """Return the numbers of schedules of the tenant that has added `job`."""
+        tenant = "" if job.owner is None else job.owner.tenant
+        prefix = f"{bound().app}/schedule-counts/{quoted(self.name)}/{quoted(tenant)}/"
         return Table(bound().store, prefix, int, "a number of schedules")
 
     def _may_access(self, job: StoredJob) -> bool:
