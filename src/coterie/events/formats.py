@@ -15,7 +15,7 @@ from urllib.parse import quote
 import msgspec
 
 from ..errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
-from ..ports.codec import UNREADABLE, Codec, type_name, written_out
+from ..ports.codec import UNREADABLE, Codec, type_name
 from ..ports.engine import EngineDescriptor
 from ..ports.log import Record
 
@@ -106,7 +106,7 @@ class Json(Format):
 
     def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as JSON."""
-        encoded = codec.encode_json(written_out(event))
+        encoded = codec.encode_json(event)
         codec.screen.json(encoded)  # As its readers will.
         return encoded, {_CONTENT_TYPE: self.content_type}
 

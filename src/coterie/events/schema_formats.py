@@ -155,7 +155,7 @@ class Protobuf(_SchemaFormat):
         prefix = self._writer()
         try:
             return prefix + self._json.Parse(
-                codec.encode_json(written_out(event)), self._message()
+                codec.encode_json(event), self._message()
             ).SerializeToString(), {}
         except Exception as error:  # The library's errors have no common base.
             raise InvalidArgument(f"the event does not match the message {self._name}: {error}") from error

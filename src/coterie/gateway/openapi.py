@@ -159,6 +159,9 @@ class _MethodSchemas(Schemas):
             tp for method in methods for tp in (*(each.type for each in method.parameters), method.returns)
         ]
         super().__init__([Problem, ArgumentFault, *given])
+        for cls in (Problem, ArgumentFault):  # They leave out what is empty, so no client may expect it.
+            for field in self.components[self.of(cls)["$ref"].rpartition("/")[2]]["properties"].values():
+                field.pop("default", None)
 
     def arguments(self, method: MethodSpec) -> Schema:
         """Return the schema of the object of the parameters of a method."""

@@ -117,7 +117,17 @@ def type_name(tp: object) -> str:
 class Codec(Generic[T]):
     """Encodes and decodes one type. Made once a declaration by `codec_for`, used for every value."""
 
-    __slots__ = ("_from_json", "_unknown_field", "encode", "has_objects", "info", "read", "screen", "type")
+    __slots__ = (
+        "_from_json",
+        "_may_omit",
+        "_unknown_field",
+        "encode",
+        "has_objects",
+        "info",
+        "read",
+        "screen",
+        "type",
+    )
 
     encode: Callable[[T], bytes]
     """Return the msgpack encoding of a value; it is not checked against the type, except that an object of a
@@ -131,6 +141,7 @@ class Codec(Generic[T]):
         self.has_objects: bool = any(isinstance(part, _OBJECTS) for part in parts(self.info))
         """Whether values may hold objects with fields, to which a later version may add some."""
         self._unknown_field: Find | EllipsisType | None = ...  # A model may name types that come later.
+        self._may_omit = may_omit(self.info)
         self.encode = _guarded(self.info)
         if nests_freely(self.info):
             self.encode = shallow(self.encode)
@@ -147,7 +158,9 @@ class Codec(Generic[T]):
             raise InvalidArgument(f"not a valid {type_name(self.type)}: {error}") from error
 
     def encode_json(self, value: T) -> bytes:
-        """Return the JSON encoding of a value; raise `ValueError` for `nan` and `inf`, which JSON lacks."""
+        """Return all fields of a value in JSON; raise `ValueError` for `nan` and `inf`, which JSON lacks."""
+        if self._may_omit:
+            value = written_out(value)
         encoded = _JSON_ENCODER.encode(value)
         if b"null" in encoded:  # msgspec writes null for such numbers, too.
             plain = msgspec.to_builtins(value, str_keys=True, enc_hook=encode_hook)
