@@ -17,12 +17,14 @@ import httpx
 import pydantic
 import pytest
 from guarded_shop import bearer
-from virtual import on_cluster
+from virtual import on_cluster, virtual
 
 from coterie import ANYONE, Actor, App, InvalidArgument, Register, Retry, Unavailable, step
+from coterie.gateway import create_asgi
 from coterie.kernel.sessions.session import Dependency, Session
 from coterie.node import Node, NodeConfig
 from coterie.ports.context import current
+from coterie.testing import Cluster
 
 TOKEN, PRIVATE = "t" * 16, "ada@example.org"
 SAME_HASH = [1 + number * sys.hash_info.modulus for number in range(100)]
@@ -168,3 +170,42 @@ async def test_a_forged_session_is_repaired_before_it_holds_an_actor() -> None:
     entered.clear()
     await asyncio.gather(*map(describe, range(100, 140)))
     assert entered == [True] * 40
+
+
+doors = App("doors")
+
+
+@doors.actor
+class Door(Actor[int]):
+    async def knock(self) -> None:
+        raise Unavailable("we are closed on Sundays", hint="come on Monday")
+
+    async def ring(self) -> None:
+        await relay.run()
+
+
+@doors.workflow
+async def relay() -> None:
+    await step(nothing, pivot=True)
+    await step(leak, retry=Retry(attempts=1))
+
+
+@doors.service
+class Street:
+    async def knock(self, door: str) -> None:
+        await doors.client(Door).for_key(door).knock()
+
+    async def ring(self, door: str) -> None:
+        await doors.client(Door).for_key(door).ring()
+
+
+@virtual
+async def test_an_error_tells_the_same_whichever_node_has_raised_it() -> None:
+    async with Cluster(doors, nodes=2) as cluster:
+        for node in cluster.nodes:
+            transport = httpx.ASGITransport(create_asgi(node, runtime=node.runtime))
+            async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as web:
+                problem = (await web.post("/Street/knock", json={"door": "a"})).json()
+                assert (problem["detail"], problem["hint"]) == ("we are closed on Sundays", "come on Monday")
+                answer = await web.post("/Street/ring", json={"door": node.name})
+                assert (answer.status_code >= 500, PRIVATE in answer.text) == (True, False)

@@ -217,7 +217,7 @@ def test_when_to_come_back_crosses_the_wire(wait_s: float | None) -> None:
     assert received.retry_after_s == wait_s
 
 
-@pytest.mark.parametrize("detail", [b"\xc1", b"\xa1x", b"\xcb\xff\xf0\x00\x00\x00\x00\x00\x00"])
+@pytest.mark.parametrize("detail", [b"\xc1", b"\xa1x", b"\x92\xcb\xff\xf0\x00\x00\x00\x00\x00\x00\xc2"])
 def test_a_hostile_time_to_come_back_is_ignored(detail: bytes) -> None:
     received = ErrorRegistry().from_failure(Failure("overloaded", "", detail=detail))
     assert isinstance(received, Overloaded)

@@ -12,7 +12,6 @@ from ...errors import (
     Conflict,
     CoterieError,
     DeadlineExceeded,
-    NotHereYet,
     NotRunning,
     Outcome,
     Parked,
@@ -23,7 +22,7 @@ from ...kernel.telemetry.logs import mark_logged
 from ...ports.context import CURRENT, Call
 from ...ports.wire import Failure
 from ..resilience.stepping import within
-from .registry import ErrorRegistry
+from .registry import OURS, ErrorRegistry, is_confidential, mark_confidential
 from .spec import MethodSpec
 
 __all__ = [
@@ -38,7 +37,6 @@ __all__ = [
 ]
 
 _log = logging.getLogger("coterie.services")
-_OURS = __name__.partition(".")[0] + "."
 
 COME_BACK = frozenset({408, 421, 425, 429, 503})
 """The statuses of HTTP after which proxies, browsers and libraries repeat a request by themselves."""
@@ -48,10 +46,6 @@ class Redirect(Unavailable):
     """The call belongs elsewhere, and the client resends it. Traces and metrics show no error for that."""
 
     default_outcome = Outcome.NOT_APPLIED
-
-
-class _CutOff(Unavailable):
-    """A node has ended a stream because it shuts down. Any reader may learn that."""
 
 
 class StreamCutoff:
@@ -78,7 +72,8 @@ class StreamCutoff:
 
     def _error(self, method: MethodSpec) -> Exception:
         if self._ended:
-            return _CutOff(f"the node that streams {method.target} is shutting down", hint="call it again")
+            message = f"the node that streams {method.target} is shutting down"
+            return mark_confidential(Unavailable(message, hint="call it again"), is_secret=False)
         return too_late(method, Outcome.UNKNOWN)
 
 
@@ -109,7 +104,7 @@ def correct_outcome(error: Exception, errors: ErrorRegistry, call: Call) -> None
 def _is_from_outside(error: BaseException) -> bool:
     """Return whether `error` has not passed through the method, as when its reply could not be stored."""
     return all(
-        frame.f_globals.get("__name__", "").startswith(_OURS) for frame, _ in walk_tb(error.__traceback__)
+        frame.f_globals.get("__name__", "").startswith(OURS) for frame, _ in walk_tb(error.__traceback__)
     )
 
 
@@ -128,19 +123,11 @@ def log_undeclared(error: BaseException, errors: ErrorRegistry, target: str, cal
 def withheld(error: BaseException) -> str:
     """Return the message for a caller from outside the app if it must not see that of `error`; else nothing.
 
-    The errors of an engine name its servers and files. An outage may quote them, and parked work quotes an
-    error that the program does not declare. Their messages go to the log instead.
+    That message goes to the log instead.
     """
     if isinstance(error, Failure) and error.__cause__ is not None:
         error = error.__cause__
-    if not isinstance(error, CoterieError) or not type(error).__module__.startswith(_OURS):
-        return ""
-    modules = [frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__)]
-    origin = next((each for each in reversed(modules) if not each.startswith("asyncio.")), "")
-    if not origin.startswith(_OURS) or origin.startswith(f"{_OURS}gateway."):
-        return ""  # What the program or the gateway raises is written for the caller.
-    may_quote = isinstance(error, Unavailable | Parked) and not isinstance(error, NotHereYet | _CutOff)
-    if not may_quote and not origin.startswith(f"{_OURS}engines."):
+    if not isinstance(error, CoterieError) or error.__traceback__ is None or not is_confidential(error):
         return ""
     if not isinstance(error, Conflict):  # Those are part of ordinary work.
         _log.warning("a caller from outside the app gets the error %s: %s", error.code, error)
@@ -151,7 +138,7 @@ def came_through_a_handle(error: BaseException) -> bool:
     """Return whether the method has called Coterie, and not raised the error itself."""
     trace, in_method = error.__traceback__, False
     while trace is not None:
-        ours = trace.tb_frame.f_globals.get("__name__", "").startswith(_OURS)
+        ours = trace.tb_frame.f_globals.get("__name__", "").startswith(OURS)
         if in_method and ours:
             return True
         in_method = in_method or not ours

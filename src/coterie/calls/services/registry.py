@@ -9,20 +9,32 @@ from __future__ import annotations
 import dataclasses
 import traceback
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Annotated, Any, get_type_hints
 
 import msgspec
 
 from ... import errors as _errors
-from ...errors import CoterieError, InvalidConfiguration, Outcome, RemoteError
+from ...errors import (
+    CoterieError,
+    InvalidConfiguration,
+    NotHereYet,
+    Outcome,
+    Parked,
+    RemoteError,
+    Unavailable,
+)
 from ...kernel.telemetry.logs import redact
 from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, codec_for, encode_hook
 from ...ports.ranges import Range
 from ...ports.wire import Failure
 
-__all__ = ["ErrorRegistry"]
+__all__ = ["OURS", "ErrorRegistry", "is_confidential", "mark_confidential"]
 
+OURS = __name__.partition(".")[0] + "."
+"""What the names of Coterie's modules begin with."""
+_CONFIDENTIAL = "_coterie_confidential"
 _BUILT_IN: dict[str, type[CoterieError]] = {
     cls.code: cls
     for cls in vars(_errors).values()
@@ -31,7 +43,9 @@ _BUILT_IN: dict[str, type[CoterieError]] = {
 _MAX_TRACEBACK = 16_000
 _encode = msgspec.msgpack.Encoder(enc_hook=encode_hook).encode
 _decode_name = msgspec.msgpack.Decoder(str).decode
-_decode_seconds = msgspec.msgpack.Decoder(Annotated[float, msgspec.Meta(ge=0, le=86400)]).decode
+_decode_built_in = msgspec.msgpack.Decoder(
+    tuple[Annotated[float, msgspec.Meta(ge=0, le=86400)] | None, bool]
+).decode
 _decode_state = msgspec.msgpack.Decoder(tuple[list[Any], dict[str, Any]]).decode
 
 
@@ -95,8 +109,7 @@ class ErrorRegistry:
         elif isinstance(error, RemoteError):  # It comes from another node, and is passed on unchanged.
             code, detail, trace = error.code, _encode(error.type_name), error.remote_traceback
         elif isinstance(error, CoterieError):
-            code = error.code
-            detail = b"" if error.retry_after_s is None else _encode(error.retry_after_s)
+            code, detail = error.code, _encode((error.retry_after_s, is_confidential(error)))
         else:
             name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
             code, detail = RemoteError.code, _encode(name)
@@ -114,7 +127,9 @@ class ErrorRegistry:
         elif failure.code in _BUILT_IN:
             cls = _BUILT_IN[failure.code]
             error = cls(failure.message, hint=failure.hint or None, outcome=failure.outcome)
-            error.retry_after_s = _retry_after(failure)
+            with suppress(msgspec.DecodeError, UnicodeDecodeError):
+                error.retry_after_s, is_secret = _decode_built_in(failure.detail)
+                mark_confidential(error, is_secret)
             return error
         return RemoteError(
             failure.message,
@@ -129,6 +144,29 @@ class ErrorRegistry:
         if type(error) is RemoteError or type(error) in _BUILT_IN.values():
             return error
         return self.from_failure(self.to_failure(error))
+
+
+def is_confidential(error: CoterieError) -> bool:
+    """Return whether only the app may see the message of `error`. The node that has raised it decides.
+
+    The errors of an engine name its servers and files. An outage may quote them, and parked work quotes an
+    error that the program does not declare.
+    """
+    if (marked := getattr(error, _CONFIDENTIAL, None)) is not None:
+        return bool(marked)
+    modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
+    origin = next((each for each in reversed(modules) if not each.startswith("asyncio.")), OURS)
+    is_ours = origin.startswith(OURS) and type(error).__module__.startswith(OURS)
+    if not is_ours or origin.startswith(f"{OURS}gateway."):
+        return False  # What the program or the gateway raises is written for the caller.
+    may_quote = isinstance(error, Unavailable | Parked) and not isinstance(error, NotHereYet)
+    return may_quote or origin.startswith(f"{OURS}engines.")
+
+
+def mark_confidential(error: CoterieError, is_secret: bool) -> CoterieError:
+    """Return `error`, for which `is_confidential` now returns `is_secret`."""
+    setattr(error, _CONFIDENTIAL, is_secret)
+    return error
 
 
 def _fields_of(cls: type[Exception]) -> Codec[Any] | None:
@@ -199,16 +237,6 @@ def _accepts(cls: type[Exception], count: int) -> bool:
     except (TypeError, ValueError):
         return False
     return True
-
-
-def _retry_after(failure: Failure) -> float | None:
-    if not failure.detail:
-        return None
-    try:
-        seconds: float = _decode_seconds(failure.detail)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
-    return seconds
 
 
 def _remote_name(failure: Failure) -> str:
