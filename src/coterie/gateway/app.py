@@ -17,6 +17,7 @@ from ..calls.services.spec import MethodSpec
 from ..calls.services.versions import refer_to_other_versions
 from ..errors import InvalidConfiguration, NotFound, Overloaded, RemoteError, TooLarge, most_similar
 from ..kernel import Runtime
+from ..kernel.rules import Action
 from ..kernel.telemetry import Counter, Family, Histogram, gauge
 from ..kernel.telemetry.logs import logged_as
 from ..ports import Clock
@@ -32,7 +33,7 @@ from .exchange import EDGE, JSON, TOPICS, Exchange, ResponseHeaders, WebSocketEx
 from .guard import RequestGuard
 from .operators import Console
 from .pages import Pages
-from .problems import PROBLEM_HEADERS, BadArguments, Problem, internal_problem, problem_of
+from .problems import PROBLEM_HEADERS, BadArguments, HttpError, Problem, internal_problem, problem_of
 from .request import (
     Disconnected,
     Receive,
@@ -209,7 +210,7 @@ class Gateway:
         if method is None:
             await self._page(exchange)
             return
-        self._access.authorize(exchange, "call", method.target)
+        await self._authorize(exchange, "call", method.target)
         if exchange.method != "POST":
             await exchange.answer_other_method(b"POST, OPTIONS")
             return
@@ -220,6 +221,14 @@ class Gateway:
         async with quota:  # Before the body: a tenant that withholds its bodies would take all places.
             exchange.metadata = msgspec.structs.replace(exchange.metadata or Metadata(), counted=True)
             await self._call(exchange, method, guard, receive)
+
+    async def _authorize(self, exchange: Exchange, action: Action, target: str) -> None:
+        try:
+            self._access.authorize(exchange, action, target)
+        except HttpError:  # The caller is anonymous, and another version may let anyone call this path.
+            if exchange.method == "POST":
+                await refer_to_other_versions(self._runtime, exchange.path, is_anonymous=True)
+            raise
 
     async def _call(
         self, exchange: Exchange, method: MethodSpec, guard: RequestGuard, receive: Receive
@@ -253,7 +262,9 @@ class Gateway:
         try:
             return arguments(method, exchange.headers, body)
         except BadArguments:
-            await refer_to_other_versions(self._runtime, exchange.path, body or b"{}")
+            await refer_to_other_versions(
+                self._runtime, exchange.path, body or b"{}", is_anonymous=exchange.is_anonymous
+            )
             raise
 
     def _open_console(self) -> Console:
@@ -264,10 +275,9 @@ class Gateway:
         return self._console
 
     async def _page(self, exchange: Exchange) -> None:
-        anonymous = exchange.principal is not None and not exchange.principal.name
         # Anonymous callers get a 401 for every path, so that they cannot probe for names.
-        if exchange.path not in OPEN_PATHS and (anonymous or exchange.path in self._pages):
-            self._access.authorize(exchange, "view", "metrics" if exchange.path == "/metrics" else "pages")
+        if exchange.path not in OPEN_PATHS and (exchange.is_anonymous or exchange.path in self._pages):
+            await self._authorize(exchange, "view", "metrics" if exchange.path == "/metrics" else "pages")
         if exchange.path not in self._pages:
             if exchange.method == "POST":
                 await refer_to_other_versions(self._runtime, exchange.path)

@@ -91,6 +91,11 @@ class Exchange:
         """The status that was sent; 0 before that."""
         self.stream: StreamFormat | None = None
 
+    @property
+    def is_anonymous(self) -> bool:
+        """Whether it has no credentials, though the gateway knows principals."""
+        return self.principal is not None and not self.principal.name
+
     async def respond(self, status: int, headers: ResponseHeaders, body: bytes) -> None:
         """Send a whole response."""
         length = [] if status in _WITHOUT_BODY else [(b"content-length", b"%d" % len(body))]

@@ -14,7 +14,19 @@ import pytest
 from over_http import http
 from virtual import FaultyCluster, virtual
 
-from coterie import App, CoterieError, Outcome, Overloaded, Quota, RateLimited, as_tenant, errors
+from coterie import (
+    ANYONE,
+    MEMBERS,
+    App,
+    CoterieError,
+    Outcome,
+    Overloaded,
+    Quota,
+    RateLimited,
+    allow,
+    as_tenant,
+    errors,
+)
 from coterie.gateway.problems import problem_of
 from coterie.testing import Cluster
 
@@ -184,6 +196,44 @@ async def test_during_an_upgrade_a_client_is_asked_back_if_another_version_can_r
                 assert (await old.post(path, json=arguments)).status_code == status
 
 
+def guarded_shop(*, is_new: bool, opens_only: bool = False) -> App:
+    app = App("shop")
+
+    class Shop:
+        @allow(ANYONE)
+        async def look(self) -> None: ...
+
+        @allow(ANYONE if is_new else MEMBERS)
+        async def browse(self) -> None: ...
+
+    class Coupons:
+        @allow(ANYONE)
+        async def redeem(self) -> None: ...
+
+        async def mint(self) -> None: ...
+
+    app.service(Shop)
+    if is_new and not opens_only:
+        app.service(Coupons)
+    return app
+
+
+@pytest.mark.parametrize("opens_only", [True, False])
+@virtual
+async def test_a_stranger_is_asked_back_only_for_what_anyone_may_call(opens_only: bool) -> None:
+    async with Cluster(guarded_shop(is_new=False), nodes=1) as cluster, http(cluster.nodes[0]) as old:
+        cluster.app = guarded_shop(is_new=True, opens_only=opens_only)
+        await cluster.add()
+        await asyncio.sleep(1)
+        assert invites(await old.post("/Shop/browse"))
+        assert (await old.post("/Coupons/redeem")).status_code == (401 if opens_only else 503)
+        private, unknown = await old.post("/Coupons/mint"), await old.post("/Coupons/steal")
+        assert (private.status_code, private.text) == (401, unknown.text)
+        await cluster.stop(1)
+        await asyncio.sleep(1)
+        assert (await old.post("/Shop/browse")).status_code == 401
+
+
 @virtual
 async def test_a_client_is_not_asked_back_for_a_service_of_another_part_of_the_app() -> None:
     bank = App("shop")
@@ -221,3 +271,24 @@ async def test_an_endpoint_passes_the_refusal_of_a_quota_on_unless_an_earlier_ca
         httpx.AsyncClient(transport=transport, base_url="http://localhost") as web,
     ):
         assert [(await web.get("/")).status_code for _ in range(3)] == [200, 502, 429]
+
+
+@virtual
+async def test_a_call_that_fails_with_not_applied_still_counts_as_an_effect_of_its_caller() -> None:
+    app = App("bank")
+    fees = app.map("fees", int)
+
+    @app.service
+    class Bank:
+        async def charge(self) -> None:
+            await fees.put("ada", 1)
+            raise errors.InvalidArgument("the card has expired")
+
+        async def pay(self) -> None:
+            with pytest.raises(errors.InvalidArgument) as raised:
+                await app.client(Bank).charge()
+            assert raised.value.outcome is Outcome.NOT_APPLIED  # The method says so, though it has written.
+            raise Overloaded("the other bank is busy")
+
+    async with Cluster(app, nodes=1) as cluster, http(cluster.nodes[0]) as web:
+        assert (await web.post("/Bank/pay")).status_code == 502

@@ -10,13 +10,17 @@ from ...kernel import Runtime
 from ...kernel.members import MemberState
 from ...kernel.membership import MembershipBlock
 from ...kernel.questions import Question
+from ...kernel.rules import ANYONE, MEMBERS
 from ...ports.codec.descriptions import fingerprint
 from .spec import ServiceSpec
 
 __all__ = ["offer_methods", "refer_to_other_versions"]
 
-_READS = Question[tuple[str, bytes | None], bool]("reads")
-"""Whether a node has the method with a path such as `/Shop/buy`, and can read these arguments in JSON."""
+_READS = Question[tuple[str, bytes | None, bool], bool]("reads")
+"""Whether a node has the method with a path such as `/Shop/buy`, and can read these arguments in JSON.
+
+For an anonymous caller, only the methods count that anyone may call.
+"""
 
 
 def offer_methods(runtime: Runtime, services: Mapping[str, ServiceSpec]) -> None:
@@ -26,22 +30,31 @@ def offer_methods(runtime: Runtime, services: Mapping[str, ServiceSpec]) -> None
         for service in services.values()
         for method in service.methods.values()
     }
+    public = {
+        "/" + "/".join(target.rsplit(".", 1))
+        for (action, target), rule in runtime.app.rules.items()
+        if action == "call" and ANYONE in rule.who and MEMBERS not in rule.who
+    }
 
-    def reads(call: tuple[str, bytes | None]) -> bool:
-        path, body = call
+    def reads(call: tuple[str, bytes | None, bool]) -> bool:
+        path, body, is_anonymous = call
+        if path not in methods or (is_anonymous and path not in public):
+            return False
         try:
-            if path in methods and body is not None:
+            if body is not None:
                 methods[path].decode_json(body)
         except (InvalidArgument, ValueError, RecursionError):
             return False
-        return path in methods
+        return True
 
     _READS.answer(runtime, reads)
-    described = sorted((path, fingerprint(arguments.info)) for path, arguments in methods.items())
+    described = sorted((path, path in public, fingerprint(each.info)) for path, each in methods.items())
     runtime.block(MembershipBlock).methods = zlib.crc32(repr(described).encode())
 
 
-async def refer_to_other_versions(runtime: Runtime | None, path: str, body: bytes | None = None) -> None:
+async def refer_to_other_versions(
+    runtime: Runtime | None, path: str, body: bytes | None = None, *, is_anonymous: bool = False
+) -> None:
     """Raise `Unavailable`, not applied, if another version of this program could answer the call.
 
     It asks one node of each other version, so usually none. Nodes that share no service with this one run
@@ -57,7 +70,8 @@ async def refer_to_other_versions(runtime: Runtime | None, path: str, body: byte
         and member.methods != membership.methods
         and not set(member.services).isdisjoint(runtime.services)
     }
-    if any((await _READS.ask_all(runtime, (path, body), members=versions.values())).answered.values()):
+    answers = await _READS.ask_all(runtime, (path, body, is_anonymous), members=versions.values())
+    if any(answers.answered.values()):
         raise Unavailable(
             f"this node cannot read this call of {path}, but nodes of another version can",
             hint="try again, so that it reaches one of those",
