@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 from ..errors import PermissionDenied
 from ..kernel import Runtime
 from ..kernel.rules import Action
+from ..kernel.tenancy import Budgets
 from .config import LOOPBACK_HOSTS, GatewayConfig
 from .exchange import Exchange, ResponseHeaders
 from .guard import RequestGuard
@@ -52,6 +53,7 @@ class Access:
             rotating.versions if rotating else lambda: (config.token,)
         )
         """Returns the versions of the node's token, the newest first."""
+        self.budgets: Budgets | None = None if runtime is None else runtime.bindings.get(Budgets)
         hosts = config.trusted_hosts
         if hosts is None and not config.secured:
             hosts = LOOPBACK_HOSTS

@@ -11,7 +11,6 @@ from ..calls.services.outcomes import withheld
 from ..errors import InvalidConfiguration, PermissionDenied
 from ..kernel import Runtime
 from ..kernel.rules import Action
-from ..kernel.tenancy import Budgets
 from ..ports.bindings import Bindings
 from ..ports.context import Call, Metadata, Principal
 from ..security.api_keys import ApiKeys
@@ -49,7 +48,6 @@ class AuthenticatingAccess(Access):
                 raise InvalidConfiguration(f"[gateway.oidc] needs {error.name}", hint=hint) from None
             self._issuer = oidc.Issuer(config.oidc, runtime.ports.clock)
         self._login = Login(runtime, config, self._issuer) if config.login else None
-        self._budgets = runtime.bindings.get(Budgets)
         self._recheck_s = config.heartbeat_s
 
     async def check(self, exchange: Exchange) -> bool:
@@ -139,7 +137,7 @@ class AuthenticatingAccess(Access):
 
     def quota(self, exchange: Exchange) -> AbstractAsyncContextManager[None] | None:
         who = exchange.principal
-        return self._budgets.admit(who.tenant) if self._budgets and who and who.tenant else None
+        return self.budgets.admit(who.tenant) if self.budgets and who and who.tenant else None
 
     def is_the_app(self, exchange: Exchange) -> bool:
         return self._has_token(exchange)

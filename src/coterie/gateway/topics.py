@@ -101,7 +101,7 @@ class TopicStreams:
 
     @cached_property
     def _tickets(self) -> Tickets:
-        return Tickets(self._backend, self._access.tokens)
+        return Tickets(self._backend, self._access)
 
     async def answer(self, exchange: Exchange, guard: RequestGuard) -> None:
         """Answer a request for `/topics/NAME`."""
@@ -153,7 +153,7 @@ class TopicStreams:
 
     async def issue_ticket(self, exchange: Exchange, receive: Receive) -> None:
         """Answer an authenticated request for `/topics/NAME/tickets`."""
-        if exchange.principal is not None and not exchange.principal.name:
+        if exchange.is_anonymous:
             # What strangers may read needs no ticket, and they must not fill the Store with them.
             raise unauthorized("this needs a token", b"Bearer")
         topic = self._topic(exchange.path.removeprefix(TOPICS).removesuffix(TICKETS))

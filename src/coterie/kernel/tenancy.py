@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Annotated, Protocol
@@ -14,7 +15,7 @@ from ..ports.ranges import Range, check_fields
 from .names import quoted, unquoted
 from .rules import acting_as
 
-__all__ = ["Budgets", "Quota", "Quotas", "as_tenant", "tenant_of", "tenant_prefix"]
+__all__ = ["Budgets", "Quota", "Quotas", "as_tenant", "tenant_of", "tenant_prefix", "tenant_tag"]
 
 
 class Quota(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,7 +28,7 @@ class Quota(msgspec.Struct, frozen=True, kw_only=True):
     in_flight: Annotated[int, Range(0)] = 0
     """Calls and streams that one node answers at once."""
     stored_bytes: Annotated[int, Range(0)] = 0
-    """Keys and values in all that is per tenant: maps, actors with their reminders, and schedules."""
+    """Keys and values in all that is per tenant: maps, actors with their reminders, schedules and tickets."""
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -83,3 +84,8 @@ def tenant_prefix(what: object, tenant: str = "") -> str:
 def tenant_of(key: str) -> str:
     """Return the tenant of a key that begins with a `tenant_prefix`."""
     return unquoted(key.partition("/")[0])
+
+
+def tenant_tag(tenant: str) -> str:
+    """Return 16 hexadecimal digits that stand for a tenant in its tickets, and in their keys."""
+    return hashlib.sha256(tenant.encode()).hexdigest()[:16]

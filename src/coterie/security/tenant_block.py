@@ -22,7 +22,7 @@ from ..kernel import Block, Runtime
 from ..kernel.names import quoted
 from ..kernel.reading import pages
 from ..kernel.telemetry import Counter, Family
-from ..kernel.tenancy import Budgets, Quota, Quotas
+from ..kernel.tenancy import Budgets, Quota, Quotas, tenant_tag
 from ..ports.background import Background
 from ..ports.repeats import Repeats
 from ..state.merged.block import ReplicationBlock
@@ -147,8 +147,9 @@ class TenantBlock(Block):
         self._measuring.discard(tenant)
 
     def _prefixes(self, tenant: str) -> Iterator[str]:
-        """Yield where the Store keeps a tenant's entries of strong maps, actors, reminders and schedules."""
+        """Yield where the Store keeps a tenant's tickets, strong maps, actors, reminders and schedules."""
         runtime = self.runtime
+        yield f"{runtime.app.name}/credential/ct/{tenant_tag(tenant)}/"
         for declared in runtime.app.declared(StrongMap).values():
             if declared.per_tenant:
                 yield f"{runtime.bindings[MapBinding, declared].root}{quoted(tenant)}/"

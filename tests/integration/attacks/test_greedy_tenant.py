@@ -154,6 +154,22 @@ async def test_withheld_bodies_count_as_calls(site: Site) -> None:
         assert (await site.call("acme", "all")).status_code == 200
 
 
+async def test_tickets_count_as_stored_bytes(site: Site) -> None:
+    async def ask(key: dict[str, str], node: int = 0) -> int:
+        url = f"{site.nodes[node].http_address}/topics/edits/tickets"
+        while (status := (await site.web.post(url, json={"key": "k" * 200}, headers=key)).status_code) == 429:
+            await asyncio.sleep(0.01)
+        return status
+
+    evil = await site.key("evil")
+    statuses = [await ask(evil) for _ in range(30)]
+    assert set(statuses) == {200, 413}
+    stored = await read_all(site.nodes[0].runtime.ports.store, "saas/credential/ct/")
+    assert 9000 < sum(len(each.key) + len(each.value) for each in stored) < 11_000
+    assert [await ask(evil, node=1) for _ in range(30)][-1] == 413
+    assert await ask(await site.key("acme")) == 200
+
+
 async def test_a_tenant_cannot_fill_the_disk(site: Site) -> None:
     async def put(key: str) -> None:
         while True:
