@@ -18,6 +18,7 @@ from ..ports.codec import fingerprint
 from ..ports.external import ExternalTopic
 from ..ports.store import Entry
 from ..ports.usage import Usage, queues_of
+from .checkpoints import fix_start
 from .consumer import Consumer
 from .delegation import assist
 from .external import ExternalLog
@@ -178,7 +179,7 @@ class TopicBlock(Block):
             if publisher.routing.layout.partitions < topic.declared_partitions:
                 await publisher.create(grow=True)
         for each in runtime.app.declared(Subscription).values():
-            await self._publishers[each.topic].fix_start(each.name, each.start)
+            await fix_start(runtime, each, self._publishers[each.topic])
 
     async def run(self) -> None:
         if self._groups is not None:

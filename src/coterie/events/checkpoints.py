@@ -11,18 +11,19 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
-from ..errors import Outcome, outcome_of
+from ..errors import Conflict, Outcome, outcome_of
 from ..kernel import Execution, Journal, Owner, Runtime, Step, StepRecord
 from ..kernel.commits import in_parts
 from ..kernel.executions import OUTAGES, SUSPECT, FinalStep, outage_pause_s, patiently
 from ..kernel.partitions.groups import Ownership
 from ..ports.log import Stored
-from ..ports.store import Commit, Put
+from ..ports.store import ABSENT, Check, Commit, Put
 from .events import encode, journal_of
 from .keys import Keys
 from .parked import PARKED, REPLAY, ParkedJournal
@@ -32,11 +33,20 @@ from .publishing import Publisher
 from .restored import forget_lost, offsets_of
 from .topic import Subscription
 
-__all__ = ["PARENT_POLL_S", "Checkpoint", "EventExecution", "done_step", "open_journal"]
+__all__ = [
+    "PARENT_POLL_S",
+    "Checkpoint",
+    "EventExecution",
+    "done_step",
+    "fix_start",
+    "open_journal",
+    "owed_keys",
+]
 
 _log = logging.getLogger("coterie.topics")
 
 PARENT_POLL_S = 1.0
+_PAGE = 200
 
 
 def open_journal(
@@ -62,6 +72,47 @@ def done_step(journal: Journal, events: Sequence[Stored]) -> FinalStep:
     """Return the step whose commit says that `events` are done."""
     offsets = encode([each.offset for each in events]) if len(events) > 1 else b""
     return FinalStep(journal, _key(journal, events), StepRecord("event", b"", offsets))
+
+
+async def owed_keys(publisher: Publisher, unit: str, partition: int) -> set[str]:
+    """Return the keys of an added partition of which a group has yet to handle events in the parent.
+
+    It waits until the group has read the parent up to the split.
+    """
+    if (split := await publisher.parent_of(partition)) is None:
+        return set()
+    parent, end = split
+    while True:  # Another node may have the parent.
+        cursor = (await publisher.backlog(unit, parent)).cursor
+        if not await publisher.count(parent, cursor.position, end):
+            break
+        await asyncio.sleep(PARENT_POLL_S)
+    keys = {key for key, rest in cursor.parked.items() if rest.offset < end}
+    if not cursor.has_run:  # It may have been added as well.
+        keys |= await owed_keys(publisher, unit, parent)
+    still_open = {offset for offset in cursor.open if offset < end}
+    while still_open:
+        segment = await publisher.log.read(publisher.name, parent, first := min(still_open), limit=_PAGE)
+        keys.update(each.record.key for each in segment.records if each.offset in still_open)
+        still_open = {offset for offset in still_open if offset >= max(first + 1, segment.next_offset)}
+    moved = replace(publisher.routing.layout, partitions=partition + 1)
+    return {key for key in keys if key and moved.partition_of(key) == partition}
+
+
+async def fix_start(runtime: Runtime, subscription: Subscription[Any], publisher: Publisher) -> None:
+    """Decide where a new group begins. Partitions that are added later are read from their beginning."""
+    store, keys, start = runtime.ports.store, Keys(runtime.app.name), subscription.start
+    if start == "earliest" or await store.get(keys.cursor(subscription.name, 0)) is not None:
+        return
+
+    async def fix(partition: int) -> None:
+        cursor = Cursor(await start_of(publisher.log, publisher.name, partition, start))
+        put = Put(keys.cursor(subscription.name, partition), encode(cursor))
+        with suppress(Conflict):  # Another node was first.
+            await store.commit(Commit((put,), (), (Check(put.key, ABSENT),)))
+
+    await asyncio.gather(*map(fix, range(1, subscription.topic.partitions)))
+    await fix(0)  # It says that all are fixed.
 
 
 class EventExecution(msgspec.Struct):
@@ -153,7 +204,7 @@ class Checkpoint:
         """Return the keys that have to wait for the parent. A view cannot skip any, so it waits for all."""
         subscription = self._subscription
         while subscription.order != "none":
-            owed = await publisher.owed_keys(subscription.name, self._owner.partition)
+            owed = await owed_keys(publisher, subscription.name, self._owner.partition)
             if not owed or subscription.order == "key":
                 return owed
             await asyncio.sleep(PARENT_POLL_S)

@@ -26,7 +26,7 @@ from ..kernel.partitions.groups import Ownership
 from ..kernel.telemetry.logs import unexpected
 from ..ports.background import Background
 from ..ports.store import Commit
-from .checkpoints import PARENT_POLL_S, Checkpoint, EventExecution, done_step
+from .checkpoints import PARENT_POLL_S, Checkpoint, EventExecution, done_step, owed_keys
 from .delegation import AssistantDied, delegate
 from .events import journal_of
 from .fetching import Fetcher
@@ -582,7 +582,7 @@ class _Dispatcher:
         while self.progress.held:
             await asyncio.sleep(PARENT_POLL_S)
             self.progress.hold_only(
-                await self._publisher.owed_keys(self._subscription.name, self._owner.partition)
+                await owed_keys(self._publisher, self._subscription.name, self._owner.partition)
             )
             self._dispatch()
 

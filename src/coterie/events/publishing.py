@@ -12,7 +12,6 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 import msgspec
-from msgspec.structs import replace
 
 from ..errors import Conflict, CoterieError, InvalidConfiguration, LeaseLost, Outcome, Unavailable
 from ..kernel import Operations, Retention, Runtime
@@ -28,7 +27,7 @@ from ..ports.usage import Usage
 from ..state.strong.fencing import commit_fenced, unapplied
 from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
 from .definition import TopicDefinition
-from .events import PARTITION, encode, with_header
+from .events import PARTITION, with_header
 from .external import ExternalLog
 from .keys import Keys
 from .outbox import Outbox
@@ -46,7 +45,6 @@ _MAX_CHUNK_BYTES = 4 * 1024 * 1024
 """So much of `publish_many` is in memory at a time."""
 _SMALL_BYTES = 16 * 1024
 _POLL_S = 0.5
-_PAGE = 200
 
 
 class Publication(msgspec.Struct, frozen=True):
@@ -299,45 +297,6 @@ class Publisher:
             self.wake(partition % layout.base)
             await asyncio.sleep(_POLL_S)
         return parent, min(offset, (await self.log.bounds(self.name, parent)).next)  # It may be replaced.
-
-    async def owed_keys(self, unit: str, partition: int) -> set[str]:
-        """Return the keys of an added partition of which a group has yet to handle events in the parent.
-
-        It waits until the group has read the parent up to the split.
-        """
-        if (split := await self.parent_of(partition)) is None:
-            return set()
-        parent, end = split
-        while True:  # Another node may have the parent.
-            cursor = (await self.backlog(unit, parent)).cursor
-            if not await self.count(parent, cursor.position, end):
-                break
-            await asyncio.sleep(_POLL_S)
-        keys = {key for key, rest in cursor.parked.items() if rest.offset < end}
-        if not cursor.has_run:  # It may have been added as well.
-            keys |= await self.owed_keys(unit, parent)
-        still_open = {offset for offset in cursor.open if offset < end}
-        while still_open:
-            segment = await self.log.read(self.name, parent, first := min(still_open), limit=_PAGE)
-            keys.update(each.record.key for each in segment.records if each.offset in still_open)
-            still_open = {offset for offset in still_open if offset >= max(first + 1, segment.next_offset)}
-        moved = replace(self.routing.layout, partitions=partition + 1)
-        return {key for key in keys if key and moved.partition_of(key) == partition}
-
-    async def fix_start(self, unit: str, start: Start) -> None:
-        """Decide where a new group begins. Partitions that are added later are read from their beginning."""
-        first = self._keys.cursor(unit, 0)
-        if start == "earliest" or await self._store.get(first) is not None:
-            return
-
-        async def fix(partition: int) -> None:
-            cursor = Cursor(await start_of(self.log, self.name, partition, start))
-            put = Put(self._keys.cursor(unit, partition), encode(cursor))
-            with suppress(Conflict):  # Another node was first.
-                await self._store.commit(Commit((put,), (), (Check(put.key, ABSENT),)))
-
-        await asyncio.gather(*map(fix, range(1, self._topic.partitions)))
-        await fix(0)  # It says that all are fixed.
 
     async def count(self, partition: int, start: int, end: int) -> int:
         """Return about how many events lie between two offsets."""

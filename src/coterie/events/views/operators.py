@@ -90,7 +90,7 @@ class Operator(abc.ABC):
     @property
     def reacts_at_once(self) -> bool:
         """Whether `add` returns calls."""
-        return self.then is not None
+        return self.then is not None and isinstance(self.window, Sliding | None)
 
     @property
     def memory_s(self) -> float:
@@ -205,10 +205,6 @@ class AlignedFold(Fold):
     window: Aligned
 
     @property
-    def reacts_at_once(self) -> bool:
-        return False
-
-    @property
     def memory_s(self) -> float:
         return max(self.window.seconds, self.window.keep_s)
 
@@ -271,10 +267,6 @@ class SessionFold(Fold):
     """Folds each burst of a key's events in the order of their times, and announces the result at its end."""
 
     window: SessionWindow
-
-    @property
-    def reacts_at_once(self) -> bool:
-        return False
 
     @property
     def memory_s(self) -> float:
@@ -361,10 +353,6 @@ class TableJoin(Join):
     """
 
     window: Latest
-
-    @property
-    def reacts_at_once(self) -> bool:
-        return False
 
     def cells(self, event: Input) -> Sequence[tuple[str, float]]:
         return super().cells(event) if event.source else ()
