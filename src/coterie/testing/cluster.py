@@ -16,6 +16,8 @@ from ..kernel.settings.config import DEFAULT_URL
 from ..node import App, Node, NodeConfig, Ports
 from ..node.blocks import blocks_of
 from ..node.engines import open_engine
+from ..node.moved import serve_moved
+from ..node.moved_log import serve_moved_log
 from ..ports import Clock, Durability, Engine, Store
 from ..ports.bindings import Bindings
 from ..ports.context import CURRENT, Call
@@ -159,12 +161,12 @@ class Cluster:
     async def _start(self, config: NodeConfig) -> Node:
         if self._engine is None or self._engine.store is None:
             raise InvalidConfiguration("a cluster runs within `async with`, on an engine that keeps state")
-        name = config.name
+        name, store = config.name, await serve_moved(self._engine.store, self.app.name)
         ports = Ports(
             clock=self._clock,
             entropy=self._entropy,
-            store=self._store_of(name, self._engine.store),
-            log=self._engine.log,
+            store=self._store_of(name, store),
+            log=await serve_moved_log(self._engine.log, store, self.app.name),
             wire=self.network.wire(name),
             engines=(self._engine,),
         )

@@ -23,6 +23,7 @@ from coterie.node.moved import serve_moved
 from coterie.node.moved_log import serve_moved_log
 from coterie.ports import Engine
 from coterie.ports.system import SystemClock, SystemEntropy
+from coterie.testing import Cluster
 
 app = App("shop")
 orders = app.topic("orders", int, key=lambda number: str(number % 7), partitions=2)
@@ -182,6 +183,24 @@ async def test_events_on_their_way_keep_their_order(tmp_path: Path) -> None:
         assert await sold.get("0") == list(numbers)
     finally:
         await running.close()
+
+
+async def test_a_cluster_sees_imported_data_as_nodes_do(
+    engines: Callable[[str], Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    old = await engines("memory")
+    stuck.clear()
+    async with node(old) as running:
+        await orders.publish_many(range(20))
+        await until_sold(set(range(20)))
+        await running.drain(5.0)
+    for partition in range(2):
+        await old.log.trim("shop.orders", partition, 5)
+    await import_data(data_of(old), data_of(await engines("new")))
+    async with Cluster(app, nodes=1, engine=f"sqlite:///{tmp_path}/new.db"):
+        await orders.publish_many(range(20, 30))
+        await until_sold(set(range(30)))
+    assert "no longer has" not in caplog.text
 
 
 @virtual
