@@ -427,3 +427,77 @@ async def test_an_event_that_leaves_the_result_as_it_is_prolongs_its_session() -
             await asyncio.sleep(20)
         await asyncio.sleep(60)
         assert len([each async for each in closed.scan()]) == 1
+
+
+@pytest.mark.parametrize("window", [None, Sliding(1000)], ids=repr)
+@virtual
+async def test_a_call_that_runs_at_once_holds_up_only_its_key(window: Any) -> None:
+    down = [True]
+
+    async def report(txn: Transaction, sensor: str, count: int) -> None:
+        txn.put(reports, sensor, [*await txn.get(reports, sensor, []), count])
+        if down and sensor == "bad":
+            raise Unavailable("its server is down")
+
+    app, readings = counting(report, window, partitions=1)
+    reports = app.map("reports", list[int])
+    async with FaultyCluster(app) as cluster:
+        for turn in range(40):
+            await readings.publish_many(map(reading, ("bad", "good")))
+            await asyncio.sleep(1)
+            if turn == 10:
+                assert (await reports.get("good"), await reports.get("bad")) == ([*range(1, 12)], None)
+                await cluster.replace()
+            if turn == 20:
+                down.clear()
+        assert await reports.get("bad") == await reports.get("good") == [*range(1, 41)]
+        assert not [each async for each in app.views["counts"].tables.calls.scan()]
+
+
+@pytest.mark.parametrize("sensors", [1, 150])
+@virtual
+async def test_a_partition_waits_when_too_many_calls_do(sensors: int) -> None:
+    down, count = [True], 1200 // sensors
+
+    async def report(txn: Transaction, sensor: str, number: int) -> None:
+        if down:
+            raise Unavailable("their server is down")
+        assert await txn.get(last, sensor, 0) == number - 1
+        txn.put(last, sensor, number)
+
+    app, readings = counting(report, None, partitions=1)
+    last = app.map("last", int)
+    async with FaultyCluster(app):
+        await readings.publish_many(reading(str(number % sensors)) for number in range(1200))
+        await asyncio.sleep(20)
+        assert 0 < (await app.views["counts"].status()).lag < 1200
+        down.clear()
+        await asyncio.sleep(100)
+        assert [each.value async for each in last.scan()] == [count] * sensors
+
+
+@pytest.mark.parametrize(("before", "after"), [(500, 2), (30, 2), (2, 8)])
+@virtual
+async def test_a_join_with_another_window_takes_over_and_reports_each_lone_event_once(
+    before: int, after: int
+) -> None:
+    def version(number: int, window: Sliding) -> App:
+        app = App("shop")
+        left, right = (app.topic(name, int, key=lambda _: "one", partitions=1) for name in ("left", "right"))
+        alone = app.map("alone", int)
+
+        async def note(txn: Transaction, event: int) -> None:
+            txn.put(alone, str(event), await txn.get(alone, str(event), 0) + 1)
+
+        app.join("paid", left, right, window=window, then=print, unmatched=note, version=number)
+        return app
+
+    old, new = version(1, Sliding(before)), version(2, Sliding(after, most=20))
+    async with FaultyCluster(old) as cluster:
+        for number in range(70):
+            await old.topics["left"].publish(number)
+            await asyncio.sleep(1)
+        await deploy(cluster, new)
+        await asyncio.sleep(120)
+        assert (await new.views["paid"].status()).ready
+        assert [each.value async for each in new.maps["alone"].scan()] == [1] * 70

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from safeguards import switch_off
 from virtual import entries, on_cluster
 
-from coterie import App, Sliding, Transaction, Tumbling, Unavailable
+from coterie import App, Sliding, Transaction, Tumbling
 from coterie.testing import Cluster
 from coterie.testing.simulation import World, universe
 
@@ -29,8 +29,10 @@ NOON = datetime(2000, 1, 1, 12, tzinfo=UTC)
 
 
 async def note(txn: Transaction, key: str, count: int) -> None:
-    if await txn.get(stalled, key):
-        raise Unavailable("the test stalls this partition")
+    is_stalled = await txn.get(stalled, key)
+    while is_stalled:
+        await asyncio.sleep(0.5)
+        is_stalled = await stalled.get(key)
     if key == "bad":
         raise ValueError(key)
     txn.put(calls, key, [*await txn.get(calls, key, []), count])

@@ -36,7 +36,7 @@ from ..letters import CALL, letter_of
 from ..progress import read_cursor
 from ..topic import Subscription
 from .operators import Call
-from .tables import CONTROL, Control, Timer, due_of, versioned
+from .tables import CONTROL, Control, Timer, due_of, earlier, versioned
 from .view import CALL_KEYS, CELL_KEYS, View, room_in
 from .windows import Activity, Aligned, Position, Window
 
@@ -54,7 +54,7 @@ _TIMEOUT_S = 10.0
 _SAMPLE_S = 5.0
 """For how long the end of a partition says whether the view has given up all that has come since."""
 _CALLS_S = 5.0
-"""How often it looks for calls whose dead letters have been replayed."""
+"""How often it looks for calls that events have queued, or whose dead letters have been replayed."""
 
 _Timers: TypeAlias = Sequence[tuple[str, Timer]]
 
@@ -137,7 +137,8 @@ class Coordinator:
             control = await self._tables.control.get(CONTROL)
             if control is not None and control.oldest <= self._view.version:
                 await self._switch_versions(control)
-                if window is not None and await self._fire_timers(window):
+                held = await self._call_apart()
+                if window is not None and await self._fire_timers(window, held):
                     continue
             await asyncio.sleep(_POLL_S)
 
@@ -222,9 +223,8 @@ class Coordinator:
 
     # Event time.
 
-    async def _fire_timers(self, window: Window) -> bool:
+    async def _fire_timers(self, window: Window, held: set[str]) -> bool:
         """Fire the timers that the watermark has passed; return whether more may be due."""
-        held = await self._call_apart()
         if len(held) >= _MAX_TIMERS or not (first := await self._timers(1)):
             return False
         due, watermark = due_of(first[0][0]), await self._tables.watermarks.get(self._view.own(), 0.0)
@@ -395,19 +395,19 @@ class Coordinator:
         cells = await view.load(txn, (each.key for _, each in timers))
         for name, each in timers:
             key, event, cell = each.key, each.event, cells[each.key]
-            before = cell.result
+            before, place = cell.result, earlier(name, operator.delay_s)
             calls = (
                 operator.expire(cell, key, due_of(name)) if event is None else operator.meet(cell, key, event)
             )
-            if calls and name > fired and not live:
+            if calls and place > fired and not live:
                 return False  # Nobody has made these calls, so a standby may yet have to.
             txn.delete(tables.timers, view.own(name))
             if event is None or cell.result:  # A session gets longer even if its result stays the same.
                 view.save(txn, key, cell)
             if live and cell.result != before:
                 view.show(txn, key, cell)
-            if live and name > fired:
-                txn.put(tables.fired, CONTROL, name)
+            if live and place > fired:
+                txn.put(tables.fired, CONTROL, place)
                 if calls and (apart or calls[0].key in held):  # Behind the earlier ones of their key.
                     held.add(calls[0].key)
                     txn.put(tables.calls, name, calls)

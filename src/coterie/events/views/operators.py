@@ -55,6 +55,8 @@ class Call(msgspec.Struct, array_like=True):
     arguments: tuple[bytes, ...]
     error: str = ""
     """If not empty, it only reports that a timer was dropped for this error."""
+    load: int = 0
+    """If it waits in the queue of its key: the size of all calls so far since that was empty."""
 
 
 class Buffered(msgspec.Struct, array_like=True, gc=False):
@@ -97,6 +99,11 @@ class Operator(abc.ABC):
         """For how long an event matters."""
         return math.inf
 
+    @property
+    def delay_s(self) -> int:
+        """For how long after an event its own call is due. Another version may wait longer, or less."""
+        return 0
+
     def cells(self, event: Input) -> Sequence[tuple[str, float]]:
         """Return the key of each cell that an event belongs to, and the time for its `timers`."""
         return ((event.key, event.time),)
@@ -129,18 +136,16 @@ class Operator(abc.ABC):
     def run(self, txn: Transaction, call: Call) -> Awaitable[None] | None:
         """Make a call."""
 
-    def is_ahead(self, cell: Cell, event: Input) -> bool:
+    def is_ahead(self, cell: Cell, event: Input, stop: float = math.inf) -> bool:
         """Return whether the buffer is full, and will have room when the watermark gets to an event.
 
-        So a backlog fills a buffer no more than its events would have done as they came.
+        So a backlog fills a buffer no more than its events would have done as they came. Timers from the
+        time `stop` on cannot fire, and make no room.
         """
         if not isinstance(self.window, Buffering):
             return False
         oldest = next((each for each in cell.events if each.source == event.source), None)
-        if (
-            oldest is None
-            or math.ceil(self.timers(oldest.time)[0]) > min(event.time, event.published) - self.window.late_s
-        ):
+        if oldest is None or not self._has_ended(oldest, event, stop):
             return False
         is_large = sum([len(each.value) for each in cell.events]) > _MAX_BYTES
         return is_large or len(cell.events) >= self.window.most <= len(self._held(cell, event))
@@ -149,12 +154,19 @@ class Operator(abc.ABC):
         """Return an event as it is stored."""
         return Buffered(event.time, self.sources[event.source].topic.codec.encode(event.value), event.source)
 
+    def _has_ended(self, old: Buffered, event: Input, stop: float = math.inf) -> bool:
+        """Return whether `old` leaves the buffer before `stop`, once the watermark gets to `event`."""
+        assert self.window is not None  # noqa: S101 - it has a buffer
+        due = math.ceil(self.timers(old.time)[0])
+        return due < stop and due <= min(event.time, event.published) - self.window.late_s
+
     def _held(self, cell: Cell, event: Input) -> list[Buffered]:
         """Return the events that compete with `event` for room. Later ones are of an input that is ahead."""
         return [each for each in cell.events if each.source == event.source and each.time <= event.time]
 
     def _buffer(self, cell: Cell, event: Input, most: int) -> Buffered:
-        if len(cell.events) >= most and len(self._held(cell, event)) >= most:
+        held = self._held(cell, event) if len(cell.events) >= most else ()
+        if sum(not self._has_ended(each, event) for each in held) >= most:
             raise InvalidArgument(
                 f"the window already holds {most} events with the key {event.key!r}",
                 hint="use a more specific key, a shorter window, or a larger most=",
@@ -326,6 +338,10 @@ class SlidingJoin(Join):
     @property
     def memory_s(self) -> float:
         return self.window.seconds
+
+    @property
+    def delay_s(self) -> int:
+        return int(self.window.seconds)
 
     def timers(self, time: float) -> tuple[float, ...]:
         return (time + self.window.seconds,)

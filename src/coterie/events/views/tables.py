@@ -15,10 +15,12 @@ from .windows import Position
 
 __all__ = [
     "CONTROL",
+    "QUEUE",
     "Control",
     "Tables",
     "Timer",
     "due_of",
+    "earlier",
     "read_cell",
     "timer",
     "timer_of_event",
@@ -27,6 +29,9 @@ __all__ = [
 
 CONTROL = "control"
 """The only key of `Tables.control` and of `Tables.fired`."""
+
+QUEUE = "-"
+"""In `Tables.calls`, this and a key name the calls of its events that wait for an outage to end."""
 
 _decode_cell = record_decoder(Cell, "the state of a view")
 
@@ -59,9 +64,9 @@ class Tables:
     def __init__(self, name: str) -> None:
         self.control: StrongMap[Control] = StrongMap(f"{name}.control", Control)
         self.fired: StrongMap[str] = StrongMap(f"{name}.fired", str)
-        """The last timer whose callbacks have run, in whichever version."""
+        """The last timer whose calls were made in any version, `earlier` by the `delay_s` of that one."""
         self.calls: StrongMap[list[Call]] = StrongMap(f"{name}.calls", list[Call])
-        """The calls of timers that have failed, by timer. The live version makes them one by one."""
+        """Calls that have failed, by timer or by `QUEUE` and key. The live version makes them one by one."""
         # The keys of the others are `versioned`.
         self.cells: StrongMap[bytes] = StrongMap(f"{name}.cells", bytes)
         """See `read_cell`. A map of `Cell` would go through a long buffer six times for each change."""
@@ -94,6 +99,11 @@ def timer(due: float, key: str) -> str:
 def timer_of_event(time: float, partition: int, offset: int) -> str:
     """Return the timer in which an event waits. It comes before those of cells that are due with it."""
     return f"{math.floor(time) + 1:012}/e{time % 1:.6f}/{partition}.{offset:016}"
+
+
+def earlier(timer: str, seconds: int) -> str:
+    """Return the name that a timer would have if it were due so many seconds earlier."""
+    return f"{due_of(timer) - seconds:012}/{timer.partition('/')[2]}"
 
 
 def due_of(timer: str) -> int:

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
+import math
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from functools import partial
@@ -21,7 +23,7 @@ from ...calls.resilience import Retry
 from ...errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 from ...kernel import checked_name
 from ...kernel.commits import EXECUTION_KEYS, fitting
-from ...kernel.executions import within_scope
+from ...kernel.executions import is_outage, within_scope
 from ...ports.log import Record, Stored
 from ...ports.store import Put, Store
 from ...state.strong import StrongMap, Transaction
@@ -31,16 +33,31 @@ from ..definition import check_plain_functions
 from ..events import ONLY, encode, header, time_of
 from ..handling import Shorter, Stretch
 from ..topic import Subscription
-from .operators import Call, Cell, Input, Operator
-from .tables import CONTROL, Control, Tables, Timer, read_cell, timer, timer_of_event, versioned
+from .operators import Call, Cell, Input, Join, Operator
+from .tables import (
+    CONTROL,
+    QUEUE,
+    Control,
+    Tables,
+    Timer,
+    due_of,
+    read_cell,
+    timer,
+    timer_of_event,
+    versioned,
+)
 from .windows import Buffering, LateEvent, Position, timestamp
 
 __all__ = ["View", "ViewStatus", "is_group_of_view", "room_in"]
+
+_log = logging.getLogger("coterie.topics")
 
 _POLL_S, _POLLS = 0.25, 20
 """How a batch waits for its turn. After that, the consumer logs it and tries again."""
 _MAX_VERSIONS = 999_999
 _MAX_EVENTS = 1000
+_MAX_QUEUES, _MAX_QUEUE_BYTES, _CALL_BYTES = 100, 256_000, 256
+"""How many keys may have calls that wait, how large each one's queue gets, and what a call adds at least."""
 _GROUP = "view-"
 _OWN_KEYS = EXECUTION_KEYS + 10
 """How many keys of a commit a batch leaves for what it needs once, such as its position."""
@@ -185,37 +202,81 @@ class View:
     async def _apply(self, source: int, stretch: Stretch, txn: Transaction) -> None:
         """Apply consecutive events of one partition."""
         operator, tables, events = self.operator, self.tables, stretch.events
-        topic = operator.sources[source].topic
-        partition = f"{topic.name}/{stretch.partition}"
+        partition = f"{operator.sources[source].topic.name}/{stretch.partition}"
         live = await self._take_turn(txn, partition, events)
         watermark = await txn.get(tables.watermarks, self.own(), 0.0) if operator.window else 0.0
         inputs, parts = self._plan(source, stretch, watermark, room_in(txn.draft.store))
         cells = await self.load(txn, (part.key for part in parts))
+        # After the cells: whoever queues a call changes its cell, so the commit fails if this misses one.
+        has_queues = live and operator.reacts_at_once and await self._count_queues(1) > 0
+        stop = math.inf
+        if not live and isinstance(operator, Join):  # A standby fires no timer whose calls are still to come.
+            stop = due_of(await tables.fired.get(CONTROL, "")) + operator.delay_s
         for done, (key, time, added, timers) in enumerate(parts):
             cell = cells[key]
-            if operator.is_ahead(cell, added[0]):  # Only buffers fill, and they get single events.
+            if operator.is_ahead(cell, added[0], stop):  # Only buffers fill, and they get single events.
                 raise Shorter(done) if done else await self._wait_for_room(partition, key, stretch, added[0])
             if isinstance(operator.window, Buffering) or not cell.result:
                 for name in timers:
                     txn.put(tables.timers, self.own(name), Timer(key))
             if (calls := operator.add(cell, added, time)) and live:
                 self.show(txn, key, cell)
-                await self.call(txn, calls)
+                if not has_queues or (queue := await txn.get(tables.calls, QUEUE + key)) is None:
+                    await self._call_at_once(txn, calls, len(events))
+                elif not self._enqueue(txn, queue, calls):
+                    full = f"{self!r} waits: too many calls for the key {key!r} wait for an outage to end"
+                    raise Shorter(done) if done else Unavailable(full, outcome=Outcome.NOT_APPLIED)
         for key, cell in cells.items():
             self.save(txn, key, cell)
             if live:
                 self.show(txn, key, cell)
+        await self._pass(txn, partition, stretch, inputs, in_timers=not parts)
+
+    async def _pass(
+        self, txn: Transaction, partition: str, stretch: Stretch, inputs: Sequence[Input], *, in_timers: bool
+    ) -> None:
+        """Move the position behind the events. Those that belong to no cell yet wait `in_timers`."""
+        operator, tables, events = self.operator, self.tables, stretch.events
         position = await txn.get(tables.positions, self.own(partition), Position(events[0].offset))
         if operator.window is not None:
             for event, stored in zip(inputs, events, strict=True):
                 position = operator.window.seen(position, event.time, event.published)
-                if not parts:
+                if in_timers:
                     name = timer_of_event(event.time, stretch.partition, stored.offset)
                     txn.put(tables.timers, self.own(name), Timer(event.key, operator.buffered(event)))
                     for due in operator.closes(event.time):
                         txn.put(tables.timers, self.own(timer(due, event.key)), Timer(event.key))
-        position = replace(position, offset=events[-1].offset + 1, retention_s=topic.retention_s)
+        retention_s = operator.sources[inputs[0].source].topic.retention_s
+        position = replace(position, offset=events[-1].offset + 1, retention_s=retention_s)
         txn.put(tables.positions, self.own(partition), position)
+
+    async def _count_queues(self, most: int) -> int:
+        return len([each async for each in self.tables.calls.scan(QUEUE, limit=most)])
+
+    async def _call_at_once(self, txn: Transaction, calls: Sequence[Call], events: int) -> None:
+        """Make the calls of an event. In an outage, open a queue for their key, and begin the batch again."""
+        try:
+            await self.call(txn, calls)
+        except Exception as error:
+            if not is_outage(error) or await self._count_queues(_MAX_QUEUES) == _MAX_QUEUES:
+                raise
+            with within_scope(None):
+                await self.tables.calls.update(QUEUE + calls[0].key, list, default=[])
+            _log.warning(
+                "%r: the calls for the key %r wait for an outage to end: %r", self, calls[0].key, error
+            )
+            raise Shorter(events) from None
+
+    def _enqueue(self, txn: Transaction, queue: list[Call], calls: Sequence[Call]) -> bool:
+        """Leave calls to the coordinator, if there is room. A full queue has none until it is empty."""
+        load = (queue[-1].load if queue else 0) + sum(_CALL_BYTES + len(encode(each)) for each in calls)
+        if has_room := not queue or load <= _MAX_QUEUE_BYTES:
+            txn.put(
+                self.tables.calls,
+                QUEUE + calls[0].key,
+                [*queue, *(replace(each, load=load) for each in calls)],
+            )
+        return has_room
 
     async def _wait_for_room(self, partition: str, key: str, stretch: Stretch, event: Input) -> Exception:
         """Wait for the other inputs, or for the timers, to catch up with an event. Return what to raise."""
