@@ -424,8 +424,8 @@ def begin_new_partitions_at_once(patch: pytest.MonkeyPatch) -> None:
 
 @safeguard("events: knowing the stream")
 def trust_offsets(patch: pytest.MonkeyPatch) -> None:
-    """A group applies its offsets to a partition that has been replaced."""
-    for module in (checkpoints, fetching):
+    """A group or a reader applies its offsets to a partition that has been replaced."""
+    for module in (checkpoints, fetching, reading):
         patch.setattr(module, "replaced_from", _always(None))
 
 
@@ -435,7 +435,7 @@ def trust_offsets(patch: pytest.MonkeyPatch) -> None:
 @safeguard("views: an input that is ahead waits")
 def never_wait(patch: pytest.MonkeyPatch) -> None:
     """A backlog fills the buffers."""
-    patch.setattr(Operator, "is_ahead", lambda *_: False)
+    patch.setattr(Operator, "_has_ended", lambda *_: False)
 
 
 @safeguard("views: a standby stays behind")

@@ -12,7 +12,7 @@ from ..errors import NotFound
 from ..ports.log import Segment
 from .appending import size_of
 from .handling import Handler
-from .positions import replaced_from
+from .positions import Mark, replaced_from
 from .progress import MAX_BYTES, Progress
 from .publishing import Publisher
 
@@ -24,6 +24,8 @@ _FIRST_READ = 8
 _MAX_READ = 500
 _MIN_RETENTION_S = 1.0
 _VERIFY_S = 5.0
+_PAUSE_S = 0.1
+"""Replacing a partition takes longer than this. So a steady flow of events needs no check for each read."""
 
 
 class Fetcher:
@@ -47,6 +49,7 @@ class Fetcher:
         self._has_followed = False
         self._verified = progress.marks
         self._time = asyncio.get_running_loop().time
+        self._read_at = self._time()
         self._safe_until = 0.0
         """Until then, retention cannot overtake `follow`: it has just seen the end of the partition."""
         self._room, self._resumable = asyncio.Event(), asyncio.Event()
@@ -101,16 +104,25 @@ class Fetcher:
                 await self._verify()
 
     async def _verify(self) -> None:
-        marks = self._progress.marks
+        await self._check(marks := self._progress.marks)
+        self._verified = self._progress.verified = marks[-1:]
+
+    async def _check(self, marks: Sequence[Mark]) -> None:
         if await replaced_from(self._log, *self._where, marks) is not None:
             raise NotFound("the partition has been replaced")  # `Checkpoint.load` deals with it.
-        self._verified = self._progress.verified = marks[-1:]
+
+    async def _checked(self, segment: Segment) -> Segment:
+        """Return what was just read, unless it is of another stream. Its events would be handled twice."""
+        if self._time() - self._read_at > _PAUSE_S:
+            await self._check(self._progress.marks[-1:])
+        self._read_at = self._time()
+        return segment
 
     async def _wait(self) -> None:
         """Take the events that the engine pushes. Return when there are others, which have to be read."""
         progress = self._progress
         while (pushed := await self._log.wait(*self._where, progress.position)) and self._has_room(1):
-            progress.advance(pushed)
+            progress.advance(await self._checked(pushed))
             self._fetched()
 
     async def resume(self) -> NoReturn:
@@ -134,7 +146,7 @@ class Fetcher:
 
     async def _read(self, offset: int) -> Segment:
         """Read a segment. The Log limits reads by count, so the size of these events sets the next limit."""
-        segment = await self._log.read(*self._where, offset, limit=self._limit)
+        segment = await self._checked(await self._log.read(*self._where, offset, limit=self._limit))
         if segment.records:
             largest = max([size_of(each.record) for each in segment.records])
             self._limit = min(_MAX_READ, 1 + MAX_BYTES // 2 // (1 + largest))

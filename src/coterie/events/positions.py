@@ -78,9 +78,12 @@ class Mark(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 async def mark_before(log: Log, topic: str, partition: int, offset: int) -> tuple[Mark, ...]:
-    """Return the mark of the record right before an offset, if there is one."""
-    found = (await log.read(topic, partition, offset - 1, limit=1)).records if offset else ()
-    return tuple(Mark.of(each) for each in found if each.offset < offset)
+    """Return the mark of the record right before an offset, or else of the oldest, if that is before it."""
+    for at in (offset - 1, 0) if offset else ():
+        found = (await log.read(topic, partition, at, limit=1)).records
+        if found and found[0].offset < offset:
+            return (Mark.of(found[0]),)
+    return ()
 
 
 async def replaced_from(log: Log, topic: str, partition: int, marks: Iterable[Mark]) -> int | None:
@@ -92,6 +95,8 @@ async def replaced_from(log: Log, topic: str, partition: int, marks: Iterable[Ma
         found = (await log.read(topic, partition, mark.offset, limit=1)).records
         if found and (now := Mark.of(found[0])).offset == mark.offset:
             is_same = now.checksum == mark.checksum and abs(now.time - mark.time) < _SAME_TIME_S
+        elif not found and (await log.bounds(topic, partition)).next <= mark.offset:
+            is_same = False
         else:  # It may just have been deleted. But then nothing before it is newer.
             oldest = (await log.read(topic, partition, 0, limit=1)).records
             is_same = not any(

@@ -12,7 +12,7 @@ import logging
 from bisect import bisect_left
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
@@ -25,7 +25,7 @@ from ..ports.log import Log, Segment, Stored
 from .appending import size_of
 from .definition import TopicDefinition
 from .events import ONLY, SEEN, Event, event_of, header, number_of
-from .positions import Start, find_time, mark_before, start_of
+from .positions import Mark, Start, find_time, mark_before, replaced_from, start_of
 from .routing import Routing
 
 __all__ = ["Gap", "Position", "Reader", "Tail"]
@@ -38,6 +38,8 @@ _PAGE_BYTES = 256 * 1024
 """The most records that are read at once or cached for a partition, and roughly their most bytes."""
 _RETRY_S = 0.5
 _GROW_S = 2.0
+_VERIFY_S = 5.0
+"""How often a silent partition is checked. It may have been replaced by a shorter one."""
 
 
 class Position(NamedTuple):
@@ -74,9 +76,12 @@ class _Cache:
     def __init__(self, end: int) -> None:
         self.first = self.end = end
         self.records: list[Stored] = []
+        self.marks: tuple[Mark, ...] = ()
+        """Tells the stream that `end` belongs to from any other."""
 
     def add(self, segment: Segment, keep: int) -> None:
         self.records += segment.records
+        self.marks = tuple(map(Mark.of, segment.records[-1:])) or self.marks
         self.end = max(self.end, segment.next_offset)
         if len(self.records) > keep:
             self.first = self.records[-keep - 1].offset + 1
@@ -126,14 +131,19 @@ class Tail(Generic[E]):
         positions = start if isinstance(start, list) else await self.positions(start)
         ends = positions if start == "latest" else await self.positions("latest")
         await self._find_parents(len(ends))
+        for partition, (cache, end) in enumerate(zip(self.caches, ends, strict=False)):
+            if end.offset < cache.end:
+                await self._verify(partition, cache)
         if not self.caches:
             self._background.every(f"looking for new partitions of {self.topic.name}", _GROW_S, self._grow)
         for end in ends[len(self.caches) :]:
             self._add_partition(end.offset)
         reader = Reader(self, positions, ends, key, owner)
         for partition, position in enumerate(positions):
-            if position.before:
-                reader.replaced |= await self._replaced(partition, position)
+            where = self._log, self._name, partition
+            marks = await mark_before(*where, position.offset) if position.before else ()
+            if any(mark.time >= position.before for mark in marks):
+                reader.rewind(partition, await find_time(*where, position.before))
         self._readers.append(reader)
         try:
             yield reader
@@ -143,17 +153,21 @@ class Tail(Generic[E]):
                 self.caches = []
                 await self.close()
 
-    async def _replaced(self, partition: int, position: Position) -> dict[int, Position]:
-        """Return where the new events of a partition begin, if it is not the one that `position` is of."""
-        where = self._log, self._name, partition
-        if any(mark.time >= position.before for mark in await mark_before(*where, position.offset)):
-            return {partition: Position(await find_time(*where, position.before))}
-        return {}
+    async def _verify(self, partition: int, cache: _Cache) -> None:
+        """If a partition has been replaced, begin a new cache at its new events, and tell the readers."""
+        new = await replaced_from(self._log, self._name, partition, cache.marks)
+        if new is not None and cache in self.caches:  # Otherwise another task was first.
+            self.caches[partition] = _Cache(new)
+            for child, split in self.parents.items():
+                if split is not None and split[0] == partition:
+                    self.parents[child] = partition, min(split[1], new)
+            for reader in self._readers:
+                reader.rewind(partition, new)
 
     def _add_partition(self, offset: int) -> None:
         partition = len(self.caches)
         self.caches.append(_Cache(offset))
-        follow = partial(self._follow, partition, self.caches[partition])
+        follow = partial(self._follow, partition)
         self._background.run(f"reading partition {partition} of {self.topic.name}", follow)
 
     async def _find_parents(self, partitions: int) -> None:
@@ -194,18 +208,25 @@ class Tail(Generic[E]):
             return Segment(tuple(cache.records[index:]), cache.end), 0
         return await self._read(partition, offset)
 
-    async def _follow(self, partition: int, cache: _Cache) -> None:
+    async def _follow(self, partition: int) -> None:
         while True:
-            await self._log.wait(self._name, partition, cache.end)
+            cache = self.caches[partition]
+            if cache.end and not cache.marks:  # If no record is before the end, none may ever be.
+                marks = await mark_before(self._log, self._name, partition, cache.end)
+                cache.marks = marks or (Mark(cache.end - 1, 0.0, 0),)
             segment, first = await self._read(partition, cache.end)
             if first:
                 cache.first, cache.end, cache.records = first, first, []
             cache.add(segment, self._page_size)
             for reader in self._readers:
                 reader.changed.set()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_VERIFY_S):
+                    await self._log.wait(self._name, partition, self.caches[partition].end)
 
     async def _read(self, partition: int, offset: int) -> tuple[Segment, int]:
         segment = await self._log.read(self._name, partition, offset, limit=self._page_size)
+        await self._verify(partition, self.caches[partition])
         self._largest = max([1 + self._largest // 2, *(size_of(each.record) for each in segment.records)])
         if segment.records and segment.records[0].offset == offset:
             return segment, 0
@@ -245,22 +266,31 @@ class Reader(Generic[E]):
         self._page_end = 0
         self._empty_until: dict[int, int] = {}
         """The ends of partitions at which a read found only unused offsets."""
-        self.replaced: dict[int, Position] = {
-            at: end for at, end in enumerate(ends) if self.positions[at].offset > end.offset
+        self._replaced = {
+            at: end.offset for at, end in enumerate(ends) if self.positions[at].offset > end.offset
         }
-        """Where to continue in the partitions that no longer have its position."""
+        """Where the new events begin in the partitions that have been replaced."""
+
+    def rewind(self, partition: int, offset: int) -> None:
+        """Note that a partition has other events from `offset` on than it had. `next` reports that."""
+        self._replaced[partition] = min(offset, self._replaced.get(partition, offset))
+        self.changed.set()
 
     async def next(self, *, wait: bool = True) -> Event[E] | Gap | None:
         """Return the next event, however long that takes. Cancelling the call loses nothing.
 
         Without `wait`, it returns None at the end of the topic, and raises the errors of an outage.
         """
-        if self.replaced:
-            partition, end = self.replaced.popitem()
-            self.positions[partition] = end
-            return Gap(partition, "the partition no longer has this position; was an older copy restored?")
         while wait or self.changed.is_set():
             await self.changed.wait()
+            if self._replaced:
+                partition, offset = self._replaced.popitem()
+                self.positions[partition] = min(self.positions[partition], Position(offset))
+                self._page.clear()
+                self._empty_until.clear()
+                return Gap(
+                    partition, "the partition no longer has this position; was an older copy restored?"
+                )
             try:
                 found = await (self._take() if self._page else self._fetch())
             except OUTAGES as error:
@@ -309,6 +339,8 @@ class Reader(Generic[E]):
             end = self._tail.caches[partition].end
             if max(offset, self._empty_until.get(partition, 0)) < end and self._has_turn(partition):
                 segment, first = await self._tail.page(partition, offset)
+                if self._replaced:
+                    return None
                 if first:
                     self.positions[partition] = Position(first, number)
                     return Gap(partition, f"retention has deleted the offsets {offset} to {first - 1}")
@@ -318,5 +350,6 @@ class Reader(Generic[E]):
                 if segment.next_offset <= offset:
                     self._empty_until[partition] = end
                 return None
-        self.changed.clear()
+        if not self._replaced:
+            self.changed.clear()
         return None

@@ -156,7 +156,13 @@ async def test_a_group_that_began_at_the_latest_gets_all_of_an_added_partition()
         await until(lambda: sorted(values(events)) == [*range(40)])
 
 
-async def replace_the_stream(*, running: bool, kept: int) -> None:
+async def restore(cluster: FaultyCluster, topic: Topic[int], kept: int, new: range) -> None:
+    """Let the engine lose all but its first events and get others, without an error that would tell."""
+    del cluster.log._partition("post.numbers", 0).records[kept:]
+    await cluster.log.append("post.numbers", 0, [Record(topic.codec.encode(each)) for each in new])
+
+
+async def replace_the_stream(*, running: bool, kept: int, new: int = 20) -> None:
     app, numbers, _ = declare(None)
     events = collect(numbers)
     async with FaultyCluster(app) as cluster:
@@ -164,14 +170,12 @@ async def replace_the_stream(*, running: bool, kept: int) -> None:
         await asyncio.sleep(12)
         if not running:
             await cluster.stop(0)
-        del cluster.log._partition("post.numbers", 0).records[kept:]
-        await cluster.log.append("post.numbers", 0, [Record(numbers.codec.encode(n)) for n in range(10, 30)])
+        await restore(cluster, numbers, kept, range(10, 10 + new))
         if not running:
             await cluster.add()
         await asyncio.sleep(30)
-    assert {*values(events)} == {*range(30)}
-    assert running or len(events) == 30
-    assert len({each.id for each in events}) == 30
+    assert sorted(values(events)) == [*range(10 + new)]
+    assert len({each.id for each in events}) == 10 + new
 
 
 @pytest.mark.parametrize("running", [False, True])
@@ -180,6 +184,46 @@ def test_a_group_notices_that_a_longer_stream_is_another(running: bool, kept: in
     simulate(partial(replace_the_stream, running=running, kept=kept))
     with fails_without("events: knowing the stream"):
         simulate(partial(replace_the_stream, running=running, kept=kept))
+
+
+def test_a_group_gets_the_new_events_of_a_restored_stream_that_is_still_shorter() -> None:
+    simulate(partial(replace_the_stream, running=False, kept=4, new=3))
+
+
+async def read_through_a_replacement(*, kept: int, new: int, start: Any, read: int) -> None:
+    app, numbers, found = declare(None)
+
+    async def follow() -> None:
+        async for event in numbers.read(start=start):
+            found.append(event.value)
+            if len(found) == read:
+                await asyncio.sleep(3)
+
+    async with FaultyCluster(app) as cluster:
+        await numbers.publish_many(range(500))
+        reader = asyncio.create_task(follow())
+        await asyncio.sleep(2)
+        await restore(cluster, numbers, kept, range(500, 500 + new))
+        await asyncio.sleep(30)
+        reader.cancel()
+    old = [each for each in found if each < 500]
+    assert found == [*range(len(old)), *range(500, 500 + new)]
+    assert start == "latest" or len(old) >= kept
+
+
+@pytest.mark.parametrize("kept", [0, 100], ids=["created again", "restored"])
+@pytest.mark.parametrize("new", [150, 600], ids=["shorter", "longer"])
+@pytest.mark.parametrize(
+    ("start", "read"), [("earliest", 0), ("earliest", 7), ("latest", 0)], ids=["waiting", "behind", "latest"]
+)
+def test_a_reader_gets_each_new_event_of_a_replaced_stream_once(
+    kept: int, new: int, start: str, read: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    scenario = partial(read_through_a_replacement, kept=kept, new=new, start=start, read=read)
+    simulate(scenario)
+    assert caplog.text.count("no longer has this position") == 1
+    with fails_without("events: knowing the stream"):
+        simulate(scenario)
 
 
 @virtual
