@@ -236,3 +236,13 @@ def forget_too_soon(patch: pytest.MonkeyPatch) -> None:
             return commit
 
     patch.setattr(PostgresParticipant, "end", hasty)
+
+
+@safeguard("settling of a hosted commit")
+def presume_a_rollback(patch: pytest.MonkeyPatch) -> None:
+    """A commit in the engine's own database that gets no answer counts as not applied."""
+    from coterie.engines.postgres.hosting import Hosting  # Needs an extra.
+
+    async def never(_hosting: Hosting, _statement: str, _key: tuple[str, int]) -> None: ...
+
+    patch.setattr(Hosting, "_revision", never)

@@ -10,6 +10,7 @@ import msgspec
 from ..errors import Conflict, Fenced, Outcome, Unavailable
 from ..kernel.versions import move_key, rebased
 from ..ports.codec import record_decoder
+from ..ports.participant import Branch, is_host
 from ..ports.store import Batch, Commit, Entry, Page, Put, Store, StoreGuarantees, Watch
 
 __all__ = ["Ends", "Move", "MovedStore", "read_move", "serve_moved", "stays_behind", "write_move"]
@@ -111,6 +112,10 @@ class MovedStore:
         except Conflict as error:
             error.add_note(f"The engine's own versions are {base} less than those of the app.")
             raise
+
+    async def hosts(self, branch: Branch) -> bool:
+        """See `Host`."""
+        return await is_host(self._inner, branch)
 
     def watch(self, prefix: str) -> Watch:
         return _MovedWatch(self._inner.watch(prefix), self._base)

@@ -20,6 +20,7 @@ from ..errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
 from ..kernel import Declarations, NodeConfig, follow, read_all
 from ..ports import Engine, Entropy, Log, LogGuarantees, Store, StoreGuarantees, mask_url
 from ..ports.background import Background, wait_at_most
+from ..ports.participant import Branch, is_host
 from ..ports.store import Batch, Change, Entry, Page, Watch
 from ..security.pki.revocation import denied_prefix
 from ..state.coordination.settings import Settings
@@ -177,6 +178,10 @@ class _LateStore(_Late):
             if saved is None
             else Page(tuple(saved), 0, more=False)
         )
+
+    async def hosts(self, branch: Branch) -> bool:
+        """See `Host`."""
+        return self._start.opened is not None and await is_host(self._start.opened.store, branch)
 
     def watch(self, prefix: str) -> Watch:
         return _LateWatch(self._start, prefix, self.saved(prefix))

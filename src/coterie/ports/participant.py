@@ -2,16 +2,18 @@
 
 The terms are those of X/Open XA. A *branch* is the part of a transaction in one database. Once it is
 prepared, the database can commit it whatever happens, and keeps its locks until it is told how to end it.
+A branch in the Store's own database need not prepare: see `Host`.
 """
 
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 from .entropy import Entropy
+from .store import Commit, Store
 
-__all__ = ["Branch", "OpenParticipant", "Participant", "SqlConnection"]
+__all__ = ["Branch", "Host", "HostedCommit", "OpenParticipant", "Participant", "SqlConnection", "is_host"]
 
 
 class SqlConnection(Protocol):
@@ -49,7 +51,10 @@ class Branch(Protocol):
     def connection(self) -> SqlConnection: ...
 
     async def number(self) -> str:
-        """Return what the database calls the transaction forever; empty if it has written nothing."""
+        """Finish the program's part, and return what the database calls the transaction forever.
+
+        That is empty if it has written nothing.
+        """
         ...
 
     async def prepare(self, name: str) -> None:
@@ -67,6 +72,29 @@ class Branch(Protocol):
         was lost, and else mostly `error` itself.
         """
         ...
+
+
+class HostedCommit(Commit, frozen=True, kw_only=True):
+    """A commit that the Store makes within the transaction of `branch`: both commit, or neither.
+
+    After a `Conflict` the branch is as before. Only a Store that `hosts` the branch may be given this.
+    """
+
+    branch: Branch
+
+
+@runtime_checkable
+class Host(Protocol):
+    """A Store whose database may also hold the tables of the program."""
+
+    async def hosts(self, branch: Branch) -> bool:
+        """Return whether it can make a `HostedCommit` with a branch that has its `number`."""
+        ...
+
+
+async def is_host(store: Store, branch: Branch) -> bool:
+    """Return whether `store` is a `Host`, and hosts `branch`."""
+    return isinstance(store, Host) and await store.hosts(branch)
 
 
 class Participant(Protocol):

@@ -134,11 +134,11 @@ class StateDeclarations(Declarations):
         return self.declared(Database)
 
     def database(self, name: str, url: str = "") -> Database:
-        """Declare another database, which transactions can change together with the app's own state.
+        """Declare an SQL database, which transactions can change together with the app's own state.
 
-        `Transaction.connection` leads there. It is PostgreSQL, with `max_prepared_transactions` above 0.
-        Without a `url`, the environment variable `COTERIE_DATABASE_<NAME>` has it, so that no password need
-        stand in the program.
+        `Transaction.connection` leads there. It is PostgreSQL: either the engine's own database, or one with
+        `max_prepared_transactions` above 0. Without a `url`, the environment variable
+        `COTERIE_DATABASE_<NAME>` has it, so that no password need stand in the program.
         """
         return self.declare("database", Database(name, url))
 

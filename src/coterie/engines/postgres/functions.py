@@ -11,7 +11,7 @@ from .store_functions import STORE, STORE_TABLES
 
 __all__ = ["FORMAT", "KIND", "SCHEMA"]
 
-FORMAT = 3
+FORMAT = 4
 """The version of the tables and functions. A schema of another version is refused."""
 
 

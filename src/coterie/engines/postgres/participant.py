@@ -1,4 +1,4 @@
-"""A PostgreSQL database that takes part in transactions of an app whose state is kept elsewhere."""
+"""A PostgreSQL database that takes part in the transactions of an app."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ...ports.usage import Usage
 from .config import PostgresConfig
 from .connection import PostgresConnection, connect_errors, connect_options
 
-__all__ = ["PostgresParticipant"]
+__all__ = ["PostgresBranch", "PostgresParticipant"]
 
 _MAX_CONNECTIONS = 10
 """How many transactions of a node have a connection at once. Others wait for as long as for an answer."""
@@ -24,6 +24,11 @@ _AGAIN = (asyncpg.SerializationError, asyncpg.DeadlockDetectedError, asyncpg.Loc
 """The transaction lost a race, or waited too long for a lock."""
 _LOST = (asyncpg.PostgresError, asyncpg.InterfaceError, OSError)
 """What statements raise on a connection that ends."""
+# Deferred triggers and held cursors are the program's code: they run now or never, not during the commit.
+_FINISH = """
+SET CONSTRAINTS ALL IMMEDIATE; CLOSE ALL;
+SET LOCAL role TO DEFAULT; SET LOCAL search_path = pg_catalog, pg_temp
+"""
 
 
 class PostgresBranch:
@@ -31,6 +36,8 @@ class PostgresBranch:
 
     def __init__(self, pool: Any, connection: Any, transaction: Any, config: PostgresConfig) -> None:
         self.connection: Any = connection
+        self.remedy: str = ""
+        """What would spare it from preparing, if it is in the engine's own database."""
         self._pool = pool
         self._transaction = transaction
         self._config = config
@@ -44,6 +51,8 @@ class PostgresBranch:
             )
         with self.meanings():
             number = await self.connection.fetchval("SELECT pg_current_xact_id_if_assigned()::text")
+            if number:
+                await self.connection.execute(_FINISH)
         return number or ""
 
     async def prepare(self, name: str) -> None:
@@ -72,12 +81,16 @@ class PostgresBranch:
                     await self.connection.execute("BEGIN")  # Only so that asyncpg can end its transaction.
                 await self._transaction.rollback()
         except BaseException as error:  # Whatever it is, the server rolls back when the connection ends.
-            if not self._is_lost():
-                self.connection.terminate()
+            self.terminate()
             if not isinstance(error, Exception):
                 raise
         finally:
             await self._pool.release(self.connection)
+
+    def terminate(self) -> None:
+        """End the connection at once."""
+        if not self._is_lost():
+            self.connection.terminate()
 
     def _is_lost(self) -> bool:
         try:
@@ -95,9 +108,10 @@ class PostgresBranch:
                 hint="to go on after an error, put the statement in `async with connection.transaction():`",
             )
         if isinstance(error, asyncpg.ObjectNotInPrerequisiteStateError) and "disabled" in str(error):
+            hint = "set it to the number of its connections, for instance 100, and restart the server"
             return InvalidConfiguration(
                 f"{server} cannot prepare transactions: its setting max_prepared_transactions is 0",
-                hint="set it to the number of its connections, for instance 100, and restart the server",
+                hint=f"{self.remedy}; or {hint}" if self.remedy else hint,
             )
         if isinstance(error, _LOST) and self._is_lost():
             return Unavailable(f"{server} has closed the connection: {error}", outcome=Outcome.NOT_APPLIED)

@@ -9,6 +9,7 @@ from typing import Any
 
 from ...errors import Conflict
 from ...ports.entropy import Entropy
+from ...ports.participant import Branch, HostedCommit
 from ...ports.store import Batch, Check, Commit, Entry, Page, StoreGuarantees
 from ...ports.usage import Usage
 from ..common.batching import Batcher
@@ -17,8 +18,10 @@ from ..common.prefixes import end_of
 from ..common.store import BaseStore
 from .changes import Changes
 from .connection import PostgresConnection
+from .hosting import Hosting
 from .lane import Lane
 from .operations import Busy, Operation, commit_operation, grant, pack, pack_put, renew, unpack
+from .participant import PostgresBranch
 from .poller import Poller
 from .pool import Pool
 
@@ -82,6 +85,7 @@ class PostgresStore(BaseStore):
             pool.add(), config, entropy, pack=lambda each: (self._call_apply, pack(True, each)), unpack=unpack
         )
         """Commits that wait for locks, so that other commits need not wait behind them."""
+        self._hosting = Hosting(pool, entropy)
         self.feed: Feed = Feed(self, _nothing)
         self.changes: Changes = Changes(pool.add(), config, self.feed)
 
@@ -111,11 +115,19 @@ class PostgresStore(BaseStore):
         entries = tuple(Entry(*row) for row in rows[:limit])
         return Page(entries, max((entry.version for entry in entries), default=0), more=len(rows) > limit)
 
+    async def hosts(self, branch: Branch) -> bool:
+        """See `Host`."""
+        return isinstance(branch, PostgresBranch) and await self._hosting.hosts(branch)
+
     async def _commit(self, commit: Commit) -> int:
-        if not (commit.puts or commit.deletes or commit.fences or commit.ranges):
+        if isinstance(commit, HostedCommit):
+            assert isinstance(commit.branch, PostgresBranch)  # noqa: S101 - it hosts no other
+            revision = await self._hosting.commit(commit.branch, commit_operation(commit))
+        elif commit.puts or commit.deletes or commit.fences or commit.ranges:
+            size = sum(len(put.value) for put in commit.puts)
+            revision = await self._apply(commit_operation(commit), size)
+        else:
             return await self._check_versions(commit.checks)
-        size = sum(len(put.value) for put in commit.puts)
-        revision = await self._apply(commit_operation(commit), size)
         if self.feed.concerns([*(put.key for put in commit.puts), *commit.deletes]):
             self._poller.wake()
         return revision

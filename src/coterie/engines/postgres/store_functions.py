@@ -250,6 +250,28 @@ BEGIN
 END $body$;
 """
 
+# One commit within a transaction of the program: see `hosting.py`. The error releases the locks at once.
+_APPLY_WITHIN = """
+CREATE FUNCTION @.apply_within(p_session text, p_batch bigint, p_wait boolean, p_relaxed boolean,
+  p_ops int[], p_kinds smallint[], p_names text[], p_numbers bigint[], p_data bytea[])
+RETURNS void LANGUAGE plpgsql AS $body$
+DECLARE
+  v_synchronous text := current_setting('synchronous_commit');
+  v_codes bigint[];
+  v_numbers bigint[];
+BEGIN
+  INSERT INTO @.sessions (id, batch, seen) VALUES (p_session, 0, now()) ON CONFLICT DO NOTHING;
+  CALL @.apply(p_session, p_batch, p_wait, p_relaxed, p_ops, p_kinds, p_names, p_numbers, p_data,
+    v_codes, v_numbers);
+  IF v_codes[1] <> 0 THEN
+    RAISE 'the commit is refused' USING ERRCODE = 'CT003', DETAIL = v_codes[1] || ' ' || v_numbers[1];
+  END IF;
+  -- The program has written something, even if `apply` has not.
+  PERFORM set_config('synchronous_commit', v_synchronous, true);
+  {safe}
+END $body$;
+"""
+
 # With `p_due` only if its time is over: it may have been renewed meanwhile.
 _END_LEASE = """
 CREATE PROCEDURE @.end_lease(p_lease bigint, p_due boolean) LANGUAGE plpgsql AS $body$
@@ -287,5 +309,5 @@ BEGIN
 END $body$;
 """
 
-STORE = f"{_LOCKS}{_APPLY}{_PUT}{_END_LEASE}".replace("{begin}", _BEGIN.strip())
+STORE = f"{_LOCKS}{_APPLY}{_APPLY_WITHIN}{_PUT}{_END_LEASE}".replace("{begin}", _BEGIN.strip())
 """The functions and procedures, with `{safe}` to keep commits durable and `{record}` to record a batch."""

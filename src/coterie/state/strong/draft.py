@@ -16,6 +16,8 @@ from ...kernel.executions import Ask, RecordedStep, RecordKind, digest_of
 from ...kernel.executions.records import running_tenant
 from ...ports import Entropy
 from ...ports.codec.encryption import EncryptionKeys
+from ...ports.context import acting
+from ...ports.participant import Branch, HostedCommit
 from ...ports.store import Check, Commit, Entry, Page, Put, Range, Store, version_of
 from .batches import read_many
 from .deadlines import Ttl, without_deadline
@@ -176,6 +178,14 @@ class Draft:
             writes = step.new_record(RecordKind.EFFECT, ask=_writes(step, self))
             return await step.commit_as((reads, writes), commit, send)
         return await step.commit(commit, send, result or b"", "" if decision is None else decision.id)
+
+    async def commit_within(self, step: Step, result: bytes | None, branch: Branch) -> int:
+        """Commit as `step`, within the transaction of a branch that the Store hosts."""
+
+        def send(commit: Commit) -> Awaitable[int]:
+            return acting(self._send(HostedCommit(*msgspec.structs.astuple(commit), branch=branch)))
+
+        return await step.commit(self.as_commit(), send, result or b"")
 
     async def _send(self, commit: Commit) -> int:
         try:

@@ -368,7 +368,8 @@ class _Branches:
             await draft.commit(step, result)
             return
         with _to_the_end(step):
-            await self._coordinator.commit(name, self._begun, draft.unchanged(), decide)
+            within = partial(draft.commit_within, step, result)
+            await self._coordinator.commit(name, self._begun, draft.unchanged(), decide, within)
 
     def meaning(self, error: Exception) -> Exception:
         """Return the error of Coterie that an error of a database stands for, or else `error` itself."""

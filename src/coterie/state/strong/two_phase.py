@@ -12,6 +12,8 @@ of each such transaction:
 Whoever finds a record whose node is gone brings the transaction to its end: it commits what was decided. What
 was not decided it first changes to `commit=False`, so that nobody can decide it any more, and then rolls it
 back. As long as a database may still prepare or hold something, there is a record.
+
+None of this is needed if only one database has written, and that is the Store's own: see `Host`.
 """
 
 from __future__ import annotations
@@ -41,8 +43,9 @@ from ...kernel.membership import MembershipBlock
 from ...kernel.table import Table
 from ...ports import Participant
 from ...ports.background import Background, wait_at_most
-from ...ports.participant import Branch
+from ...ports.participant import Branch, is_host
 from ...ports.store import ABSENT, Check, Commit, Entry, Put
+from .fencing import unapplied
 
 __all__ = ["Coordinator", "Database", "Decision", "GlobalTransaction", "prefix_of"]
 
@@ -140,17 +143,26 @@ class Coordinator:
             ) from None
 
     async def commit(
-        self, name: str, branches: Mapping[str, Branch], unchanged: Commit, write: Write
+        self,
+        name: str,
+        branches: Mapping[str, Branch],
+        unchanged: Commit,
+        write: Write,
+        write_within: Callable[[Branch], Awaitable[object]],
     ) -> None:
         """Commit `branches` together with what `write` commits to the Store, which checks `unchanged`.
 
         Returns once all databases have committed. If an error says that nothing was applied, all of them
-        have rolled back, or will do so by themselves.
+        have rolled back, or will do so by themselves. `write_within` makes the same commit in a branch.
         """
         numbers = {database: await branch.number() for database, branch in branches.items()}
         numbers = {database: number for database, number in numbers.items() if number}
         if not numbers:  # What was only read needs no agreement.
             await write(None)
+            return
+        first, *others = (branches[database] for database in numbers)
+        if not others and await unapplied(is_host(self._store, first)):
+            await write_within(first)
             return
         runtime, id_ = self._runtime, self._runtime.ports.entropy.identifier()
         record = GlobalTransaction(

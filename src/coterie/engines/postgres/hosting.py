@@ -1,0 +1,121 @@
+"""Commits of the Store within a transaction that a program has begun in the engine's own database.
+
+Such a commit is the last thing in that transaction. One message takes its locks, applies it and commits. So
+the locks are never held while the program runs, or while a node stands still. And as whoever holds one never
+waits for a row of the program, the two kinds of lock make no deadlock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import asyncpg
+
+from ...errors import CoterieError, Outcome, Unavailable
+from ...ports.entropy import Entropy
+from ..common.shared import ignore_error
+from .connection import error_of
+from .operations import Operation, pack, unpack
+from .participant import PostgresBranch
+from .pool import Pool
+
+__all__ = ["Hosting"]
+
+# Only the same database of the same running server shares advisory locks. A copy or a standby does not.
+_MARK = """
+SELECT pg_advisory_xact_lock(hashtextextended($1, 0)), current_setting('transaction_isolation'), current_user,
+  (SELECT has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(oid, 'UPDATE')
+    FROM pg_class WHERE relname = 'kv' AND relnamespace = to_regnamespace($2))
+"""
+_IS_MARKED = "SELECT NOT pg_try_advisory_xact_lock(hashtextextended($1, 0))"
+# A message of several statements has no parameters. So a cursor gets them, and does nothing until it moves.
+_DECLARE = "DECLARE coterie NO SCROLL CURSOR FOR SELECT @.apply_within($1, $2, $3, $4, $5, $6, $7, $8, $9)"
+_COMMIT = "MOVE coterie; COMMIT"
+_REFUSED = "CT003"
+_RECALL = "SELECT numbers FROM @.sessions WHERE id = $1 AND batch = $2"
+# Waits for a batch that is being committed. One that has not got so far finds its number taken, and fails.
+_SETTLE = """
+INSERT INTO @.sessions AS s (id, batch, seen) VALUES ($1, $2, now()) ON CONFLICT (id)
+DO UPDATE SET batch = $2, seen = now(), numbers = CASE WHEN s.batch = $2 THEN s.numbers END RETURNING numbers
+"""
+
+
+class Hosting:
+    """Commits within branches. Each is a batch of a session, as in a `Lane`, but cannot be sent again."""
+
+    def __init__(self, pool: Pool, entropy: Entropy) -> None:
+        self._pool = pool
+        self._entropy = entropy
+        self._idle_sessions: list[str] = []
+        self._batches = 0
+
+    async def hosts(self, branch: PostgresBranch) -> bool:
+        """See `Host`. If the branch is in this database and must prepare all the same, it is told why."""
+        mark, schema = self._entropy.identifier(), self._pool.config.schema
+        with branch.meanings():
+            _, isolation, user, may_write = await branch.connection.fetchrow(_MARK, mark, schema)
+        if may_write is None or not (await self._pool.query(_IS_MARKED, mark))[0][0]:
+            return False
+        if isolation != "read committed":  # The checks would see an old snapshot.
+            branch.remedy = f"let the transaction be READ COMMITTED, not {isolation.upper()}"
+        elif not may_write:
+            branch.remedy = f"let {user} write in the schema {schema}: GRANT the engine's user TO {user}"
+        return not branch.remedy
+
+    async def commit(self, branch: PostgresBranch, operation: Operation) -> int:
+        """Commit both, and return the revision. If the operation is refused, the branch is as before."""
+        session = self._idle_sessions.pop() if self._idle_sessions else self._entropy.identifier()
+        self._batches += 1
+        key, config = (session, self._batches), self._pool.config
+        trouble: Exception | None = None
+        timer = asyncio.get_running_loop().call_later(config.operation_timeout_s, branch.terminate)
+        try:
+            refusal = await self._send(branch.connection, key, operation)
+        except Exception as error:  # noqa: BLE001 - whatever it is, the session says what has happened
+            refusal, trouble = None, error
+        finally:
+            timer.cancel()
+        revision = None if refusal else await self._revision(_SETTLE if trouble else _RECALL, key)
+        self._idle_sessions.append(session)
+        if revision is not None:
+            return revision
+        if isinstance(trouble, asyncpg.PostgresError):
+            raise error_of(trouble, config, Outcome.NOT_APPLIED) from trouble
+        raise refusal or Unavailable(
+            f"{config.server_name} has not committed: {trouble}", outcome=Outcome.NOT_APPLIED
+        )
+
+    async def _send(self, connection: Any, key: tuple[str, int], operation: Operation) -> Exception | None:
+        """Return None once the transaction has committed, or else why the operation is refused."""
+        await connection.execute("SAVEPOINT coterie")
+        declare = _DECLARE.replace("@", self._pool.config.schema)
+        await connection.execute(declare, *key, *pack(True, [operation]))
+        # If the server were told of a cancellation, it would commit without waiting for its standbys.
+        committing = asyncio.create_task(connection.execute(_COMMIT))
+        committing.add_done_callback(ignore_error)
+        try:
+            await asyncio.shield(committing)
+        except asyncpg.PostgresError as error:
+            if error.sqlstate != _REFUSED:
+                raise
+            await connection.execute("ROLLBACK TO coterie")
+            code, found = map(int, error.detail.split())
+            [refusal] = unpack([operation], ([code], [found]))
+            assert isinstance(refusal, Exception)  # noqa: S101 - its code is not 0
+            return refusal
+        return None
+
+    async def _revision(self, statement: str, key: tuple[str, int]) -> int | None:
+        """Return the revision of a batch; None if it was not applied, and never will be."""
+        try:
+            rows = await self._pool.query(statement, *key)
+        except CoterieError as error:
+            error.outcome = Outcome.UNKNOWN
+            raise
+        if not rows:
+            raise Unavailable(
+                f"{self._pool.config.server_name} has lost a commit", hint="was a standby promoted?"
+            )
+        numbers: list[int] | None = rows[0]["numbers"]
+        return numbers[0] if numbers else None
