@@ -30,6 +30,7 @@ from ..errors import (
 )
 from ..kernel import checked_function, checked_name
 from ..kernel.executions import RetryPolicy, recording
+from ..kernel.synchronous import Synchronous, as_async, is_plain
 from ..kernel.telemetry.tracing import UNTRACED
 from ..kernel.tenancy import tenant_prefix
 from ..ports.annotations import signature_of
@@ -64,7 +65,7 @@ _MAX_BYTES = 900_000
 _MAX_HEADER_BYTES = 32_000
 
 
-class Topic(TopicDefinition[E]):
+class Topic(TopicDefinition[E], Synchronous):
     """Events of the type `E`. It is a declaration, and works in any code that runs on a node of the app."""
 
     def __init__(
@@ -82,7 +83,7 @@ class Topic(TopicDefinition[E]):
     @functools.cached_property
     def dead_letters(self) -> Topic[E]:
         """The events that no attempt could handle. Their `headers` say which group has failed, and why."""
-        return Topic(
+        letters = Topic(
             self.name,
             self.type,
             key=self.key,
@@ -94,6 +95,8 @@ class Topic(TopicDefinition[E]):
             per_tenant=self.per_tenant,
             holds_dead_letters=True,
         )
+        letters.presence = self.presence
+        return letters
 
     def is_like(self, other: object) -> bool:
         """Return whether `other` is a topic that can hold the records of this one."""
@@ -186,9 +189,17 @@ class Topic(TopicDefinition[E]):
             raise
         except UNENCODABLE as error:
             raise InvalidArgument(f"an event of the topic {self.name!r}: {error}") from error
-        if len(value) > _MAX_BYTES:
+        key = self.key_for(event, key, len(value))
+        if self.encrypt is not None:
+            random = self.binding().entropy.secret
+            value = self.encrypt.encrypt(value, self._scope(key), key, random, self.tenant_of(key))
+        return self._stamped(Record(value, key, _merged(own, headers) if headers else (*own.items(),)))
+
+    def key_for(self, event: E, key: str | bytes | None, size: int) -> str:
+        """Return the stored key of an event of `size` bytes; raise `InvalidArgument` if either is unfit."""
+        if size > _MAX_BYTES:
             raise InvalidArgument(
-                f"an event of the topic {self.name!r} has {len(value)} bytes; the limit is {_MAX_BYTES}",
+                f"an event of the topic {self.name!r} has {size} bytes; the limit is {_MAX_BYTES}",
                 hint="put what is large elsewhere, and publish where it is",
             )
         if key is None:
@@ -203,10 +214,7 @@ class Topic(TopicDefinition[E]):
             key = tenant_prefix(self) + key
         if not key.isprintable():  # Here, or the Log would refuse all events of the same append.
             validate_key(key, _MAX_BYTES)
-        if self.encrypt is not None:
-            random = self.binding().entropy.secret
-            value = self.encrypt.encrypt(value, self._scope(key), key, random, self.tenant_of(key))
-        return self._stamped(Record(value, key, _merged(own, headers) if headers else (*own.items(),)))
+        return key
 
     def _stamped(self, record: Record) -> Record:
         """Return `record` with the publisher's baggage, and with what its causal session has seen."""
@@ -233,7 +241,7 @@ class Topic(TopicDefinition[E]):
     def subscribe(
         self, *, group: str, ordered: bool = True, concurrency: int = 64, **options: Unpack[Options[E]]
     ) -> Subscribing[E]:
-        """Make an `async def` function the handler of `group`. Each group gets each event.
+        """Make a function, `async` or plain, the handler of `group`. Each group gets each event.
 
         The nodes share the partitions, and run up to `concurrency` handlers for each. Events with the same
         key are handled in order. If not `ordered`, they are not, and nodes without a partition help, too.
@@ -318,7 +326,7 @@ class Subscribing(Protocol[E_co]):
     """Makes a handler a subscriber. With a `txn`, what it writes and publishes is one commit."""
 
     @overload
-    def __call__(self, handler: Callable[[E_co], Awaitable[None]], /) -> Subscription[Any]: ...
+    def __call__(self, handler: Callable[[E_co], Awaitable[None] | None], /) -> Subscription[Any]: ...
     @overload
     def __call__(self, handler: Callable[[E_co, Transaction], Awaitable[None]], /) -> Subscription[Any]: ...
 
@@ -345,6 +353,9 @@ class Subscription(Generic[E]):
         most: int = 1,
         within_s: float = 0.0,
     ) -> None:
+        if is_plain(handler) and _takes_transaction(handler):
+            raise InvalidConfiguration(f"a handler that takes a transaction must be `async def`: {handler!r}")
+        handler = as_async(handler)
         checked_function(f"the handler of {topic!r}", handler, "event")
         self.topic: Topic[E] = topic
         self.group: str = checked_name("a group", group)

@@ -16,6 +16,7 @@ from .operations import Observer
 from .rules import Action, Grant, Role, Rule, Who, allow
 from .secrets import Secret
 from .sessions.session import Session, open_session
+from .synchronous import Presence, Synchronous
 from .tenancy import Quota, Quotas
 
 __all__ = ["Declarations", "Startable", "Started", "checked_function", "checked_name"]
@@ -45,6 +46,7 @@ class Startable(Protocol):
 
 
 D = TypeVar("D", bound=_Named)
+T = TypeVar("T")
 ObserverT = TypeVar("ObserverT", bound="Observer")
 
 
@@ -70,6 +72,8 @@ class Declarations:
         """Which optional blocks its nodes have to load, such as `topics` or `secrets`."""
         self.everything: list[tuple[str, Any]] = []
         """Each declaration, after what messages call it."""
+        self.presence: Presence = Presence(self.connect)
+        """Where threads find it running in this process."""
         self._declared: dict[type, dict[str, Any]] = {}
 
     def __repr__(self) -> str:
@@ -89,7 +93,17 @@ class Declarations:
             )
         same_kind[declared.name] = declared
         self.everything.append((what, declared))
-        return declared
+        return self.adopt(declared)
+
+    def connect(self) -> AbstractAsyncContextManager[object]:
+        """Join as a caller. Only an `App` can."""
+        raise NotImplementedError
+
+    def adopt(self, handle: T) -> T:
+        """Return `handle`, whose `.sync` now leads to this app."""
+        if isinstance(handle, Synchronous):
+            handle.presence = self.presence
+        return handle
 
     def observe(self, observer: ObserverT) -> ObserverT:
         """Let `observer` follow the operations of this program, on every node that starts from now on."""

@@ -36,6 +36,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """A fingerprint of the methods of its services, and of their parameters."""
     workflows: tuple[str, ...] = ()
     """Each version by itself: `checkout` and `checkout@2`."""
+    queues: tuple[str, ...] = ()
+    """The only queues whose runs it takes; empty for all."""
     subscriptions: tuple[str, ...] = ()
     """The groups whose events it handles, with their topics: `shipping/orders`."""
     schemas: tuple[tuple[str, int], ...] = ()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import socket
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
@@ -20,6 +21,7 @@ from ..ports.external import ExternalTopic
 from ..ports.participant import Participant
 from ..ports.queue import Queue
 from ..ports.store import Entry
+from ..ports.threads import ProgramThreads, separate_threads
 from ..ports.tls import Credentials
 from ..ports.usage import Usage
 from .channels import Channels
@@ -30,11 +32,14 @@ from .requirement import Requirement
 from .results import EncryptedResults
 from .sessions.session import Sessions
 from .settings.config import NodeConfig
+from .synchronous import Presence
 from .telemetry import Family, Key, Reading
 
 __all__ = ["Block", "Ports", "Runtime"]
 
 B = TypeVar("B", bound="Block")
+
+_log = logging.getLogger("coterie.threads")
 
 _LEAVE_S = 5.0
 """How long the blocks may take to give back what they hold."""
@@ -104,9 +109,12 @@ class Runtime:
         self.indexes: tuple[str, ...] = ()
         """The secondary indexes that it declares."""
         self.fail = fail
-        self.bindings: Bindings = Bindings()
+        self.threads: ProgramThreads = ProgramThreads(config.threads)
+        """What runs the program's plain functions."""
+        self.bindings: Bindings = Bindings(
+            {Entropy: ports.entropy, Presence: app.presence, ProgramThreads: self.threads}
+        )
         """What handles find on this node."""
-        self.bindings[Entropy] = ports.entropy
         self.call: Call = Call(self.name, self.bindings)
         """The root call: handles work in code for which it is the current one."""
         self.sessions: Sessions | None = None
@@ -143,10 +151,13 @@ class Runtime:
         for block in self.blocks:
             self._stack.push_async_callback(block.close)
             await block.open()
+        self.app.presence.running.append(self.call)
+        self._stack.callback(self.app.presence.running.remove, self.call)
 
     async def prepare(self) -> None:
         """Make ready what answers others, and return before anybody is told of it."""
         follow_branches()
+        separate_threads()
         for block in self.blocks:
             await block.prepare()
 
@@ -192,7 +203,11 @@ class Runtime:
 
     async def leave(self) -> None:
         """Give back what the blocks hold, as far as the Store answers in time."""
-        await _within(_LEAVE_S, self._leave())
+        self.threads.close()
+        if self.node and self.threads.attempts:  # Another node would repeat their work beside them.
+            _log.warning("threads are still running, so others take over only when the node's lease expires")
+        else:
+            await _within(_LEAVE_S, self._leave())
 
     async def _leave(self) -> None:
         for block in reversed(self.blocks):
@@ -201,11 +216,13 @@ class Runtime:
 
     async def close(self) -> None:
         """Stop all blocks, the last one first. Idempotent."""
+        self.threads.close()
         await self._background.stop()
         await self._stack.aclose()
 
     async def crash(self) -> None:
         """Stop all blocks, the first one first: those that hold leases can no longer give them back."""
+        self.threads.close()
         for block in self.blocks:
             await block.close()
 

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager
+from typing import Any
 
 from ..calls.resilience.declarations import LimitDeclarations
 from ..calls.services.declarations import ServiceDeclarations
 from ..events.declarations import TopicDeclarations
 from ..kernel import NodeConfig
+from ..kernel.synchronous import BlockingApp
 from ..state.coordination.declarations import CoordinationDeclarations
 from ..state.declarations import StateDeclarations
 from ..work.actors.declarations import ActorDeclarations
 from ..work.schedules.declarations import ScheduleDeclarations
+from ..work.tables.declarations import TablesDeclarations
 from ..work.workflows.declarations import WorkflowDeclarations
 from .connection import Connection, connect
+from .lifespans import LifespanDeclarations
 from .mount import MountedNode, asgi
 from .trials import TrialDeclarations
 
@@ -22,13 +26,15 @@ __all__ = ["App"]
 
 class App(
     ActorDeclarations,
+    WorkflowDeclarations,
     ServiceDeclarations,
     StateDeclarations,
     CoordinationDeclarations,
     ScheduleDeclarations,
     LimitDeclarations,
-    WorkflowDeclarations,
     TopicDeclarations,
+    TablesDeclarations,
+    LifespanDeclarations,
     TrialDeclarations,
 ):
     """One program: what it declares, without a trace of where it runs.
@@ -37,6 +43,15 @@ class App(
     `async with app.connect():`. `policy` is what all clients call under where nothing nearer says otherwise;
     `limit` and `queue` are how many calls one node answers at once, to each service without an own limit.
     """
+
+    @property
+    def sync(self) -> Any:
+        """The app for code that is not `async`: `with app.sync.lock("stock"):`.
+
+        `app.sync(function)` makes any `async def` block. `with app.sync.connect(url):` chooses an engine.
+        Within `with app.sync:`, a thread can use `as_tenant`, `idempotency_key` and `deadline`.
+        """
+        return BlockingApp(self, self.presence)
 
     def connect(
         self, engine: str | None = None, *, config: NodeConfig | None = None

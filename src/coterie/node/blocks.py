@@ -24,7 +24,9 @@ from ..state.merged.block import ReplicationBlock
 from ..state.strong import StateBlock
 from ..work.actors.block import ActorBlock
 from ..work.schedules import ScheduleBlock
+from ..work.tables import TablesBlock
 from ..work.workflows import WorkflowBlock
+from .lifespans import LifespanBlock
 from .tls import TlsBlock
 from .tracing import TracingBlock
 
@@ -39,6 +41,8 @@ def blocks_of(app: Declarations | None) -> Iterator[type[Block]]:
     def uses(feature: str) -> bool:
         return app is None or feature in app.features
 
+    if uses("lifespans"):  # It closes last.
+        yield LifespanBlock
     if uses("sessions"):
         yield SessionBlock
     yield from (MembershipBlock, DetectionBlock)
@@ -49,6 +53,8 @@ def blocks_of(app: Declarations | None) -> Iterator[type[Block]]:
         yield WorkflowBlock
     if uses("topics"):
         yield TopicBlock
+    if uses("tables"):
+        yield TablesBlock
     if uses("actors"):
         yield ActorBlock
 

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
 
+from ..errors import NotRunning
 from ..gateway.admin.facts import NodeStatus
 from ..gateway.admin.nodes import node_statuses
 from ..kernel import Block, Declarations, NodeConfig, Observer, Ports, Runtime
@@ -47,6 +48,11 @@ async def connect(
     The engine is `engine`, else that of `config`, else what `coterie run` would use here. `timeout_s`
     is a deadline for all that is done inside. `blocks` and `observers` are as for `Node`.
     """
+    if app.presence.tested and not (engine or config or ports):
+        raise NotRunning(
+            "a test has a cluster of this app, so nothing may connect to the configured engine",
+            hint="leave out app.connect(): handles lead to the cluster, in synchronous code through .sync",
+        )
     if config is None:
         config, _ = resolve({"engine": engine}, os.environ)
     elif engine is not None:

@@ -24,6 +24,7 @@ from ..version import __version__
 
 if TYPE_CHECKING:
     from ..kernel.telemetry.otlp_metrics import MetricExport
+from ..ports.threads import aside
 
 __all__ = ["NodeMetrics"]
 
@@ -80,7 +81,7 @@ class NodeMetrics:
             try:
                 self._push()
             finally:
-                await asyncio.to_thread(self._export.close, _FLUSH_S)
+                await aside(self._export.close, _FLUSH_S)
 
     def include(self, gateway: Gateway, server: HttpServer | None = None) -> None:
         """Report on a gateway too. It opens after the node, and has no server if it is mounted in one."""

@@ -10,6 +10,7 @@ import msgspec
 
 from ..errors import CoterieError
 from ..kernel import Block, Declarations, NodeConfig, Observer, Ports, Runtime
+from ..kernel.synchronous import Presence
 from ..ports import Clock, Entropy
 from ..ports.system import SystemClock, SystemEntropy
 from .blocks import blocks_of_process
@@ -45,6 +46,8 @@ async def open_runtime(
     `ports` that are given stay open. Raises `InvalidConfiguration`, `Unsupported`, `CorruptData` or
     `Unavailable`, each of which says what to do.
     """
+    if Presence.barred is not None:
+        raise Presence.barred()
     async with AsyncExitStack() as stack:
         ports = await _open_ports(app, config, ports, stack, node=node)
         blocks = tuple(blocks_of_process(app, config, ports, blocks, node=node))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -13,6 +12,7 @@ from ..kernel import Block, Runtime
 from ..kernel.telemetry import Family, counter, gauge, otlp
 from ..kernel.telemetry.spans import SpanBuffer
 from ..kernel.telemetry.tracing import Tracer
+from ..ports.threads import aside
 from ..ports.usage import Usage
 
 __all__ = ["TracingBlock"]
@@ -59,7 +59,7 @@ class TracingBlock(Block):
         self.tracer.close()
         if self.export is not None and self.tracer.export is not None:
             self.tracer.export = None
-            await asyncio.to_thread(self.export.close, _FLUSH_S)
+            await aside(self.export.close, _FLUSH_S)
 
     def queues(self) -> Iterable[Usage]:
         if self.export is not None:

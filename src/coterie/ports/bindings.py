@@ -53,8 +53,7 @@ class Bindings:
         if get_ident() != self._thread:
             raise InvalidArgument(
                 "this handle was used in another thread than that of its node",
-                hint="in a function that asyncio.to_thread runs, write "
-                "asyncio.run_coroutine_threadsafe(coroutine, loop).result() with the node's loop",
+                hint="in a plain function, go through .sync: stock.sync.get(key)",
             )
 
     def copy(self) -> Bindings:

@@ -194,7 +194,7 @@ def current() -> Call:
         raise NotRunning(
             "this handle was used outside of a running node",
             hint="call it from a service, or inside `async with app.connect():`. "
-            "A thread finds the node only if asyncio.to_thread has started it",
+            "In code that is not async, use .sync, or `with app.sync:`",
         ) from None
 
 

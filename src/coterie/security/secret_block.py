@@ -13,6 +13,7 @@ from ..kernel import Block, Runtime
 from ..kernel.secrets import Secret
 from ..kernel.telemetry import Family, gauge
 from ..ports.background import Background
+from ..ports.threads import aside
 from .pki.credentials import KeyCredentials
 
 __all__ = ["SecretBlock"]
@@ -34,7 +35,7 @@ class SecretBlock(Block):
     async def open(self) -> None:
         if self.runtime.node:
             declared = self.runtime.app.declared(Secret).values()
-            await asyncio.gather(*(asyncio.to_thread(each.reload) for each in declared))
+            await asyncio.gather(*(aside(each.reload) for each in declared))
         self._rotate_cluster_key()
         for secret in self._secrets:
             self._background.run(f"reading the secret {secret.name}", partial(self._follow, secret))
@@ -57,7 +58,7 @@ class SecretBlock(Block):
     async def _reload(self, secret: Secret) -> str:
         """Read a secret again; return why the node does not use what its source holds, if it does not."""
         try:
-            if await asyncio.to_thread(secret.reload):
+            if await aside(secret.reload):
                 _log.info("the secret %r has changed", secret.name)
         except InvalidConfiguration as error:
             return f"{error.message}; its previous value stays in use"

@@ -150,4 +150,4 @@ class StateDeclarations(Declarations):
         name = getattr(function, "__qualname__", "")
         if scans(function) and name not in self.declared(Scanning):
             self.declare("transaction", Scanning(name))
-        return Transactional(function)
+        return self.adopt(Transactional(function))

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Generator
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AbstractContextManager, AsyncExitStack, contextmanager
 from dataclasses import replace
 from tempfile import TemporaryDirectory
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 from ..engines.memory.network import MemoryNetwork
-from ..errors import InvalidConfiguration
+from ..errors import DeadlineExceeded, InvalidConfiguration
 from ..kernel.settings.config import DEFAULT_URL
+from ..kernel.synchronous import on_own_loop
 from ..node import App, Node, NodeConfig, Ports
 from ..node.blocks import blocks_of
 from ..node.engines import open_engine
@@ -22,8 +23,11 @@ from ..ports import Clock, Durability, Engine, Store
 from ..ports.bindings import Bindings
 from ..ports.context import CURRENT, Call
 from ..ports.system import SystemClock, SystemEntropy
+from .idle import work_left
 
 __all__ = ["Cluster"]
+
+_POLL_S = 0.005
 
 
 class Cluster:
@@ -41,6 +45,7 @@ class Cluster:
     default it is the memory of the process, unless the app needs writes that outlive more than that.
 
     `edge_maps` names the maps that `add_edge` may use. The nodes then serve HTTP on loopback.
+    With `workers=0`, tasks with `process=True` run on threads, where mocks and debuggers reach them.
     """
 
     def __init__(
@@ -51,6 +56,7 @@ class Cluster:
         lease_s: float = 1.0,
         engine: str | None = None,
         edge_maps: str = "",
+        workers: int | None = None,
     ) -> None:
         self.app = app
         self.nodes: list[Node] = []
@@ -60,6 +66,7 @@ class Cluster:
             raise InvalidConfiguration(f"a cluster has at least one node, not {nodes}")
         self._count = nodes
         self._edge_maps = edge_maps
+        self._workers = workers
         self._edges: list[Node] = []
         self._lease_s = lease_s
         self._started = 0
@@ -72,6 +79,8 @@ class Cluster:
         """Of the code within the `async with`, wherever it has got it from: it leads to a living node."""
 
     async def __aenter__(self) -> Self:
+        self.app.presence.tested.append(self._call)
+        self._resources.callback(self.app.presence.tested.remove, self._call)
         try:
             await self._open_engine()
             for _ in range(self._count):
@@ -87,6 +96,30 @@ class Cluster:
     ) -> None:
         CURRENT.reset(self._token)
         await self._close()
+
+    @property
+    def sync(self) -> AbstractContextManager[Any]:
+        """The cluster for code that is not `async`: `with Cluster(app).sync as cluster:`.
+
+        The nodes run in the background, and the methods of `cluster` block.
+        """
+        return on_own_loop(self, self.app.presence)
+
+    async def run_until_idle(self, timeout_s: float = 30.0) -> None:
+        """Wait until no run is under way or due, and all events and rows of outboxes are dealt with.
+
+        Runs that have ended, are parked, or wait for a signal or a later time do not count. Raises
+        `DeadlineExceeded`, which says what is left, after `timeout_s`: a task that fails is retried for about
+        a minute, unless its `retry` says otherwise.
+        """
+        until, quiet = self._clock.monotonic() + timeout_s, 0
+        while quiet < 2:  # Work may move from one place to another while they are looked at.
+            with self.on(self.nodes[0]):
+                left = [each async for each in work_left(self.nodes[0].runtime)]
+            if left and self._clock.monotonic() > until:
+                raise DeadlineExceeded(f"after {timeout_s:g} s, there is still work: {', '.join(left)}")
+            quiet = 0 if left else quiet + 1
+            await asyncio.sleep(_POLL_S)
 
     async def _open_engine(self) -> None:
         url = self._url
@@ -106,14 +139,15 @@ class Cluster:
                 stack.push_async_callback(node.close)
             self.nodes.clear()
 
-    async def add(self, *, zone: str = "", weight: float = 1.0) -> Node:
-        """Start one more node and return it."""
+    async def add(self, *, zone: str = "", weight: float = 1.0, queues: str = "") -> Node:
+        """Start one more node and return it. The parameters are the settings of these names."""
         self._started += 1
         name, data = f"{self.app.name}-{self._started}", NodeConfig().data
         if "replication" in self.app.features:  # Each node has a disk of its own.
             data = self._resources.enter_context(TemporaryDirectory(prefix="coterie-"))
         http = "127.0.0.1:0" if self._edge_maps else "off"
-        return await self._start(NodeConfig(name=name, zone=zone, weight=weight, data=data, http=http))
+        config = NodeConfig(name=name, zone=zone, weight=weight, queues=queues, data=data, http=http)
+        return await self._start(replace(config, workers=self._workers))
 
     async def restart(self, node: Node) -> Node:
         """Start a node that was killed or stopped again, with its name and its disk. Return the new node."""

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+import inspect
+from collections.abc import AsyncGenerator, Generator
+from contextlib import ExitStack
+from contextvars import Context
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
+from ..errors import InvalidConfiguration
 from ..node import App
+from ..ports.threads import aside
 from .cluster import Cluster
 
 __all__ = ["cluster_fixture"]
 
 
-def cluster_fixture(app: App, *, nodes: int = 1, **options: Any) -> Any:
+def cluster_fixture(app: App, *, nodes: int = 1, anyio: bool = False, **options: Any) -> Any:
     """Return a fixture that runs a new, empty `Cluster` of `app` for each test.
 
         cluster = cluster_fixture(app)               # in conftest.py
@@ -21,12 +26,30 @@ def cluster_fixture(app: App, *, nodes: int = 1, **options: Any) -> Any:
         async def test_sells(cluster: Cluster) -> None:
             await shop.buy(order)                    # the app's handles work here
 
-    `options` are those of `Cluster`. The fixture is for pytest-asyncio, or else for the plugin of anyio.
+        def test_view(cluster) -> None:
+            shop.sync.buy(order)
+            cluster.run_until_idle()
+
+    `options` are those of `Cluster`. For a plain `def` test, the nodes run in the background, and the methods
+    of the cluster block. An `async` test needs pytest-asyncio; or, with `anyio=True`, the plugin of anyio.
     """
 
-    async def cluster() -> AsyncGenerator[Cluster, None]:
-        async with Cluster(app, nodes=nodes, **options) as running:
+    def in_the_background(request: Any) -> Generator[Any, None, None]:
+        if inspect.iscoroutinefunction(request.function):
+            raise InvalidConfiguration("an `async` test needs pytest-asyncio, or cluster_fixture(anyio=True)")
+        with Cluster(app, nodes=nodes, **options).sync as running:
             yield running
 
-    plugin = "pytest_asyncio" if find_spec("pytest_asyncio") else "pytest"
-    return import_module(plugin).fixture(cluster)
+    async def cluster(request: Any) -> AsyncGenerator[Any, None]:
+        new = Cluster(app, nodes=nodes, **options)
+        if inspect.iscoroutinefunction(request.function):
+            async with new:
+                yield new
+        else:  # This loop stands still during the test.
+            stack, context = ExitStack(), Context()
+            yield await aside(context.run, stack.enter_context, new.sync)
+            await aside(context.run, stack.close)
+
+    if not anyio and find_spec("pytest_asyncio"):
+        return import_module("pytest_asyncio").fixture(cluster)
+    return import_module("pytest").fixture(cluster if anyio else in_the_background)

@@ -12,7 +12,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from ...errors import InvalidArgument
-from ...ports.context import CURRENT, enter, leave
+from ...kernel.synchronous import has_loop
+from ...ports.context import CURRENT, current, enter, leave
+from ...ports.threads import ProgramThreads
 
 __all__ = ["deadline", "remaining_s"]
 
@@ -28,7 +30,7 @@ def deadline(seconds: float) -> Iterator[float]:
     """
     if not 0 <= seconds < float("inf"):
         raise InvalidArgument(f"a deadline lies a finite number of seconds ahead, not {seconds!r}")
-    until = asyncio.get_running_loop().time() + seconds
+    until = _now() + seconds
     here = CURRENT.get(None)
     if here is not None and here.deadline is not None and here.deadline < until:
         until = here.deadline
@@ -44,4 +46,9 @@ def remaining_s() -> float | None:
     here = CURRENT.get(None)
     if here is None or here.deadline is None:
         return None
-    return max(here.deadline - asyncio.get_running_loop().time(), 0.0)
+    return max(here.deadline - _now(), 0.0)
+
+
+def _now() -> float:
+    """Return the time of the node's loop, also in a thread."""
+    return (asyncio.get_running_loop() if has_loop() else current().bindings[ProgramThreads].loop).time()

@@ -26,6 +26,7 @@ from ...errors import (
 )
 from ...kernel import Attempts, Operations, PolicyEvent, PolicyEventKind, StoreLease
 from ...kernel.executions import Ask, RecordedStep, digest_of, recording
+from ...kernel.synchronous import Synchronous
 from ...ports.clock import Clock
 from ...ports.codec import record_decoder
 from ...ports.context import bound
@@ -59,7 +60,7 @@ class _Batch:
         self.lock = asyncio.Lock()
 
 
-class RateLimit:
+class RateLimit(Synchronous):
     """A limit of `rate.rate` units per `rate.per` seconds for each key, in the whole cluster.
 
     Declared with `app.rate_limit(...)`. `when_unsure` says what happens while the Store does not answer:

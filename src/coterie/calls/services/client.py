@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration, Outcome, RateLimited
+from ...kernel.synchronous import Blocking, Presence, Synchronous, blocking, has_loop, is_plain
 from ...ports.annotations import signature_of
 from ...ports.context import Call, current
 from ..resilience import Balancer, Policy
@@ -112,33 +113,49 @@ def with_key(client: object, name: str) -> Callable[..., Any]:
     return send
 
 
-def make_client(spec: ServiceSpec, client: ClientSpec | None = None) -> Any:
+def make_client(
+    spec: ServiceSpec, client: ClientSpec | None = None, presence: Presence = Synchronous.presence
+) -> Any:
     """Return an object with the public methods of the service, to be typed as the service's class.
 
     Its calls use the binding of `client` if that is given, else that of the service. The object has `quorum`
-    as well, unless the service has a method of that name.
+    and `sync` as well, unless the service has a method of that name.
     """
     methods = {
         name: (_streaming if method.streaming else _unary)(spec, method, client or spec)
         for name, method in spec.methods.items()
     }
 
+    plain = (name for name in spec.methods if is_plain(method_of(spec.cls, name)))
+    methods |= {name: _as_declared(methods[name], presence) for name in plain}
+
     @functools.lru_cache(maxsize=32)
     def of_quorum(wanted: Quorum) -> Any:
         voting = {
             name: _voting(spec, method, client or spec, wanted) for name, method in spec.methods.items()
         }
-        return _object(spec, voting)
+        return _object(spec, presence, voting)
 
     def quorum_of(self: object, agreeing: int, *, of: int) -> Any:
         """Return a client that asks `of` nodes, and returns the first answer that `agreeing` give."""
         return of_quorum(Quorum(agreeing, of))
 
-    return _object(spec, {"quorum": quorum_of, **methods, _HOOK: quorum_of})
+    return _object(spec, presence, {"quorum": quorum_of, **methods, _HOOK: quorum_of})
 
 
-def _object(spec: ServiceSpec, methods: dict[str, Any]) -> Any:
-    return type(f"{spec.name}Client", (), {"__slots__": (), "__doc__": spec.doc, **methods})()
+def _object(spec: ServiceSpec, presence: Presence, methods: dict[str, Any]) -> Any:
+    sync = property(functools.partial(Blocking, presence=presence))
+    return type(f"{spec.name}Client", (), {"__slots__": (), "__doc__": spec.doc, "sync": sync, **methods})()
+
+
+def _as_declared(call: Callable[..., Any], presence: Presence) -> Callable[..., Any]:
+    """Return the client's method for a plain `def`. In synchronous code it blocks, as its type says."""
+
+    @functools.wraps(call)
+    def plain(*args: Any, **kwargs: Any) -> Any:
+        return call(*args, **kwargs) if has_loop() else blocking(presence, call, *args, **kwargs)
+
+    return plain
 
 
 def quorum(client: S, agreeing: int, *, of: int) -> S:

@@ -170,7 +170,7 @@ class ServiceDeclarations(Declarations):
                 f"the key {key!r} is for a balancer, and there is none",
                 hint="for instance balancer=ConsistentHash()",
             )
-        return cast("S", make_client(spec, tuned))
+        return cast("S", make_client(spec, tuned, self.presence))
 
     @overload
     def error(self, cls: E) -> E: ...

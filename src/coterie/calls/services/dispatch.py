@@ -23,6 +23,7 @@ from ...kernel import Execution, Operations, PolicyEvent, PolicyEventKind
 from ...kernel.executions import called_without_effects, is_cancelled, is_panic
 from ...kernel.sessions.calls import answer, answer_stream
 from ...kernel.sessions.session import Session, Sessions, check_claims
+from ...kernel.synchronous import as_async
 from ...kernel.telemetry import Family
 from ...kernel.telemetry.logs import logged_as
 from ...ports.annotations import signature_of
@@ -488,7 +489,7 @@ class Dispatcher:
 
 def _by_position(method: MethodSpec, instance: object) -> Callable[..., Any]:
     """Return a method of `instance` as a function that takes all arguments by position."""
-    function: Callable[..., Any] = getattr(instance, method.name)
+    function: Callable[..., Any] = as_async(getattr(instance, method.name))
     if all(each.kind is not each.KEYWORD_ONLY for each in signature_of(function).parameters.values()):
         return function
     names = [parameter.name for parameter in method.parameters]

@@ -313,7 +313,7 @@ def with_names(target: str, names: Iterable[str]) -> str:
 
 
 class ServiceSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
-    """A service: a class whose public async methods can be called from anywhere."""
+    """A service: a class whose public methods can be called from anywhere."""
 
     name: str
     cls: type[Any]
@@ -338,7 +338,7 @@ def describe(
 ) -> ServiceSpec:
     """Return the description of a service, given its class.
 
-    Every public method (no leading underscore) must be `async def` with annotated parameters.
+    Every public method (no leading underscore) must have annotated parameters.
     Raises `InvalidConfiguration`, with the names of the class, the method and the parameter at fault.
     """
     if not isinstance(cls, type):
@@ -383,9 +383,9 @@ def describe_method(service: str, name: str, function: Any, typevars: dict[Any, 
     """Return the description of one method; raise as `describe` does."""
     where = f"{service}.{name}"
     streaming = inspect.isasyncgenfunction(function)
-    if not streaming and not inspect.iscoroutinefunction(function):
+    if inspect.isgeneratorfunction(function):
         raise InvalidConfiguration(
-            f"{where} is not `async def`",
+            f"{where} is a stream, so it must be `async def`",
             hint="make it async, or rename it with a leading underscore to keep it private",
         )
     hints = _hints(where, function, typevars)

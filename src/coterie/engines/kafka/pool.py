@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Generic, Protocol, TypeVar
 
 from ...errors import Outcome, Overloaded, Unavailable
+from ...ports.threads import aside
 from ...ports.usage import Usage
 from ..common.urls import latest_url
 
@@ -96,7 +97,7 @@ class Pool(Generic[C]):
     async def close(self) -> None:
         """End all clients. Calls under way end soon, with errors. Idempotent."""
         self._closed = True
-        await asyncio.to_thread(self._end)
+        await aside(self._end)
 
     def _end(self) -> None:
         for client in tuple(self._clients):

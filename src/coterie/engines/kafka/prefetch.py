@@ -21,6 +21,7 @@ from confluent_kafka import Consumer, Message, TopicPartition
 
 from ...ports.background import wait_at_most
 from ...ports.log import Segment, Stored
+from ...ports.threads import aside
 from .clients import Login, Place, new_consumer, stored_of
 from .config import KafkaConfig
 from .errors import END_OF_PARTITION
@@ -191,4 +192,4 @@ class Prefetcher:
             for place in tuple(fetcher.windows):
                 self.forget(place)
         for fetcher in self._fetchers:
-            await asyncio.to_thread(fetcher.thread.join)
+            await aside(fetcher.thread.join)

@@ -22,6 +22,7 @@ from ...errors import (
     Outcome,
     Unavailable,
 )
+from ...ports.threads import aside
 from .clients import MAX_BATCH_BYTES, Login, Place
 from .config import KafkaConfig
 from .errors import GONE, translated
@@ -167,7 +168,7 @@ class Topics:
     async def list(self) -> dict[str, int]:
         """Return the number of partitions of each topic of the log."""
         try:
-            found = await asyncio.to_thread(self._admin.list_topics, timeout=_ANSWER_S)
+            found = await aside(self._admin.list_topics, timeout=_ANSWER_S)
         except KafkaException as error:
             raise translated(error.args[0], self._server, Outcome.NOT_APPLIED) from error
         names = {name: log_name(self._config.prefix, name) for name in found.topics}
@@ -219,7 +220,7 @@ class Topics:
     async def _refresh(self) -> None:
         """Fetch metadata from any broker. Until then, the library sends all requests to the same dead one."""
         if self._refreshing is None or self._refreshing.done():
-            self._refreshing = asyncio.get_running_loop().run_in_executor(None, self._fetch_metadata)
+            self._refreshing = aside(self._fetch_metadata)
         await asyncio.shield(self._refreshing)
 
     def _fetch_metadata(self) -> None:

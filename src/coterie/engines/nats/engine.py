@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import urllib.request
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 from ...errors import InvalidConfiguration, Outcome, Unavailable
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
+from ...ports.threads import aside
 from .config import NatsConfig
 from .guarantees import guarantees
 from .jetstream import ApiError, JetStream
@@ -90,7 +90,7 @@ async def _synced(config: NatsConfig) -> bool:
                 f"{address!r} is not a monitoring address", hint="write http://host:8222"
             )
         try:
-            answer: dict[str, Any] = json.loads(await asyncio.to_thread(_read, url, config.connect_timeout_s))
+            answer: dict[str, Any] = json.loads(await aside(_read, url, config.connect_timeout_s))
         except (OSError, ValueError) as error:
             silent.append(Unavailable(f"{url} does not answer: {error}", outcome=Outcome.NOT_APPLIED))
             if len(silent) * 2 >= len(config.monitor):

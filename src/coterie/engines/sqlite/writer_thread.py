@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from ...ports.clock import Clock
+from ...ports.threads import aside
 from .batch import Applied
 from .config import SqliteConfig
 from .leader import Leader
@@ -164,7 +165,7 @@ class WriterThread:
 
     async def _stop(self) -> None:
         self._thread_loop.call_soon_threadsafe(self._thread_loop.stop)
-        await self._loop.run_in_executor(None, self._thread.join)
+        await aside(self._thread.join)
 
     def _call(self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
         return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._thread_loop))

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from contextvars import Context, copy_context
@@ -32,6 +33,7 @@ from ...errors import (
 from ...ports.codec.encryption import MissingKey
 from ...ports.context import CURRENT, Caller, current
 from ...ports.store import Commit, Store
+from ...ports.threads import STARTED, Started
 from .branches import Branch, Branches
 from .captures import Captures
 from .journal import Journal, Payloads
@@ -54,6 +56,8 @@ _LAST_BRANCHES_S = 1.0
 """How long an error waits for the other branches. Some tasks, such as a pool's, never end."""
 _GRACE_S = 5.0
 """How long code may go on after its attempt has stopped. It may retry for ever, or wait for a dead task."""
+_THREADS_S = 600.0
+"""How long a failed attempt waits for its threads. Then the work needs a person."""
 _REFUSAL_S = 0.01
 """How long each of its steps takes meanwhile, so that a loop without a pause does not block the node."""
 _UNSTORED_S = 0.1
@@ -160,15 +164,35 @@ class Execution:
         if self.pages.records and not self.repeatable:
             self._replay = Replay(self.pages.records, self.branches, self.pages.changed)
             self._replaying = asyncio.create_task(self._replay.run(self.stop), context=Context())
+        threads, outer = Started(), STARTED.get()
+        STARTED.set(threads)
         try:
             result = await work()
-        except Exception as error:
-            self.has_left = True
-            if self._stopped is None and is_final(error):
-                await self.end(error)
+        except GeneratorExit:
             raise
+        except BaseException as error:
+            STARTED.set(outer)
+            if isinstance(error, Exception):
+                self.has_left = True
+                if self._stopped is None and is_final(error):
+                    await self.end(error)
+            if threads.are_running:
+                await self._outlast(threads, error)
+            raise
+        STARTED.set(outer)
         await self.end()
         return result
+
+    async def _outlast(self, threads: Started, error: BaseException) -> None:
+        """Wait for the threads of code that has failed. Neither a retry nor an undo may run beside them."""
+        self.cause_of(error)
+        await threads.outlast(math.inf if is_cancelled() else _THREADS_S)
+        if threads.are_running:
+            self._stopped = Diverged(
+                f"its attempt has failed, and a thread of it is still running {_THREADS_S:g} s later",
+                hint="restart that node first. A task with process=True is killed at its timeout",
+            )
+            raise self._stopped from error
 
     async def end(self, error: BaseException | None = None) -> None:
         """Raise unless the code, which has ended, has done all that earlier attempts did (rule 5).

@@ -32,6 +32,9 @@ T = TypeVar("T")
 
 SUSPECT = 2
 """After so many deaths, an execution runs apart from the other suspects."""
+_KILLS_ITS_NODE = (
+    "code that crashes, blocks the event loop or holds the GIL belongs in a task with process=True"
+)
 _MAX_DEATHS = 5
 _ALONE_S = 60.0
 """How long a suspect keeps the others waiting. It doubles with each further death."""
@@ -138,7 +141,7 @@ class Supervisor:
             yield None
         elif (deaths := max(tries.deaths + 1, min(deaths, SUSPECT))) >= _MAX_DEATHS:
             await self._store(execution, Tries())
-            error = Parked(f"{deaths} nodes in a row have died while they ran it")
+            error = Parked(f"{deaths} nodes in a row have died while they ran it", hint=_KILLS_ITS_NODE)
             yield Failed(msgspec.structs.replace(tries, deaths=deaths), error)
         else:
             async with self._apart(deaths):

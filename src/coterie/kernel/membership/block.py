@@ -98,6 +98,7 @@ class MembershipBlock(Block):
             services=runtime.services,
             methods=self.methods,
             workflows=runtime.workflows,
+            queues=runtime.config.queue_names,
             subscriptions=runtime.subscriptions,
             schemas=tuple(runtime.schemas.items()),
             indexes=runtime.indexes,

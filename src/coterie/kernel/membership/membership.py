@@ -187,7 +187,10 @@ class Membership:
             try:
                 await self._lease.renew()
             except LeaseLost:
-                _log.warning("the lease of this member has expired: the node was silent for too long")
+                _log.warning(
+                    "the lease of this member has expired: the node was silent for too long. If code has "
+                    "blocked its event loop or held the GIL, move that into a task with process=True"
+                )
                 self.leases_lost += 1
                 self._lease = None
             else:

@@ -6,7 +6,9 @@ docs/configuration.md all follow from that field. `coterie.node.settings` finds 
 
 from __future__ import annotations
 
+import os
 import re
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
@@ -138,6 +140,17 @@ class NodeConfig:
     )
     edge_certificate: str = _setting("", "The PEM file with an edge's client certificate and key.", "FILE")
 
+    queues: str = _setting(
+        "",
+        "The only queues whose runs it takes; `default` stands for runs without one.",
+        "NAMES",
+        repeated=True,
+    )
+    threads: Annotated[int, Range(1, 10_000)] = _setting(32, "How many plain functions it runs at a time.")
+    workers: Annotated[int, Range(0, 10_000)] | None = _setting(
+        None, "How many tasks it runs in processes at a time; by default one a core. With 0 they use threads."
+    )
+
     lease_s: Annotated[float, Range(0.2, 3600, or_zero=True)] = _setting(
         0.0, "How long a silent node stays a member and keeps its locks; 0 for what the engine needs."
     )
@@ -203,6 +216,17 @@ class NodeConfig:
             raise InvalidConfiguration(
                 "sync, sync_every_s and local_services apply only to edge nodes", hint="add --edge wss://HOST"
             )
+
+    @property
+    def queue_names(self) -> tuple[str, ...]:
+        """The names in `queues`."""
+        return tuple(filter(None, map(str.strip, self.queues.split(","))))
+
+    @property
+    def worker_count(self) -> int:
+        """`workers`, or its default."""
+        cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+        return cores if self.workers is None else self.workers
 
     def _check_names(self) -> None:
         if len(self.name) > 64 or not self.name.isprintable() or set(self.name) & {" ", "/"}:

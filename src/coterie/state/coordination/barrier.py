@@ -21,6 +21,7 @@ from ...errors import (
 from ...kernel.commits import fitting
 from ...kernel.executions import Ask, RecordedStep, recording
 from ...kernel.names import quoted
+from ...kernel.synchronous import Synchronous
 from ...ports.codec import record_decoder
 from ...ports.context import acting
 from ...ports.store import Batch, Check, Commit, Put, version_of
@@ -35,7 +36,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = record_decoder(int, "a barrier")
 
 
-class Barrier:
+class Barrier(Synchronous):
     """A point that `parties` tasks of the cluster pass together, again and again.
 
         round = await app.barrier("loaded", 3).wait()

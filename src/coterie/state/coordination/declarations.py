@@ -54,7 +54,9 @@ class CoordinationDeclarations(Declarations):
         self, name: str, *, wait_s: float | None = 30.0, per_tenant: bool = False
     ) -> ReadWriteLock:
         """Return the lock `name` that many hold for reading, or one for writing. See `ReadWriteLock`."""
-        return self._named("read-write lock", ReadWriteLock(name, wait_s=wait_s, per_tenant=per_tenant))
+        lock = ReadWriteLock(name, wait_s=wait_s, per_tenant=per_tenant)
+        lock.read.presence = lock.write.presence = self.presence
+        return self._named("read-write lock", lock)
 
     def semaphore(
         self, name: str, places: int, *, wait_s: float | None = 30.0, per_tenant: bool = False
@@ -66,7 +68,7 @@ class CoordinationDeclarations(Declarations):
         self, name: str, parties: int, *, wait_s: float | None = 30.0, per_tenant: bool = False
     ) -> Barrier:
         """Return the point `name` that `parties` tasks pass together: `await barrier.wait()`."""
-        return Barrier(name, parties, wait_s=wait_s, per_tenant=per_tenant)
+        return self.adopt(Barrier(name, parties, wait_s=wait_s, per_tenant=per_tenant))
 
     def election(self, name: str, *, wait_s: float | None = None, per_tenant: bool = False) -> Election:
         """Return the election `name`: `async with election as lease:` waits until this task leads."""
@@ -74,12 +76,12 @@ class CoordinationDeclarations(Declarations):
 
     def sequence(self, name: str, *, block: int = 100, per_tenant: bool = False) -> Sequence:
         """Return the sequence `name` of unique numbers: `await sequence.next()`. See `Sequence`."""
-        return Sequence(name, block=block, per_tenant=per_tenant)
+        return self.adopt(Sequence(name, block=block, per_tenant=per_tenant))
 
     def _named(self, kind: str, lock: L) -> L:
         if len(self.locks) < _MAX_LOCKS:
             self.locks[f"{'per-tenant ' if lock.per_tenant else ''}{kind} {lock.name!r}"] = lock
-        return lock
+        return self.adopt(lock)
 
     def leader(self, name: str) -> Callable[[D], D]:
         """Declare an `async def f(lease)` that runs on one node only: the one that leads the election `name`.

@@ -8,6 +8,7 @@ from types import TracebackType
 import msgspec
 
 from ...errors import InvalidArgument
+from ...kernel.synchronous import Synchronous
 from .coordination import DEFAULT_WAIT_S, bound
 from .lease import Lease
 from .lock_machine import Mode
@@ -20,7 +21,7 @@ __all__ = ["Lock", "Lockable", "ReadWriteLock", "Semaphore"]
 _MAX_PLACES = 500
 
 
-class Lockable:
+class Lockable(Synchronous):
     """A lock that is held by `async with`, whose body is cancelled when the lease is lost."""
 
     def __init__(self, spec: QueueSpec, wait_s: float | None, *, per_tenant: bool = False) -> None:

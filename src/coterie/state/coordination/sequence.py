@@ -11,6 +11,7 @@ from ...errors import Conflict, InvalidArgument, Outcome, Unavailable
 from ...kernel import Attempts
 from ...kernel.executions import recorded
 from ...kernel.names import quoted
+from ...kernel.synchronous import Synchronous
 from ...ports.codec import record_decoder
 from ...ports.store import Check, Commit, Put, version_of
 from .coordination import Coordination, bound
@@ -37,7 +38,7 @@ class _Block:
         self.lock: asyncio.Lock = asyncio.Lock()
 
 
-class Sequence:
+class Sequence(Synchronous):
     """Unique numbers, from 1 on. Declared with `app.sequence(name)`.
 
     A node takes `block` numbers with one commit, and hands them out without asking again. So the numbers of

@@ -20,6 +20,7 @@ from ...errors import (
 from ...kernel import Attempts, follow
 from ...kernel.executions import RecordedStep, begin_step, recorded
 from ...kernel.names import quoted
+from ...kernel.synchronous import Synchronous
 from ...ports.codec import Codec, UnknownFields, codec_for, type_name
 from ...ports.context import acting, current
 from ...ports.ranges import Range
@@ -107,7 +108,7 @@ class SettingsFeed(Generic[M]):
         await follow(self._store, self._key, apply)
 
 
-class Settings(Generic[M]):
+class Settings(Synchronous, Generic[M]):
     """A configuration of type `model`, declared with `app.config(Model)`.
 
     `current` only looks at memory. `set` and `update` check the new value, by its type and by `validate`,

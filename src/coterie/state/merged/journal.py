@@ -20,6 +20,7 @@ import msgspec
 
 from ...errors import CorruptData, Outcome, Overloaded, Unavailable
 from ...ports.codec import record_decoder
+from ...ports.threads import aside
 
 __all__ = ["Journal", "JournalRecord", "sync_directory"]
 
@@ -191,10 +192,10 @@ class Journal:
         try:
             with draft.open("wb") as file:
                 for record in records:
-                    await asyncio.to_thread(file.write, _frame([record]))
+                    await aside(file.write, _frame([record]))
                 file.write(_frame([]))
                 file.flush()
-                await asyncio.to_thread(os.fsync, file.fileno())
+                await aside(os.fsync, file.fileno())
                 self._checkpoint_bytes = file.tell()
             draft.replace(self._path(self._generation, "checkpoint"))
             self._first = self._generation

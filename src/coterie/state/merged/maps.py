@@ -24,6 +24,7 @@ from ...kernel.executions import (
     recorded_scan,
     recording,
 )
+from ...kernel.synchronous import Synchronous
 from ...kernel.tenancy import Budgets, tenant_of, tenant_prefix
 from ...ports.background import backoff_s
 from ...ports.context import bound, current
@@ -42,7 +43,7 @@ _WATCH_ATTEMPTS = 6
 _NO_DOT: Dot = (1, 1)
 
 
-class MergedMap(MapSpec[M]):
+class MergedMap(MapSpec[M], Synchronous):
     """A map from text to mergeable values. Every replica takes writes, also alone, and all of them converge.
 
     Declared with `app.map(name, type, consistency="eventual")`. Keys are non-empty text of up to 1,000 bytes.

@@ -17,6 +17,7 @@ from ...kernel import Attempts
 from ...kernel.commits import EXECUTION_KEYS, fitting
 from ...kernel.executions import begin_step, recorded, recorded_scan
 from ...kernel.reading import pages
+from ...kernel.synchronous import Synchronous
 from ...ports.context import current
 from ...ports.store import Check, Commit, Entry, Put, Store
 from .binding import MapBinding, binding_of
@@ -37,7 +38,7 @@ def _escaped(key: str) -> str:
     return head + slash + tail.replace("%", "%25").replace("#", "%23")
 
 
-class StrongCounter:
+class StrongCounter(Synchronous):
     """Linearizable whole numbers by key, which start at 0. Declared with `app.counter(name)`.
 
     An addition does not return the new value and cannot enforce a bound. Use a map for that.

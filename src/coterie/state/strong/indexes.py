@@ -9,6 +9,7 @@ from typing import Generic, TypeVar
 
 from ...errors import CorruptData, InvalidArgument, Unsupported
 from ...kernel.executions import recorded_scan, recording
+from ...kernel.synchronous import Synchronous
 from ...ports.context import current
 from . import terms
 from .binding import binding_of
@@ -26,7 +27,7 @@ _Found = tuple[bytes, int, float | None]
 """An `Item` without its key, as a journal has it."""
 
 
-class Index(IndexDefinition[V], Generic[K, V]):
+class Index(IndexDefinition[V], Synchronous, Generic[K, V]):
     """Finds the entries of a map by a term of type `K`. Declared with `StrongMap.index` or `multi_index`.
 
     A lookup returns every entry that has the term throughout the lookup, once, and no entry without it. It

@@ -10,6 +10,7 @@ from typing import Any, Generic, TypeVar, overload
 import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration
+from ...kernel.synchronous import Synchronous
 from ...ports.background import AT_ONCE
 from ...ports.codec import type_name
 from ...ports.codec.encryption import EncryptionKeys
@@ -40,7 +41,7 @@ class MapChange(msgspec.Struct, Generic[V], frozen=True):
     deleted: bool = False
 
 
-class StrongMap(MapValues[V]):
+class StrongMap(MapValues[V], Synchronous):
     """A map from text to values of one type, shared by all nodes, linearizable.
 
     Declared with `app.map(name, type)` and used from any code that runs on a node or within
@@ -262,6 +263,7 @@ class StrongMap(MapValues[V]):
     def _declare(self, index: Index[K, V]) -> Index[K, V]:
         if self.indexes.setdefault(index.name, index) is not index:
             raise InvalidConfiguration(f"{index!r} is declared twice", hint="give one of them another name")
+        index.presence = self.presence
         return index
 
     def _map_changes(self, change: Change, key: str) -> Iterator[MapChange[V]]:

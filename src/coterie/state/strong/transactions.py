@@ -54,6 +54,7 @@ from ...kernel.executions import (
     unsealed,
     within_scope,
 )
+from ...kernel.synchronous import Synchronous
 from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, result_codec
 from ...ports.codec.encryption import EncryptionKeys
@@ -451,7 +452,7 @@ def _ended(draft: Draft, value: bytes, captured: bytes, *, raised: bool = False)
     return _encode(_Ended(sealed(value, keys), source, raised, captured))
 
 
-class Transactional(SelfRecording, Generic[P, R]):
+class Transactional(SelfRecording, Synchronous, Generic[P, R]):
     """An `async def fn(txn, ...)` that runs again until it commits; call it without the transaction.
 
     It runs until the commit finds that nothing it read has changed, so it must have no effect but through

@@ -109,6 +109,7 @@ async def run_node(
         http=f"{name}:{_EDGE_PORT}" if edge_maps else http,
         http_token=_EDGE_TOKEN if edge_maps else "",
         edge_maps=edge_maps,
+        workers=0,
         lease_s=lease_s,
         data=DATA,
         cluster_key=_CLUSTER_KEY,

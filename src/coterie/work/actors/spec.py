@@ -19,6 +19,7 @@ from ...errors import InvalidArgument, InvalidConfiguration, NotFound
 from ...kernel import checked_name
 from ...kernel.executions import RetryPolicy
 from ...kernel.rules import Who
+from ...kernel.synchronous import Synchronous, is_plain
 from ...kernel.tenancy import tenant_of, tenant_prefix
 from ...ports import Durability
 from ...ports.annotations import signature_of
@@ -128,6 +129,7 @@ class ActorSpec:
             encrypt=options.get("encrypt"),
             per_tenant=self.per_tenant,
         )
+        self._presence = app.presence
         self._client = self._reference(app.client(facade))
         app.actor_clients[cls] = self.client
 
@@ -140,6 +142,11 @@ class ActorSpec:
             function = method_of(self.cls, name) if hasattr(self.cls, name) else None
             if function is None:
                 raise NotFound(f"{self} has no method {name!r}")
+            if is_plain(function):  # A thread could go on changing the state after its turn.
+                raise InvalidConfiguration(
+                    f"{self.name}.{name} is not `async def`",
+                    hint="make it async, or rename it with a leading underscore to keep it private",
+                )
             spec = describe_method(self.name, name, function, typevars_of(self.cls, name))
             if spec.streaming:
                 raise InvalidConfiguration(
@@ -194,7 +201,7 @@ class ActorSpec:
     def _reference(self, client: Any) -> Any:
         """Return an object that passes its key to each method of the service's `client`."""
         methods = {name: with_key(client, name) for name in self.service.methods}
-        return type(self.name, (_Reference,), {"__slots__": (), **methods})(None)
+        return type(self.name, (_Reference,), {"__slots__": (), "presence": self._presence, **methods})(None)
 
     def path(self, key: object) -> str:
         """Return what identifies an actor among all tenants; raise `InvalidArgument` for a bad key."""
@@ -210,7 +217,7 @@ class ActorSpec:
         return (tenant_of(path), path.partition("/")[2]) if self.per_tenant else ("", path)
 
 
-class _Reference:
+class _Reference(Synchronous):
     __slots__ = ("key",)
 
     def __init__(self, key: str | None) -> None:

@@ -7,6 +7,7 @@ from typing import TypeVarTuple
 
 from ...errors import InvalidConfiguration
 from ...kernel.declarations import Declarations, checked_function
+from ...kernel.synchronous import as_async
 from ..workflows import Workflow
 from .cron import Cron, Every, Schedule
 from .job import Job
@@ -28,8 +29,8 @@ class ScheduleDeclarations(Declarations):
 
     def every(
         self, seconds: float, *, name: str | None = None, policy: JobPolicy | None = None
-    ) -> Callable[[Callable[..., Awaitable[object]]], Job]:
-        """Run an `async def f()` or `f(tick)` every `seconds`, once in the whole cluster.
+    ) -> Callable[[Callable[..., object]], Job]:
+        """Run `f()` or `f(tick)`, `async` or plain, every `seconds`, once in the whole cluster.
 
         The ticks are the multiples of `seconds` since 1970, so that all nodes mean the same moments.
         `policy` says what happens to a tick when no node is up, when the last run has not ended, or when its
@@ -39,8 +40,8 @@ class ScheduleDeclarations(Declarations):
 
     def cron(
         self, expression: str, *, tz: str = "UTC", name: str | None = None, policy: JobPolicy | None = None
-    ) -> Callable[[Callable[..., Awaitable[object]]], Job]:
-        """Run an `async def f()` or `f(tick)` at the times of a cron expression in the time zone `tz`.
+    ) -> Callable[[Callable[..., object]], Job]:
+        """Run `f()` or `f(tick)`, `async` or plain, at the times of a cron expression in the time zone `tz`.
 
         Otherwise as `every`. `Cron` has the syntax, and what happens when clocks change.
         """
@@ -69,8 +70,9 @@ class ScheduleDeclarations(Declarations):
 
     def _scheduled(
         self, schedule: Schedule, name: str | None, policy: JobPolicy | None
-    ) -> Callable[[Callable[..., Awaitable[object]]], Job]:
-        def declare(function: Callable[..., Awaitable[object]]) -> Job:
+    ) -> Callable[[Callable[..., object]], Job]:
+        def declare(function: Callable[..., object]) -> Job:
+            function = as_async(function)
             checked_function("what runs on a schedule", function)
             called = name or str(getattr(function, "__name__", ""))
             job = Job(called, function, schedule, policy or default_policy(schedule))

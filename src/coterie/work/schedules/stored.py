@@ -34,6 +34,7 @@ from ...kernel.executions import Step, begin_step, recorded, sealed, unsealed
 from ...kernel.names import quoted, unquoted
 from ...kernel.reading import pages
 from ...kernel.rules import acting_as
+from ...kernel.synchronous import Synchronous
 from ...kernel.table import Table
 from ...kernel.tenancy import Budgets, tenant_of
 from ...ports.background import Background
@@ -123,7 +124,7 @@ class StoredJob(Job):
             return await self._workflow.options(id=f"{self.id}@{time}").start(**self.arguments)
 
 
-class Schedules(Generic[*Ts]):
+class Schedules(Synchronous, Generic[*Ts]):
     """The stored schedules of one workflow, declared with `app.schedules(workflow)`.
 
     The workflow's rules apply: `allow` says who may add one, and `manage` who else may see or remove it.

@@ -13,6 +13,7 @@ from .runs import Runs
 from .signals import Signal
 from .status import RunStatus
 from .steps import first, gather, now, patched, sleep, step, step_key, wait_for
+from .task import Task
 from .updates import Request, Update
 from .workflow import Handle, Starter, Workflow
 
@@ -28,6 +29,7 @@ __all__ = [
     "Signal",
     "Starter",
     "Status",
+    "Task",
     "Update",
     "Workflow",
     "WorkflowBlock",

@@ -15,10 +15,13 @@ from ...kernel.telemetry import Family, Key, Reading, gauge, gauges
 from ...ports.background import Background
 from ...ports.store import Entry
 from ...ports.usage import Usage
+from ..processes import Workers
 from .keys import Keys
 from .runner import Runner
 from .runs import Runs
+from .task import Task
 from .workflow import Workflow
+from .workload import THREADS
 
 __all__ = ["WorkflowBlock"]
 
@@ -35,6 +38,7 @@ class WorkflowBlock(Block):
         super().__init__(runtime)
         self._runs: Runs | None = None
         self._runner: Runner | None = None
+        self._workers: Workers | None = None
         self._background = Background(runtime.ports.entropy.random)
         self._sampling: asyncio.Task[None] | None = None
         self._parked: dict[Key, float] = {}
@@ -51,6 +55,12 @@ class WorkflowBlock(Block):
 
     async def open(self) -> None:
         workflows = self.runtime.app.declared(Workflow)
+        jobs = [each.job for each in workflows.values() if isinstance(each, Task) and each.job is not None]
+        if jobs:
+            modules = self.runtime.app.presence.imports | {job.module: job.file for job in jobs}
+            self._workers = self.runtime.bindings[Workers] = Workers(
+                self.runtime.config.worker_count, modules
+            )
         if self.runtime.node:
             self._runner = Runner(self.runtime, workflows)
             self.runtime.workflows = tuple(sorted(workflows))
@@ -78,6 +88,8 @@ class WorkflowBlock(Block):
     async def close(self) -> None:
         if self._runs is not None:
             await self._runs.close()
+        if self._workers is not None:
+            await self._workers.close()
         await self._background.stop()
 
     def readings(self) -> Iterable[tuple[Key, Reading]]:
@@ -87,7 +99,12 @@ class WorkflowBlock(Block):
                 yield ("workflow", name), meter.reading(runs[name])
 
     def queues(self) -> Iterable[Usage]:
-        return () if self._runner is None else (self._runner.workload.usage, *self._places.values())
+        if self._runner is not None:
+            yield from (self._runner.workload.usage, *self._places.values())
+            if THREADS in self._runner.workload.pools.values():
+                yield Usage("workflows", "threads", self.runtime.threads.busy, self.runtime.threads.size)
+        if self._workers is not None and self._workers.size:
+            yield self._workers.usage
 
     def collect(self) -> Iterable[Family]:
         if (runner := self._runner) is None:

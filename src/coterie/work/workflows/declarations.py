@@ -4,27 +4,58 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import update_wrapper
-from typing import Any, ParamSpec, TypeVar, overload
+from typing import Any, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 
+from ...calls.resilience import Retry
+from ...calls.services.declarations import ServiceDeclarations
 from ...errors import InvalidConfiguration
-from ...kernel.declarations import Declarations
 from ...kernel.rules import Who
 from ...ports.codec import EncryptionKeys
 from .queries import Query
 from .queues import Queue
 from .signals import Signal
 from .steps import Coro
+from .task import Task
 from .updates import Update
 from .workflow import Workflow
 
-__all__ = ["WorkflowDeclarations"]
+__all__ = ["TaskOptions", "WorkflowDeclarations"]
 
 A = TypeVar("A")
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
-class WorkflowDeclarations(Declarations):
+class TaskOptions(TypedDict, total=False):
+    """The options of `App.task`."""
+
+    retry: Retry | None
+    """By default, 10 attempts in about a minute. Declared errors are not retried, and outages not counted."""
+    timeout_s: float | None
+    """For each attempt."""
+    expires: float | None
+    """After how many seconds a run is dropped, if no node has begun it."""
+    queue: Queue | None
+    process: bool
+    """Whether it runs in a worker process, which a timeout, a cancellation or the node's death kills."""
+    memory_mb: int | None
+    """How much memory that process may have in all, with what the program imports."""
+    repeatable: bool
+    """As for `step`."""
+    encrypt: EncryptionKeys | None
+    per_tenant: bool
+
+
+class TaskDecorator(Protocol):
+    """What `app.task(...)` returns."""
+
+    @overload
+    def __call__(self, function: Callable[P, Coro[R]], /) -> Task[P, R]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> Task[P, R]: ...
+
+
+class WorkflowDeclarations(ServiceDeclarations):
     """The methods of an app that declare workflows."""
 
     @property
@@ -85,15 +116,72 @@ class WorkflowDeclarations(Declarations):
             workflow = Workflow(
                 called, function, version, patches, encrypt=encrypt, per_tenant=per_tenant, queue=queue
             )
-            update_wrapper(workflow, function)
-            if any(each.base == called and each.per_tenant != per_tenant for each in self.workflows.values()):
-                raise InvalidConfiguration(f"all versions of the workflow {called} need the same per_tenant")
-            self.restrict("start", workflow.name, getattr(function, "__coterie_allow__", allow))
-            self.restrict("manage", workflow.name, manage)
-            self.features.add("workflows")
-            return self.declare("workflow", workflow)
+            return self._declare_workflow(workflow, function, allow, manage)
 
         return declare if function is None else declare(function)
+
+    @overload
+    def task(self, function: Callable[P, Coro[R]], /) -> Task[P, R]: ...
+    @overload
+    def task(self, function: Callable[P, R], /) -> Task[P, R]: ...
+    @overload
+    def task(
+        self,
+        *,
+        name: str = "",
+        version: int = 1,
+        allow: Who | None = None,
+        manage: Who | None = None,
+        **options: Unpack[TaskOptions],
+    ) -> TaskDecorator: ...
+    def task(
+        self,
+        function: Any = None,
+        *,
+        name: str = "",
+        version: int = 1,
+        allow: Who | None = None,
+        manage: Who | None = None,
+        **options: Unpack[TaskOptions],
+    ) -> Any:
+        """Declare a durable job: once it is started, some node runs it, even if nodes die.
+
+            run = await send_invoice.start(order.id)     # or send_invoice.sync.start(order.id)
+
+        An `async def` runs on the event loop, and a plain `def` on a thread. A node takes the job only if it
+        has a thread, or a worker process, for it. The function runs at least once; what it does through
+        handles happens once. A task is a workflow with one step, and has all the methods of one. See
+        `TaskOptions`, and `workflow` for the other parameters.
+        """
+        if unknown := options.keys() - TaskOptions.__annotations__.keys():
+            raise InvalidConfiguration(
+                f"a task has no option {min(unknown)!r}",
+                hint=f"there are: {', '.join(TaskOptions.__annotations__)}",
+            )
+
+        def declare(function: Any) -> Workflow[..., Any]:
+            task: Task[..., Any] = Task(
+                name or getattr(function, "__name__", ""), function, version, **options
+            )
+            if task.job is not None:
+                task.job.register(self.name, self.errors)
+            return self._declare_workflow(task, function, allow, manage)
+
+        return declare if function is None else declare(function)
+
+    def _declare_workflow(
+        self, workflow: Workflow[..., Any], function: Any, allow: Who | None, manage: Who | None
+    ) -> Workflow[..., Any]:
+        update_wrapper(workflow, function, updated=() if isinstance(workflow, Task) else ("__dict__",))
+        versions = (each for each in self.workflows.values() if each.base == workflow.base)
+        if any(each.per_tenant != workflow.per_tenant for each in versions):
+            raise InvalidConfiguration(
+                f"all versions of the workflow {workflow.base} need the same per_tenant"
+            )
+        self.restrict("start", workflow.name, getattr(function, "__coterie_allow__", allow))
+        self.restrict("manage", workflow.name, manage)
+        self.features.add("workflows")
+        return self.declare(workflow.kind, workflow, Workflow)
 
     def signal(self, name: str, tp: type[R], *, validate: Callable[[R], object] | None = None) -> Signal[R]:
         """Declare a signal: a message of type `tp` that other code can send to a run.
@@ -117,11 +205,18 @@ class WorkflowDeclarations(Declarations):
         return self.declare("query", Query(name, tp))
 
     def queue(
-        self, name: str, *, concurrency: int = 1000, per_key: int | None = None, per_s: float | None = None
+        self,
+        name: str,
+        *,
+        concurrency: int = 1000,
+        per_key: int | None = None,
+        per_node: int | None = None,
+        per_s: float | None = None,
     ) -> Queue:
-        """Declare a queue for runs of workflows. Its limits apply to the whole cluster.
+        """Declare a queue for the runs of tasks and workflows.
 
-        At most `concurrency` runs are active at a time, and at most `per_key` of them share a key. At most
-        `per_s` start per second (`1 / 60` is one per minute), in bursts of up to `per_s`.
+        At most `concurrency` runs are active in the whole cluster, at most `per_key` of them share a key, and
+        a node works on at most `per_node`. At most `per_s` start per second (`1 / 60` is one per minute), in
+        bursts of up to `per_s`. `coterie run --queues NAME` starts a node that takes no other runs.
         """
-        return self.declare("queue", Queue(name, concurrency, per_key, per_s))
+        return self.declare("queue", Queue(name, concurrency, per_key, per_s, per_node))

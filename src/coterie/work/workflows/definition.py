@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Collection
 from contextvars import copy_context
+from datetime import datetime
 from typing import Any, Generic, ParamSpec, TypeVar, get_type_hints
 
 import msgspec
@@ -24,9 +25,18 @@ __all__ = ["WorkflowDefinition"]
 P = ParamSpec("P")
 R = TypeVar("R")
 
+_BY_ID = "in place of an object of an ORM, pass its primary key, and load the row in the function"
+
 
 class WorkflowDefinition(Generic[P, R]):
     """One version of a workflow, as the program declares it."""
+
+    kind = "workflow"
+    """What messages call it."""
+    pool = ""
+    """The pool of a node in which each run needs a place, if any."""
+    expires: float | datetime | None = None
+    """The default of that option."""
 
     def __init__(
         self,
@@ -42,7 +52,7 @@ class WorkflowDefinition(Generic[P, R]):
         Range(1, 1_000_000).whole(f"the version of the workflow {name}", version)
         if isinstance(patches, str):
             raise InvalidConfiguration(f"patches must be a tuple of names: ({patches!r},)")
-        self.base: str = checked_name("a workflow", name)
+        self.base: str = checked_name(f"a {self.kind}", name)
         """The name that all versions share."""
         self.encrypt: EncryptionKeys | None = encrypt
         self.per_tenant: bool = per_tenant
@@ -53,6 +63,7 @@ class WorkflowDefinition(Generic[P, R]):
         self.patches: tuple[str, ...] = tuple(patches)
         """Changes to the body that apply only to newer runs; see `patched`."""
         self._function = function
+        self._check_function()
         self._signature = signature_of(function)
         self._defaults = {each.name: each.default for each in self._signature.parameters.values()}
         self._positional = sum(
@@ -63,12 +74,19 @@ class WorkflowDefinition(Generic[P, R]):
         self.result: Codec[R] = result_codec(function)
 
     def __repr__(self) -> str:
-        return f"<workflow {self.name}>"
+        return f"<{self.kind} {self.name}>"
+
+    def _check_function(self) -> None:
+        checked_function("a workflow", self._function, allows=True)
+
+    def _played(self, arguments: dict[str, Any]) -> Coro[R]:
+        """Return the coroutine that is the body of a run."""
+        return self._function(**arguments)  # type: ignore[call-arg]
 
     def body(self, node: str, head: Head, arguments: bytes, answers: dict[str, bytes]) -> PlayedBody:
         """Return the body of a run; raise `InvalidArgument` if this version has other parameters."""
         given = self.arguments.decode(arguments)
-        coroutine = self._function(**{name: getattr(given, name) for name in self._signature.parameters})  # type: ignore[call-arg]
+        coroutine = self._played({name: getattr(given, name) for name in self._signature.parameters})
         patches = {name: name in head.patches for name in self.patches}
         calls = Body(self._function, patches, head.began, set(), answers)
         return PlayedBody(node, coroutine, calls, copy_context())
@@ -97,36 +115,39 @@ class WorkflowDefinition(Generic[P, R]):
             raise Stuck(f"the result of the run cannot be stored: {error}") from error
         return encoded
 
+    def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+        """Return the arguments of a call as they are stored; raise `InvalidArgument` if they do not fit."""
+        return self._encode(self._bind(args, kwargs))
+
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         if not kwargs and len(args) == self._positional == len(self._defaults):  # The usual case is cheap.
             return dict(zip(self._defaults, args, strict=True))
         try:
             return self._signature.bind(*args, **kwargs).arguments
         except TypeError as error:
-            raise InvalidArgument(f"the workflow {self.name}: {error}") from None
+            raise InvalidArgument(f"the {self.kind} {self.name}: {error}") from None
 
     def _encode(self, given: dict[str, Any]) -> bytes:
         try:
             encoded = self.arguments.encode(self.arguments.type(**given))
         except UNENCODABLE as error:
             raise InvalidArgument(
-                f"an argument of the workflow {self.name} cannot be stored: {error}"
+                f"an argument of the {self.kind} {self.name} cannot be stored: {error}", hint=_BY_ID
             ) from error
         try:
             self.arguments.decode(encoded)
         except InvalidArgument as error:
-            raise InvalidArgument(f"the workflow {self.name}: {error.__cause__}") from error
+            raise InvalidArgument(f"the {self.kind} {self.name}: {error.__cause__}") from error
         return encoded
 
     def _codec_of_arguments(self) -> Codec[Any]:
         """Return how arguments are stored: by their names."""
-        checked_function("a workflow", self._function, allows=True)
         hints, fields = get_type_hints(self._function, include_extras=True), []
         for name, parameter in self._signature.parameters.items():
             plain = parameter.kind in {parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY}
             if not plain or name not in hints:
                 raise InvalidConfiguration(
-                    f"the parameter {name!r} of the workflow {self.name} needs a type, "
+                    f"the parameter {name!r} of the {self.kind} {self.name} needs a type, "
                     "and cannot be *args or **kwargs"
                 )
             default = () if parameter.default is parameter.empty else (parameter.default,)
@@ -135,4 +156,4 @@ class WorkflowDefinition(Generic[P, R]):
         try:
             return codec_for(struct)
         except InvalidConfiguration as error:
-            raise InvalidConfiguration(f"the workflow {self.name}: {error}") from error
+            raise InvalidConfiguration(f"the {self.kind} {self.name}: {error}", hint=_BY_ID) from error

@@ -229,6 +229,7 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
         began=head.began,  # What `now()` returned before the first step.
         patches=head.patches,
         queue=head.queue,
+        pool=head.pool,
         key=head.key,
         priority=head.priority,
         attributes=head.attributes,

@@ -4,6 +4,7 @@ Each run has a head. An index entry says where the run is:
 
     own/<member>/<run>   a node is working on it
     queue/<name>/<rank>/<key>/<time>/<run>   it waits for a place in a queue; the lowest rank goes first
+    queue/~<pool>/<time>/<run>   it has no queue, and waits for a node with a free thread or worker
     due/<time>/<run>     it waits for that time
     due/-<time>/<run>    it has been ready since that time, and waits for a node
     parked/<run>         it waits for a person
@@ -114,13 +115,15 @@ class Keys:
         if head.status is Status.DUE and head.queued:
             rank = f"{self.queue(head.queue)}{HIGHEST - head.priority:02}/"
             return f"{rank}{quoted(head.key)}/{head.due:017.6f}/{path}"
+        if head.waits_for_pool:
+            return f"{self.queue(head.pool)}{head.due:017.6f}/{path}"
         if head.status is Status.DUE:
             return timer_key(self.due, head.due, path, ready=head.ready)
         return f"{self.ended(head.status)}{LATEST - head.ended:017.6f}/{path}"
 
     def timeout(self, head: Head) -> str:
         """Return the key that says when a run times out. It lies among those of the runs that are due."""
-        return timer_key(self.due, min(head.deadline, LATEST - 1), f"timeout/{head.path}")
+        return timer_key(self.due, min(head.ends_at, LATEST - 1), f"timeout/{head.path}")
 
     def is_timeout(self, index: str) -> bool:
         """Return whether an index entry is one of `timeout`."""

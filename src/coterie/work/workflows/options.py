@@ -32,6 +32,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     debounce_s: float = 0.0
     longest_s: float = math.inf
     timeout_s: float | None = None
+    expires: float | datetime | None = None
 
     def __post_init__(self) -> None:
         at, queue = self.at, self.queue
@@ -59,6 +60,9 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
             )
         if self.timeout_s is not None and not (_is_time(self.timeout_s) and 0 < self.timeout_s <= FOREVER_S):
             raise InvalidArgument(f"timeout_s must be above 0 s and up to 100 years, not {self.timeout_s!r}")
+        expires = self.expires
+        if not (expires is None or (expires.tzinfo if isinstance(expires, datetime) else _is_time(expires))):
+            raise InvalidArgument(f"expires takes seconds, or a time with a time zone, not {expires!r:.60}")
         self._check_debouncing()
         check_attributes(self.attributes)
 
@@ -85,7 +89,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         return due
 
 
-OPTIONS: frozenset[str] = frozenset(Options.__struct_fields__) - {"timeout_s"}
+OPTIONS: frozenset[str] = frozenset(Options.__struct_fields__) - {"timeout_s", "expires"}
 """Those that `Workflow.start` also takes among the arguments of the workflow."""
 
 

@@ -189,6 +189,10 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """How long it may take, or 0."""
     deadline: float = 0.0
     """When that time is up, or 0."""
+    expires: float = 0.0
+    """When it times out if it has not begun by then, or 0."""
+    pool: str = ""
+    """The pool of a node in which it needs a place, if it is a task with a plain function."""
     ready: bool = False
     """Whether it is due now, whatever a node's clock says. `due` then only decides the order."""
     idle: bool = False
@@ -197,6 +201,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The member that is working on it, while it is running."""
     node: str = ""
     """The name of the node that worked on it last."""
+    address: str = ""
+    """Where that node listens."""
     signals: tuple[str, ...] = ()
     """The signals that wake it, while it is due."""
     queue: str = ""
@@ -254,8 +260,25 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def can_time_out(self) -> bool:
-        """Whether it is cancelled at its deadline."""
-        return bool(self.deadline) and self.cause is None and not self.pivot and not self.has_ended
+        """Whether it is cancelled at `ends_at`."""
+        return bool(self.ends_at) and self.cause is None and not self.pivot and not self.has_ended
+
+    @property
+    def ends_at(self) -> float:
+        """When it expires or its time is up, whichever comes first; or 0."""
+        return (
+            min(self.expires, self.deadline or LATEST) if self.expires and not self.began else self.deadline
+        )
+
+    @property
+    def has_borrowed(self) -> bool:
+        """Whether its place in the queue is that of a run which waits for it."""
+        return bool(self.place) and self.place.endswith(f"/{self.lenders.get(self.queue)}")
+
+    @property
+    def waits_for_pool(self) -> bool:
+        """Whether it only waits until a node has a thread or a worker process for it."""
+        return self.status is Status.DUE and self.ready and bool(self.pool) and not (self.queue or self.cause)
 
     @property
     def is_untouched(self) -> bool:

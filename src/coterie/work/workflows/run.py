@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
+from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from typing import Any, cast
@@ -26,6 +28,7 @@ from ...errors import (
 from ...kernel import GlobalTransactions, SelfRecording, StepRecord, read_all
 from ...kernel.claims import Lost
 from ...kernel.executions import Again, Done, Execution, Failed, RetryPolicy, is_outage
+from ...kernel.synchronous import in_thread, is_plain
 from ...kernel.telemetry.logs import redact, unexpected
 from ...kernel.telemetry.tracing import UNTRACED, Span
 from ...ports.codec import UNENCODABLE
@@ -42,9 +45,11 @@ from .player import Left, Player
 from .records import UNDO, Cause, Detail, Head, Status, clipped, encode, read_detail
 from .runs import Runs
 from .steps import (
+    Arguments,
     ContinueCall,
     Coro,
     Recorded,
+    RecordedElsewhere,
     RunningStep,
     SleepCall,
     StepCall,
@@ -62,6 +67,7 @@ _log = logging.getLogger("coterie.workflows")
 
 _UNDO = RetryPolicy(attempts=100, longest_s=60.0)
 """An undo is retried for most of an hour. Then the run is parked."""
+_INTERRUPTED = Cause(Cancelled.code, "it was interrupted", "", Outcome.NOT_APPLIED)
 _MANY_FAILURES = 5
 """A step that gets no answer this many times is worth a warning."""
 
@@ -256,6 +262,8 @@ class Run(OwnedRun, Player):
 
         A child is cancelled, and this waits for its end. It has left nothing if it has undone all its steps.
         """
+        if isinstance(call.function, RecordedElsewhere):
+            return await self._settled_elsewhere(call, _INTERRUPTED)
         if not isinstance(call.function, Workflow):
             return unsure
         CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
@@ -273,7 +281,7 @@ class Run(OwnedRun, Player):
             if unsure and not call.is_transaction:  # None of its commits may land after its undo.
                 await self._runtime.supervisor.fence(Execution(self.journal, f"{self.key_of(call)}/"))
             outcome = Outcome.UNKNOWN if unsure else Outcome.NOT_APPLIED
-            cause = Cause(Cancelled.code, "it was interrupted", "", outcome)
+            cause = msgspec.structs.replace(_INTERRUPTED, outcome=outcome)
             return await self._fail(call, cause, 1, self.runs.clock.time(), interrupted=True)
         detail = Detail(self.runs.clock.time(), number=self.order.number(call.position), interrupted=True)
         return await self._record_unless_done(call, StepRecord(call.name, b"", encode(detail)))
@@ -292,7 +300,7 @@ class Run(OwnedRun, Player):
         if call.pivot and not self.head.pivot:
             await self.move(pivot=call.name)
         key = self.key_of(call) + (UNDO if undoes else "")
-        began, after = self.runs.clock.time(), None
+        began, after, function = self.runs.clock.time(), None, call.undo if undoes else call.function
         while True:
             if (after or undoes) and (found := (await self.read()).get(key)) is not None:
                 return await self._concluded(found[0])
@@ -302,7 +310,7 @@ class Run(OwnedRun, Player):
                 self.journal,
                 f"{key}/",
                 new=after is None and not (unsure or undoes),
-                repeatable=call.repeatable or isinstance(call.undo if undoes else call.function, Workflow),
+                repeatable=call.repeatable or isinstance(function, Workflow | RecordedElsewhere),
             )
             verdict = await self._supervised(call, execution, began, after, undoes=undoes, unsure=unsure)
             if isinstance(verdict, Done):
@@ -311,9 +319,12 @@ class Run(OwnedRun, Player):
                 raise error
             unsure = unsure or _may_have_acted(execution, error)
             self.journal.forget()  # The step may have been recorded, and only the answer was lost.
-            if isinstance(verdict, Failed):
-                return await self._give_up(call, verdict, began, undoes=undoes, unsure=unsure)
-            await self._back_off(call, after := verdict)
+            if isinstance(verdict, Again):
+                await self._back_off(call, after := verdict)
+            elif record := await self._give_up(call, verdict, began, undoes=undoes, unsure=unsure):
+                return record
+            else:
+                after = Again(0.0, verdict.tries)
 
     async def _supervised(
         self,
@@ -358,8 +369,11 @@ class Run(OwnedRun, Player):
 
     async def _give_up(
         self, call: StepCall, verdict: Failed, began: float, *, undoes: bool, unsure: bool
-    ) -> StepRecord:
-        """Record a step's last error for the body, or raise `Stuck` if it needs a person."""
+    ) -> StepRecord | None:
+        """Record a step's last error for the body, or raise `Stuck` if it needs a person.
+
+        Returns None if it has committed in another database after all. One more attempt gets its result.
+        """
         failure = verdict.error
         if isinstance(failure, Diverged):
             raise Stuck(
@@ -372,9 +386,17 @@ class Run(OwnedRun, Player):
             raise Stuck(f"{failure.message}. Resume that run, and then this one") from None
         if undoes:
             raise Stuck(f"the step {call.name!r} could not be undone: {_text(failure)}") from failure
-        return await self._fail(
-            call, self._cause(call, failure, unsure=unsure), verdict.tries.failures, began
-        )
+        cause = self._cause(call, failure, unsure=unsure and not isinstance(call.function, RecordedElsewhere))
+        if await self._settled_elsewhere(call, cause):
+            return None
+        return await self._fail(call, cause, verdict.tries.failures, began)
+
+    async def _settled_elsewhere(self, call: StepCall, cause: Cause) -> bool:
+        """Return whether a step has committed in another database. If it has not, it never will."""
+        if not isinstance(function := call.function, RecordedElsewhere):
+            return False
+        await self.check_owned()
+        return await self.answer(partial(function.settle, RunningStep(self.key_of(call), self), cause))
 
     async def _attempt(
         self, call: StepCall, execution: Execution, began: float, until: float | None, *, undoes: bool
@@ -406,9 +428,7 @@ class Run(OwnedRun, Player):
             if isinstance(function, Workflow):
                 child = Child(self, self.waits, call, key)
                 return child.run(function, given, None if undoes else call.timeout_s)
-            working: Any = function(*given.positional, **given.keywords)
-            if not asyncio.iscoroutine(working):
-                raise Stuck(f"the step {call.name!r} is not an `async def` function")
+            working = _called(function, given, running)
             return working if until is None else within(working, until, partial(_late, call))
 
         with span or UNTRACED:
@@ -515,6 +535,20 @@ class Run(OwnedRun, Player):
         if isinstance(error, RemoteError):
             return False
         return isinstance(error, CoterieError) and not is_outage(error) and not isinstance(error, Diverged)
+
+
+def _called(function: Callable[..., Any], given: Arguments, step: RunningStep) -> Coro[Any]:
+    """Return what makes one attempt at a step."""
+    if isinstance(function, RecordedElsewhere):
+        return function.attempt(step, given)
+    if is_plain(function):
+        return in_thread(function, *given.positional, **given.keywords)
+    working = function(*given.positional, **given.keywords)
+    return working if asyncio.iscoroutine(working) else _awaited(working)
+
+
+async def _awaited(result: Any) -> Any:
+    return await result if inspect.isawaitable(result) else result
 
 
 def _encoded(call: StepCall, result: object) -> bytes:

@@ -11,7 +11,7 @@ import itertools
 import logging
 import math
 import zlib
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
@@ -31,11 +31,12 @@ from .definition import WorkflowDefinition
 from .keys import path_in_index
 from .ownership import stale_pieces
 from .places import Places
+from .predecessors import Predecessors
 from .queues import Queue
 from .records import Head, Status, read_head
 from .run import Run
 from .runs import POLL_S, WAKE, Runs, lenders_here
-from .workload import MAX_RUNS, Workload
+from .workload import MAX_RUNS, THREADS, WORKERS, Workload
 
 __all__ = ["Runner"]
 
@@ -67,7 +68,9 @@ class Runner(Runs):
         super().__init__(runtime, workflows)
         self.runs: dict[str, Run] = {}
         """By path."""
-        self.workload: Workload = Workload(self.runs)
+        pools = {name: workflow.pool for name, workflow in workflows.items() if workflow.pool}
+        self.workload: Workload = Workload(self.runs, runtime, pools)
+        self._predecessors = Predecessors(runtime, self._is_still_working)
         self.events: Counter = Counter(
             "coterie_workflow_events_total",
             "Runs of workflows: started, adopted, and how they ended.",
@@ -78,6 +81,8 @@ class Runner(Runs):
         """By lender: whose turn it is to borrow its place."""
         self._claiming: set[str] = set()
         self._names = {workflow.base for workflow in workflows.values()}
+        self._has_tasks = any(workflow.kind == "task" for workflow in workflows.values())
+        self._searched_all = -math.inf
         self._claims = itertools.count()
         self._retired: tuple[Run, ...] = ()
         self._due = asyncio.Event()
@@ -86,7 +91,8 @@ class Runner(Runs):
         """Whether a queue may have a place for a run that waits."""
 
     def _claimed_at_start(self, head: Head) -> Head:
-        return self._owned(head) if head.ready and self.workload.has_room and not head.queue else head
+        begins = head.ready and not head.queue and self.workload.could_take(head.workflow, "")
+        return self._owned(head) if begins and not 0 < head.expires <= head.created else head
 
     async def _commit_start(self, draft: Draft, step: Step, head: Head) -> bool:
         claimed = head.status is Status.RUNNING and self.keys.head(head.path) in draft.puts
@@ -129,20 +135,27 @@ class Runner(Runs):
                 await asyncio.sleep(_LEND_S)
 
     def _announce(self, head: Head) -> None:
-        if head.can_time_out and head.timeout_s < POLL_S:
+        if head.can_time_out and head.ends_at - self.clock.time() < POLL_S:
             self._due.set()  # Its timer fires before the next poll.
         if head.queued:
-            self._has_places.set()
+            self._share(head.queue)
         elif head.status is Status.DUE and head.due - self.clock.time() < POLL_S:
             self._due.set()
-            if not self.workload.has_room or head.workflow not in self.workflows:
+            if head.workflow not in self.workflows or not self.workload.could_take(head.workflow, head.queue):
                 super()._announce(head)
+
+    def _share(self, queue: str) -> None:
+        """Let any node take the runs of a queue that have places now, so that all nodes take part."""
+        if not self.workload.leaving:
+            self._tell_of("", queue)
+            self._has_places.set()
 
     # The life of a node.
 
     def prepare(self) -> None:
         """Let others tell this node that there is work."""
-        WAKE.answer(self.runtime, lambda _: self.wake())
+        WAKE.answer(self.runtime, lambda wanted: self.wake() and self.workload.could_take(*wanted))
+        self.runtime.threads.on_room = self._due.set
         self._membership.followers.append(lambda _event: self._orphaned.set())
         self._membership.followers.append(lambda _event: self._due.set())
 
@@ -156,7 +169,7 @@ class Runner(Runs):
         self._background.run("workflows that are due", self._take_due)
         self._background.run("workflows without a node", self._take_orphans)
         self._background.run("workflows of this node", self._reconcile)
-        self._background.run("places in queues", self._share_places)
+        self._background.run("places in queues", self._take_unclaimed)
 
     async def retire(self) -> None:
         """Take no new runs. Steps in progress may finish; runs that only wait are stopped."""
@@ -202,6 +215,7 @@ class Runner(Runs):
             status=Status.RUNNING,
             owner=self.runtime.id,
             node=self.runtime.name,
+            address=self.runtime.address,
             claim=claim,
             began=began,
             due=0.0,
@@ -220,11 +234,14 @@ class Runner(Runs):
         Returns False if `committing` gives no revision.
         """
         paths = [head.path for head in heads]
+        needs = [name for head in heads for name in self.workload.needs(head)]
         self._claiming.update(paths)
+        self.workload.count(needs, 1)
         try:
             version = await committing
         finally:
             self._claiming.difference_update(paths)
+            self.workload.count(needs, -1)
         if version is None:
             return False
         for path, head in zip(paths, heads, strict=True):
@@ -234,13 +251,17 @@ class Runner(Runs):
                 other.stop()
             workflow = self.workflows[head.workflow]
             run = self.runs[path] = Run(self, self.workload, workflow, head, version, adopted=adopted)
-            run.task.add_done_callback(partial(self._over, run))
+            self.workload.count(taken := self.workload.needs(head), 1)
+            run.task.add_done_callback(partial(self._over, run, taken))
             if adopted:
                 self.events.add((head.workflow, "adopted"))
         return True
 
-    def _over(self, run: Run, _task: object) -> None:
+    def _over(self, run: Run, taken: Sequence[str], _task: object) -> None:
         run.over.set()
+        if any(self.workload.free(name) <= 0 for name in taken):
+            self._due.set()
+        self.workload.count(taken, -1)
         if self.runs.get(run.path) is run:
             del self.runs[run.path]
         if (news := self._looking.get(run.path)) is not None:
@@ -249,7 +270,7 @@ class Runner(Runs):
             self.events.add((run.head.workflow, run.head.status.value))
             self._measure(run.head)
         if run.head.queue:
-            self._has_places.set()
+            self._share(run.head.queue)
         if not run.head.has_ended or len(self.runs) == MAX_RUNS - 1:
             self._due.set()  # There is room, or the run itself may be due again, such as to be undone.
 
@@ -280,27 +301,51 @@ class Runner(Runs):
                     break
                 after = due.entries[-1].key
             for queue in self.queues.values():
-                wake_at = min(wake_at, await self._take_queued(queue))
+                if self.workload.serves(queue.name):
+                    wake_at = min(wake_at, await self._take_queued(queue))
+            for pool in self._pools_to_search():
+                await self._take_pooled(pool)
             await wait_at_most(self._due, min(POLL_S, max(0.0, wake_at - self.clock.time())))
 
-    async def _share_places(self) -> NoReturn:
-        """Let any node take the runs that have places now, so that all nodes take part."""
+    async def _take_unclaimed(self) -> NoReturn:
+        """Look for the runs in queues that other nodes were told of: perhaps those cannot take them."""
         while True:
             await self._has_places.wait()
             self._has_places.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_HEAD_START_S):
-                    await self._wake(self.nodes)
-            # Perhaps that node cannot take them.
-            asyncio.get_running_loop().call_later(_HEAD_START_S, self._due.set)
+            await asyncio.sleep(_HEAD_START_S)
+            self._due.set()
+
+    def _pools_to_search(self) -> Collection[str]:
+        """Return the pools that this version's tasks need. Now and then, all: another version may differ."""
+        if not self._has_tasks or not self.workload.serves(""):
+            return ()
+        if (now := self.runtime.ports.clock.monotonic()) < self._searched_all + POLL_S:
+            return sorted({*self.workload.pools.values()})
+        self._searched_all = now
+        return THREADS, WORKERS
+
+    async def _take_pooled(self, pool: str) -> None:
+        """Take as many of the tasks that wait for a pool as it has room for, and tell others of the rest."""
+        prefix, after, more = self.keys.queue(pool), "", True
+        while more and self.workload.has_room and (free := self.workload.free(pool)) > 0:
+            page = await self.store.scan(
+                prefix, after=after, limit=int(min(_PAGE, free * (1 + len(self.nodes))))
+            )
+            left = [*itertools.chain(*self._shares([entry.key for entry in page.entries]))]
+            while left and (room := int(self.workload.free(pool))) > 0:
+                await self._take(left[:room])
+                del left[:room]
+            if left and len(self.nodes) > 1:
+                self._tell_of(path_in_index(left[0]).partition("/")[0], "")
+            after, more = page.entries[-1].key if page.entries else "", page.more
 
     async def _take_queued(self, queue: Queue) -> float:
         """Take the runs that a queue has places for; return when its rate lets the next one begin."""
         places = Places(self.store, self.keys, queue)
         at_once = min(_AT_ONCE, (self.store.guarantees.max_commit_keys - 2) // _KEYS_PER_RUN)
         while self.workload.has_room and len(places.passed_over) < _PAGE:
-            indexes = await places.next(self.clock.time(), at_once)
-            if not indexes:
+            most = int(min(at_once, self.workload.free(queue.name)))
+            if most <= 0 or not (indexes := await places.next(self.clock.time(), most)):
                 break
             found = await asyncio.gather(*map(self._find_free, indexes), return_exceptions=True)
             taken: list[str] = []
@@ -309,6 +354,8 @@ class Runner(Runs):
             for index, run in zip(indexes, found, strict=True):
                 if isinstance(run, tuple):
                     head, version = run
+                    if not self.workload.fits(head, heads):
+                        break
                     taken.append(index)
                     heads.append(self._owned(head, place=self.keys.place(head)))
                     commits.append(self.keys.change(head, version, heads[-1]))
@@ -316,13 +363,17 @@ class Runner(Runs):
                     places.passed_over.add(index)
                 else:
                     raise run
-            if not taken:
+            if not taken and places.passed_over.issuperset(indexes):
                 continue
+            if not taken:  # It is the turn of a task whose pool is full here.
+                break
             try:
                 await self._claim(self.store.commit(joined(places.commit(taken), *commits)), heads)
             except Conflict:  # Another node was quicker, or one of them was cancelled.
                 self._due.set()
                 break
+            if not self.workload.fits(heads[-1]):  # Others may have room for the rest.
+                self._tell_of(heads[-1].workflow, queue.name)
         if len(places.passed_over) >= _PAGE and any(
             await asyncio.gather(*map(self._set_aside, places.passed_over))
         ):
@@ -389,6 +440,13 @@ class Runner(Runs):
             ) and not run.task.cancelling():
                 run.stop()
 
+    async def _is_still_working(self, path: str) -> bool:
+        """Return whether this node works on a run, even after it has had a moment to stop."""
+        await self._stop_if_replaced(path)
+        if (run := self.runs.get(path)) is not None and run.task.cancelling():
+            await wait_at_most(run.over, _HEAD_START_S)
+        return path in self.runs
+
     def _shares(self, indexes: Sequence[str]) -> list[list[str]]:
         """Divide runs among the nodes, this node's share first, so that nodes rarely race for a run."""
         ids = sorted({self.runtime.id, *(node.id for node in self.nodes)})
@@ -423,7 +481,18 @@ class Runner(Runs):
                 self.keys.change(head, version, msgspec.structs.replace(head, queued=True))
             )
             return
-        owned = self._owned(head, takeovers=head.takeovers + (head.status is Status.RUNNING))
+        takeovers = head.takeovers + (head.status is Status.RUNNING)
+        if not (self.workload.serves(head.queue) or (head.cause is not None and head.idle)):
+            return
+        if await self._predecessors.is_at_work(head):
+            return
+        if not self.workload.fits(head):
+            if not head.ready:  # From now on it waits for a node with room, ahead of later runs.
+                ready = msgspec.structs.replace(head.released(head.due), takeovers=takeovers)
+                await self.store.commit(self.keys.change(head, version, ready))
+                self._tell_of(head.workflow, head.queue)
+            return
+        owned = self._owned(head, takeovers=takeovers)
         if owned.takeovers > _MAX_TAKEOVERS:
             owned = await self._count_again(owned)
         commit = self.keys.change(head, version, owned)
@@ -448,7 +517,7 @@ class Runner(Runs):
             await self._finish(head, entry.version, index)
             return None
         now = await self.clock.now()  # Also so that the times in the run's records are the cluster's.
-        if head.can_time_out and head.deadline <= now:
+        if head.can_time_out and head.ends_at <= now:
             await self.time_out(path)  # Before it begins another step.
             return None
         return (head, entry.version) if self.keys.index(head) == index and await self._knows(head) else None

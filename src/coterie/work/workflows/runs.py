@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import aclosing, suppress
+from datetime import datetime
 from functools import partial
 from typing import Any, TypeVar
 
@@ -50,7 +52,7 @@ from .keys import Keys
 from .options import Options
 from .payloads import INLINE_BYTES, Payloads, pieces_of
 from .queries import Query
-from .queues import Queue
+from .queues import DEFAULT, Queue
 from .records import (
     SEEN,
     Cause,
@@ -73,10 +75,16 @@ __all__ = ["POLL_S", "WAKE", "Runs", "Start", "lenders_here"]
 
 T = TypeVar("T")
 
-WAKE: Question[None, bool] = Question[None, bool]("workflows")
-"""The message that tells a node that a run is due."""
+WAKE: Question[tuple[str, str], bool] = Question[tuple[str, str], bool]("workflows")
+"""Tells a node that a run of a workflow is due in a queue. The answer is whether the node has room for it."""
+_MAX_WOKEN = 8
+"""How many nodes are asked for one run. The others look for work when they have finished some."""
+_ALL_BUSY_S = 0.05
+"""How long none is asked, after none has had room."""
 POLL_S = 5.0
 """How often a node looks for work, if nobody tells it of some."""
+_EXPIRED = "has expired before any node began it"
+_ARRIVAL_S = 60.0
 _MAX_WATCHES = 20
 """How many callers may wait for a run with a watch. Any others poll."""
 _MAX_POLLS_PER_S = 1000
@@ -120,12 +128,14 @@ class Runs:
         self.retention: Retention = Retention(ports.store, runtime.config.runs_s)
         self.operations: Operations = runtime.operations
         self.runtime: Runtime = runtime
+        self.outboxes: list[Callable[[str], Awaitable[bool]]] = []
+        """For each database of the team: whether its outbox has a row for the run with a path."""
         self._watches = 0
         """How many callers wait for the end of a run by a watch."""
         self._looking: dict[str, asyncio.Event] = {}
         """Events that wake polling callers early if their run ends on this node, by path."""
-        self._unannounced: dict[str, None] = {}
-        """The workflows with a run that has become due, of which no node was told yet."""
+        self._unannounced: dict[tuple[str, str], None] = {}
+        """The workflows and queues with a run that has become due, of which no node was told yet."""
         self._announcing: asyncio.Task[None] | None = None
         self._background = Background(ports.entropy.random)
         self._membership = runtime.block(MembershipBlock)
@@ -232,6 +242,8 @@ class Runs:
             due=max(due, now),
             timeout_s=timeout_s,
             deadline=timeout_s and await self.clock.after(max(0.0, due - now) + timeout_s),
+            expires=await self._expiry(options, max(0.0, due - now)),
+            pool=workflow.pool,
             ready=due <= now,
             idle=True,
             queue="" if queue is None else queue.name,
@@ -245,6 +257,11 @@ class Runs:
             baggage=None if (call := CURRENT.get(None)) is None else baggage_of(call),
             trace=starting(self.operations.tracer, call, workflow.name, id_),
         )
+
+    async def _expiry(self, options: Options, delay_s: float) -> float:
+        if isinstance(options.expires, datetime):
+            return max(1.0, options.expires.timestamp())
+        return 0.0 if options.expires is None else await self.clock.after(delay_s + options.expires)
 
     def _claimed_at_start(self, head: Head) -> Head:
         """Return a new run with this program as its owner, if it can begin here at once."""
@@ -360,6 +377,26 @@ class Runs:
                 return True
         return False
 
+    async def is_on_its_way(self, path: str) -> bool:
+        """Return whether a run does not exist yet, because its start is still in an outbox."""
+        if not self.outboxes or await self.store.get(self.keys.head(path)) is not None:
+            return False
+        return any([await has_row(path) for has_row in self.outboxes])
+
+    async def arrival(self, path: str) -> None:
+        """Wait while the start of a run is in an outbox. Raises `DeadlineExceeded` if it stays there."""
+
+        async def poll() -> None:
+            polls = 0
+            while await self.is_on_its_way(path):  # noqa: ASYNC110
+                await asyncio.sleep(backoff_s(polls := polls + 1, first_s=0.002, longest_s=0.5))
+
+        until = min(current().deadline or math.inf, asyncio.get_running_loop().time() + _ARRIVAL_S)
+        hint = "is a node running? `coterie doctor` shows rows that cannot be applied"
+        await within(
+            poll(), until, partial(DeadlineExceeded, f"the run {path} is still in the outbox", hint=hint)
+        )
+
     async def read(self, path: str) -> Head:
         """Return the state of a run; raise `NotFound` if there is none."""
         head, _ = await self.find(path)
@@ -374,7 +411,8 @@ class Runs:
 
     async def wait(self, path: str) -> Head:
         """Wait until a run has ended or is parked, within the deadline of the calling code."""
-        return await _in_time(self._settled(path), f"the run {path} has not ended in time")
+        with self.runtime.threads.lending():
+            return await _in_time(self._settled(path), f"the run {path} has not ended in time")
 
     async def answer_to(self, path: str, update: str, id_: str) -> bytes:
         """Wait for a run's answer to an update, within the deadline of the calling code."""
@@ -496,9 +534,10 @@ class Runs:
         now = await self.clock.now()
 
         def timed_out(head: Head) -> Head | None:
-            if not head.can_time_out or now < head.deadline:
+            if not head.can_time_out or now < head.ends_at:
                 return None
-            error = DeadlineExceeded(f"the run {path} did not end within {head.timeout_s:g} s")
+            why = f"did not end within {head.timeout_s:g} s"
+            error = DeadlineExceeded(f"the run {path} {why if head.ends_at == head.deadline else _EXPIRED}")
             return msgspec.structs.replace(head, cause=Cause.of(to_failure(error)))
 
         await self._hand_over(path, timed_out)
@@ -534,6 +573,7 @@ class Runs:
                 recorded=0,
                 unread={},
                 deadline=deadline,
+                expires=0.0,
                 turn=head.turn + 1,
                 retries=head.retries + 1,
                 arguments=arguments,
@@ -567,21 +607,30 @@ class Runs:
     def _announce(self, head: Head) -> None:
         """Tell a node of a run that is due before its next poll, where it would find the run in any case."""
         if head.due - self.clock.time() < POLL_S:
-            self._unannounced[head.workflow] = None
-            if self._announcing is None or self._announcing.done():
-                self._announcing = self._background.run("announcing runs", self._wake_nodes)
+            self._tell_of(head.workflow, head.queue)
+
+    def _tell_of(self, workflow: str, queue: str) -> None:
+        self._unannounced[workflow, queue] = None
+        if self._announcing is None or self._announcing.done():
+            self._announcing = self._background.run("announcing runs", self._wake_nodes)
 
     async def _wake_nodes(self) -> None:
         while self._unannounced:
-            workflow, _ = self._unannounced.popitem()
-            await self._wake([node for node in self.nodes if workflow in node.workflows])
+            workflow, queue = wanted = next(iter(self._unannounced))
+            del self._unannounced[wanted]
+            nodes = [node for node in self.nodes if not node.queues or (queue or DEFAULT) in node.queues]
+            nodes = [node for node in nodes if not workflow or workflow in node.workflows]
+            if nodes and not await self._wake(nodes, wanted):
+                await asyncio.sleep(_ALL_BUSY_S)
 
-    async def _wake(self, nodes: list[Member]) -> bool:
-        """Tell one of `nodes` to look for work, and return whether it answered."""
-        if serving := [node for node in nodes if node.state is MemberState.SERVING]:
-            node = serving[self.entropy.randbelow(len(serving))]
+    async def _wake(self, nodes: list[Member], wanted: tuple[str, str] = ("", "")) -> bool:
+        """Tell some of `nodes` to look for work, until one has room. Return whether one had."""
+        serving = [node for node in nodes if node.state is MemberState.SERVING]
+        for _ in range(min(len(serving), _MAX_WOKEN)):
+            node = serving.pop(self.entropy.randbelow(len(serving)))
             with suppress(CoterieError):
-                return await WAKE.ask(self.runtime.channels[node.address], None, timeout_s=1.0)
+                if await WAKE.ask(self.runtime.channels[node.address], wanted, timeout_s=1.0):
+                    return True
         return False
 
 
@@ -610,4 +659,7 @@ async def _in_time(waiting: Coro[T], late: str) -> T:
 
 
 def _no_run(path: str) -> NotFound:
-    return NotFound(f"there is no run {path}", hint="by default, a run is deleted a week after it ends")
+    return NotFound(
+        f"there is no run {path}",
+        hint="it exists from the commit that starts it, and by default until a week after it ends",
+    )

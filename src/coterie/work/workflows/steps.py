@@ -6,6 +6,7 @@ import functools
 import hashlib
 import inspect
 import sys
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator, Iterable, Mapping
 from contextlib import suppress
 from copy import deepcopy
@@ -49,6 +50,7 @@ __all__ = [
     "GatherCall",
     "Race",
     "Recorded",
+    "RecordedElsewhere",
     "RunningStep",
     "SleepCall",
     "StepCall",
@@ -60,6 +62,7 @@ __all__ = [
     "gather",
     "now",
     "patched",
+    "running_step_key",
     "sleep",
     "step",
     "step_here",
@@ -160,18 +163,33 @@ class Arguments(msgspec.Struct, frozen=True):
         return self if is_plain else Arguments(*deepcopy((self.positional, self.keywords)))
 
 
+class RecordedElsewhere(ABC):
+    """A function that commits in another database, and keeps its own record there."""
+
+    is_plain: bool
+    """Whether it needs a thread."""
+
+    @abstractmethod
+    async def attempt(self, step: RunningStep, given: Arguments) -> Any:
+        """Run it as `step`, or return the result of an earlier attempt that has committed."""
+
+    @abstractmethod
+    async def settle(self, step: RunningStep, cause: Cause) -> bool:
+        """Return whether an attempt has committed. If not, none ever will: they raise `cause`."""
+
+
 class StepCall(msgspec.Struct, frozen=True, eq=False):
     """A step that the body of a workflow has called."""
 
     body: Body
     position: str
     name: str
-    function: Callable[..., Awaitable[Any]]
+    function: Callable[..., Any]
     arguments: Arguments
     digests: tuple[bytes, ...]
     """Of the arguments."""
     result: Codec[Any]
-    undo: Callable[..., Awaitable[object]] | None
+    undo: Callable[..., object] | None
     undo_arguments: Arguments
     retry: Retry | None
     timeout_s: float | None
@@ -299,7 +317,7 @@ def step(
     fn: Callable[[*Ts], Awaitable[R]],
     /,
     *args: *Ts,
-    undo: Callable[[*Ts], Awaitable[object]] | None = None,
+    undo: Callable[[*Ts], object] | None = None,
     retry: Retry | None = None,
     timeout_s: float | None = None,
     pivot: bool = False,
@@ -308,6 +326,20 @@ def step(
 ) -> Coro[R]: ...
 @overload
 def step(fn: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Coro[R]: ...
+@overload
+def step(
+    fn: Callable[[*Ts], R],
+    /,
+    *args: *Ts,
+    undo: Callable[[*Ts], object] | None = None,
+    retry: Retry | None = None,
+    timeout_s: float | None = None,
+    pivot: bool = False,
+    repeatable: bool = False,
+    name: str = "",
+) -> Coro[R]: ...
+@overload
+def step(fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Coro[R]: ...
 def step(  # type: ignore[misc] # it takes them all
     fn: Any,
     /,
@@ -324,7 +356,8 @@ def step(  # type: ignore[misc] # it takes them all
 
     A transaction takes effect exactly once. Any other function runs at least once, because its node may die
     before the result is recorded. Its changes through handles still happen once, and `step_key()` is the same
-    on every attempt. `fn` and `undo` get copies of the arguments.
+    on every attempt. `fn` and `undo` get copies of the arguments. A plain `def` runs on a thread, and no
+    retry or undo begins before that has ended. A lambda is called on the event loop.
 
     If the run later fails or is cancelled, `undo` is called with the same arguments. A transaction is undone
     only if it committed. Any other step is undone if it may have had an effect, so its `undo` must also be
@@ -520,7 +553,13 @@ def now() -> datetime:
 
 def step_key() -> str:
     """Return the idempotency key of the running step: the same at each attempt, and in its undo."""
-    return step_here("step_key()").step_key
+    return running_step_key() or step_here("step_key()").step_key
+
+
+def running_step_key() -> str:
+    """Return the key of the running step, or nothing. A worker process knows only that of its step."""
+    work = None if (here := CURRENT.get(None)) is None else here.work
+    return work.step_key if isinstance(work, RunningStep) else work if isinstance(work, str) else ""
 
 
 def step_here(what: str) -> RunningStep:
@@ -588,7 +627,7 @@ def _check_fit(function: Any, count: int, keywords: tuple[str, ...]) -> frozense
         called, count = called.__wrapped__, count + 1  # It gets its transaction as well.
     elif hasattr(function, "continue_as_new"):  # A workflow.
         called = called.__wrapped__
-    if not inspect.isroutine(called):
+    if not inspect.isroutine(called) and not issubclass(type(called), RecordedElsewhere):
         return frozenset()
     try:
         signature = signature_of(called, follow_wrapped=False)
@@ -612,6 +651,9 @@ def _described(
     if (method := called_by(function)) is not None:
         return method.spec.target, method.spec.result, unused, method.leading
     handle = getattr(function, "__self__", None)
+    if getattr(function, "__name__", "") == "local" and hasattr(handle, "continue_as_new"):  # Of a task.
+        name, codec, unused, _ = _described(handle, count, keywords)
+        return name, codec, unused, ()
     is_ours = type(handle).__module__.startswith("coterie.")
     target = (str(getattr(handle, "id", "")), str(getattr(handle, "name", ""))) if is_ours else ()
     try:

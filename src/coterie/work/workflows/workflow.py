@@ -35,6 +35,7 @@ from ...kernel.executions import (
     recorded,
     recording,
 )
+from ...kernel.synchronous import Synchronous
 from ...kernel.tenancy import tenant_prefix
 from ...ports import Entropy
 from ...ports.context import CURRENT, acting, current, load_session
@@ -68,12 +69,13 @@ _MAX_STAGED_BYTES = 32_000
 """Larger arguments may need commits of their own, which a transaction that fails would leave behind."""
 
 
-class Handle(Generic[R]):
+class Handle(Synchronous, Generic[R]):
     """A reference to a run of a workflow. It works on any node, and in any connected program."""
 
     def __init__(self, workflow: Workflow[..., R], id_: str) -> None:
         self.id: str = id_
         self.workflow = workflow
+        self.presence = workflow.presence
         self._path = path_of(workflow.name, id_)
 
     @property
@@ -87,6 +89,8 @@ class Handle(Generic[R]):
 
     async def _runs(self) -> Runs:
         runs = self.workflow.runs()
+        if runs.outboxes:
+            await runs.arrival(self.path)
         await runs.check_access(self.workflow.name, self.path, self.id)
         return runs
 
@@ -113,6 +117,13 @@ class Handle(Generic[R]):
         """Return where the run is now, without waiting for it. Raises `NotFound` if there is none."""
 
         async def read() -> RunStatus:
+            if await (runs := self.workflow.runs()).is_on_its_way(self.path):
+                await runs.check_access(self.workflow.name, self.path, self.id)
+                name, now = self.workflow.name, runs.clock.time()
+                due = Head(
+                    workflow=name, id=self.id, status=Status.DUE, arguments=b"", digest=b"", created=now
+                )
+                return RunStatus.of(due, self.id)
             return RunStatus.of(await (await self._runs()).read(self.path), self.id)
 
         return await recorded(f"status of {self.path}", read, RunStatus)
@@ -234,13 +245,14 @@ class Handle(Generic[R]):
                 await acting(change(runs, self.path, step))
 
 
-class Starter(Generic[P, R]):
+class Starter(Synchronous, Generic[P, R]):
     """A workflow with options: what `Workflow.options` returns. It can start any number of runs."""
 
     def __init__(self, workflow: Workflow[P, R], options: Options, message: Message | None = None) -> None:
-        self._workflow = workflow
-        self._options = options
-        self._message = message
+        self.presence = workflow.presence
+        self.workflow = workflow
+        self.chosen = options
+        self.message = message
 
     def with_signal(self, signal: Signal[A], value: A, *, id: str = "") -> Starter[P, R]:  # noqa: A002
         """Also send the run a signal, in the commit that starts it, or on its own if the run exists.
@@ -249,17 +261,17 @@ class Starter(Generic[P, R]):
 
         `id` and the errors are those of `Handle.signal`: a run that has ended does not start again.
         """
-        if self._message is not None:
+        if self.message is not None:
             raise InvalidArgument("a start takes one signal", hint="a transaction can send several")
-        return Starter(self._workflow, self._options, message_of(signal, value, id))
+        return Starter(self.workflow, self.chosen, message_of(signal, value, id))
 
     async def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Start a run, or find the one with this id, and return its handle."""
         return await self._start(args, kwargs, awaited=False)
 
     async def _start(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, awaited: bool) -> Handle[R]:
-        workflow = self._workflow
-        start = workflow.to_start(args, kwargs, self._options, self._message, self._options.id)
+        workflow = self.workflow
+        start = workflow.to_start(args, kwargs, self.chosen, self.message, self.chosen.id)
         start = replace(start, awaited=awaited)
         async with begin_step(
             f"start {workflow.name}", *self._identity(start), keys=workflow.encrypt
@@ -272,10 +284,10 @@ class Starter(Generic[P, R]):
 
     def _identity(self, start: Start) -> tuple[object, ...]:
         """Return what tells a start from others, for an execution that makes it again."""
-        queue, message = self._options.queue, self._message
+        queue, message = self.chosen.queue, self.message
         signal = message and (message.name, message.digest, message.id)
-        options = asdict(self._options) | {"queue": queue and queue.name}
-        return self._workflow.id_prefix(), options, start.digest, signal
+        options = asdict(self.chosen) | {"queue": queue and queue.name}
+        return self.workflow.id_prefix(), options, start.digest, signal
 
     async def run(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Start a run, or find the one with this id, and wait for its result."""
@@ -284,25 +296,29 @@ class Starter(Generic[P, R]):
 
     def staged(self, draft: Draft, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Implement `Transaction.start`."""
-        workflow, options = self._workflow, self._options
+        workflow, options = self.workflow, self.chosen
         start = workflow.to_start(
-            args, kwargs, options, self._message, options.id or draft.new_id(workflow.runs().entropy)
+            args, kwargs, options, self.message, options.id or draft.new_id(workflow.runs().entropy)
         )
         draft.ask("start", workflow.name, self._identity(start), keys=workflow.encrypt)
-        if options.debounce_s:
-            raise InvalidArgument(
-                "a transaction cannot start a debounced run", hint="start it after the transaction"
-            )
-        if len(start.arguments) > _MAX_STAGED_BYTES:
-            raise TooLarge(
-                f"the arguments of {workflow.name} are too large for a start in a transaction",
-                hint=f"put what exceeds {_MAX_STAGED_BYTES:,} bytes into a map, and pass its key",
-            )
+        self.check_staged(start.arguments)
         _defer(draft, partial(workflow.runs().draft_start, start=start))
         return Handle(workflow, start.id.removeprefix(workflow.id_prefix()))
 
+    def check_staged(self, arguments: bytes) -> None:
+        """Raise unless a transaction can start a run with these encoded arguments."""
+        if self.chosen.debounce_s:
+            raise InvalidArgument(
+                "a transaction cannot start a debounced run", hint="start it after the transaction"
+            )
+        if len(arguments) > _MAX_STAGED_BYTES:
+            raise TooLarge(
+                f"the arguments of {self.workflow.name} are too large for a start in a transaction",
+                hint=f"store what exceeds {_MAX_STAGED_BYTES:,} bytes elsewhere, and pass its key",
+            )
 
-class Workflow(WorkflowDefinition[P, R]):
+
+class Workflow(WorkflowDefinition[P, R], Synchronous):
     """A function whose runs continue until they end, on another node if necessary."""
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -325,6 +341,7 @@ class Workflow(WorkflowDefinition[P, R]):
         debounce_s: float = 0.0,
         longest_s: float = math.inf,
         timeout_s: float | None = None,
+        expires: float | datetime | None = None,
     ) -> Starter[P, R]:
         """Say how to start a run: `await checkout.options(id=order.id).start(order)`.
 
@@ -333,7 +350,8 @@ class Workflow(WorkflowDefinition[P, R]):
 
         The run begins now, in `after_s` seconds, or `at` a given time. If it has not ended `timeout_s` after
         that, it is cancelled and undone, wherever it waits, and `result()` raises `TimedOut`. After
-        its pivot, a run no longer times out.
+        its pivot, a run no longer times out. A run that no node has begun when it `expires`, at a time or so
+        many seconds after it was due, ends in the same way.
 
         With a `queue`, the run waits for a place in it. A higher `priority` (-9 to 9, default 0) goes first.
         Runs with the same `key`, such as a customer's name, share the queue's `per_key` limit, and keys take
@@ -356,6 +374,7 @@ class Workflow(WorkflowDefinition[P, R]):
             debounce_s=debounce_s,
             longest_s=longest_s,
             timeout_s=timeout_s,
+            expires=self.expires if expires is None else expires,
         )
         return Starter(self, options)
 
@@ -398,8 +417,8 @@ class Workflow(WorkflowDefinition[P, R]):
     async def start(self: Any, *args: Any, **options: Any) -> Any:  # type: ignore[misc] # as well
         """Start a run, and return its handle.
 
-        This also takes what `options` describes, except for `timeout_s`. Then pass the workflow's arguments
-        by position.
+        This also takes what `options` describes, except for `timeout_s` and `expires`. Then pass the
+        workflow's arguments by position.
         """
         return await self._with_options_in(options).start(*args, **options)
 
@@ -526,7 +545,7 @@ class Workflow(WorkflowDefinition[P, R]):
             return (datetime.fromtimestamp(tick, UTC),) if takes_time else ()
 
         try:
-            self._encode(self._bind(arguments(0.0), {}))
+            self.encode_call(arguments(0.0), {})
         except InvalidArgument as error:
             raise InvalidConfiguration(
                 f"on a schedule, a workflow takes no arguments, or the time of the tick: {error.message}",
@@ -553,12 +572,11 @@ class Workflow(WorkflowDefinition[P, R]):
             raise InvalidArgument(
                 "continue_as_new belongs in the body itself, not in a branch of gather or first"
             )
-        given = self._bind(args, kwargs)
         call = ContinueCall(
             body=body,
             position=body.number("continue_as_new"),
             workflow=self,
-            arguments=self._encode(given),
+            arguments=self.encode_call(args, kwargs),
         )
         return ask(call)
 

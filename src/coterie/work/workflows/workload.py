@@ -2,32 +2,90 @@
 
 from __future__ import annotations
 
-from collections.abc import Sized
+import math
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sized
 
+from ...errors import InvalidConfiguration
+from ...kernel import Runtime
+from ...ports.threads import ProgramThreads
 from ...ports.usage import Usage
+from .queues import DEFAULT, Queue
+from .records import Head
 
-__all__ = ["MAX_RUNS", "Workload"]
+__all__ = ["MAX_RUNS", "THREADS", "WORKERS", "Workload"]
 
 MAX_RUNS = 20_000
 """How many runs a node works on. Others wait for a node that has room."""
+THREADS, WORKERS = "~threads", "~workers"
+"""The pools of a node that a task may need a place in. No queue has such a name."""
 _MAX_LINGERING = 32
 """Each of them has a watch, and thousands of those would keep any engine busy."""
 
 
 class Workload:
-    """The load of a node that works on `runs`."""
+    """The load of a node that works on `runs`. `pools` has the pool that each task needs, by its name."""
 
-    def __init__(self, runs: Sized) -> None:
+    def __init__(self, runs: Sized, runtime: Runtime, pools: Mapping[str, str]) -> None:
         self.leaving: bool = False
         """Whether the node is shutting down, and starts nothing new."""
         self.lingering: int = 0
         """How many waits for a signal keep their run in memory."""
+        self.pools: Mapping[str, str] = pools
         self._runs = runs
+        self._config = runtime.config
+        self._threads = runtime.bindings[ProgramThreads]
+        self._queues = runtime.app.declared(Queue)
+        self._used: Counter[str] = Counter()
+        """By pool or queue."""
+        if unknown := set(self._config.queue_names) - {DEFAULT, *self._queues}:
+            raise InvalidConfiguration(
+                f"the setting `queues` names {min(unknown)!r}, and the app declares no such queue",
+                hint=f"there are: {', '.join(dict.fromkeys((DEFAULT, *self._queues)))}",
+            )
 
     @property
     def has_room(self) -> bool:
         """Whether the node takes another run."""
         return not self.leaving and len(self._runs) < MAX_RUNS
+
+    def serves(self, queue: str) -> bool:
+        """Return whether the node works on the runs of a queue; with `""`, on those that have none."""
+        return not self._config.queues or (queue or DEFAULT) in self._config.queue_names
+
+    def free(self, name: str) -> float:
+        """Return for how many more runs the node has room in a pool or a queue."""
+        if name == THREADS or (name == WORKERS and self._config.workers == 0):
+            return self._threads.size - self._used[name]
+        if name == WORKERS:
+            return self._config.worker_count - self._used[name]
+        return (((queue := self._queues.get(name)) and queue.per_node) or math.inf) - self._used[name]
+
+    def could_take(self, workflow: str, queue: str) -> bool:
+        """Return whether the node would take a new run now."""
+        return (
+            self.has_room
+            and self.serves(queue)
+            and min(map(self.free, (queue, self.pools.get(workflow, "")))) > 0
+        )
+
+    def fits(self, head: Head, besides: Iterable[Head] = ()) -> bool:
+        """Return whether a run has room, even if the node takes those `besides` it."""
+        also = Counter(name for each in besides for name in self.needs(each))
+        return all(self.free(name) > also[name] for name in self.needs(head))
+
+    def needs(self, head: Head) -> tuple[str, ...]:
+        """Return the pool and the queue in which a run takes up room."""
+        if head.cause is not None:  # It only has to be undone.
+            return ()
+        # One that has borrowed its place takes the room of the run that waits for it.
+        queue = "" if head.has_borrowed else head.queue
+        return tuple(filter(None, (self.pools.get(head.workflow), queue)))
+
+    def count(self, needs: Iterable[str], change: int) -> None:
+        """Note that a run takes up what it `needs`, with 1, or no longer does, with -1."""
+        for name in needs:
+            self._used[name] += change
 
     @property
     def is_crowded(self) -> bool:

@@ -1,0 +1,24 @@
+"""Synchronous code: plain functions that a node runs on threads, and handles that block.
+
+Both go through a `Portal`. It lets a task on the node's loop do what a thread asks for. So a thread gets
+exactly what a coroutine would: the same journal, locks, deadlines and errors.
+"""
+
+from .blocking import Blocking, BlockingApp, Synchronous, blocking, on_own_loop, unwrapped
+from .plain import as_async, in_thread, is_plain
+from .portal import has_loop
+from .presence import Presence
+
+__all__ = [
+    "Blocking",
+    "BlockingApp",
+    "Presence",
+    "Synchronous",
+    "as_async",
+    "blocking",
+    "has_loop",
+    "in_thread",
+    "is_plain",
+    "on_own_loop",
+    "unwrapped",
+]

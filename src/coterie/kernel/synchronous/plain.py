@@ -1,0 +1,83 @@
+"""Plain `def` functions, wherever a node would await an `async def`."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from contextvars import copy_context
+from functools import partial, wraps
+from typing import Any, ParamSpec, TypeVar
+
+from ...ports.context import current
+from ...ports.threads import ProgramThreads
+from .portal import Portal
+from .presence import Presence
+
+__all__ = ["as_async", "in_thread", "is_plain"]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_AWAITABLE = re.compile(r"(\w+\.)*(Awaitable|Coroutine|Coro|Future)\b")
+
+
+def is_plain(function: object) -> bool:
+    """Return whether calling `function` does its work, rather than returning something to await.
+
+    A lambda does not count: most of them only pass arguments to something that is to be awaited.
+    """
+    while not inspect.iscoroutinefunction(function) and not inspect.isasyncgenfunction(function):
+        if isinstance(function, partial):
+            function = function.func
+        elif callable(function) and inspect.iscoroutinefunction(type(function).__call__):
+            return False
+        elif (code := getattr(function, "__code__", None)) is None:
+            return callable(function)
+        elif code.co_name == "<lambda>" or _is_ours(function):
+            return False
+        elif (wrapped := getattr(function, "__wrapped__", None)) is not None:
+            function = wrapped
+        else:
+            return not _AWAITABLE.match(str(function.__annotations__.get("return", "")))
+    return False
+
+
+def _is_ours(function: object) -> bool:
+    """Return whether it is a method of a handle or a client. Those must be called on the loop."""
+    return str(getattr(function, "__globals__", {}).get("__name__")).startswith("coterie.")
+
+
+async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """Call a plain function on one of the node's threads. What it does through `.sync`, this task does."""
+    bindings = current().bindings
+    threads, around = bindings[ProgramThreads], bindings[Presence].around
+    portal = Portal(threads.loop, threads)
+
+    def call() -> T:
+        with ExitStack() as stack:
+            for manager in around:
+                stack.enter_context(manager())
+            try:
+                return function(*args, **kwargs)
+            except StopIteration as error:  # A future cannot hold it, and would never end.
+                raise RuntimeError("the function has raised StopIteration") from error
+
+    with threads.lending():
+        result = await portal.serve(
+            threads.loop.run_in_executor(threads, copy_context().run, portal.within, call)
+        )
+    return await result if inspect.iscoroutine(result) else result
+
+
+def as_async(function: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
+    """Return `function`, or if it is a plain one, an `async def` that calls it on a thread."""
+    if not is_plain(function) or inspect.isgeneratorfunction(function):
+        return function
+
+    @wraps(function)
+    async def on_a_thread(*args: Any, **kwargs: Any) -> Any:
+        return await in_thread(function, *args, **kwargs)
+
+    return on_a_thread

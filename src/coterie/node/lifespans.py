@@ -1,0 +1,75 @@
+"""`@app.lifespan`: what each node opens before it works, and closes afterwards."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+from ..errors import InvalidConfiguration
+from ..kernel import Block, Declarations, Runtime
+from ..kernel.synchronous import in_thread
+from ..ports.threads import aside
+
+__all__ = ["LifespanBlock", "LifespanDeclarations"]
+
+F = TypeVar("F", bound=Callable[[], AsyncIterator[object] | Iterator[object]])
+
+
+class _Lifespan(NamedTuple):
+    name: str
+    open: Callable[[], AbstractAsyncContextManager[object]]
+
+
+class LifespanDeclarations(Declarations):
+    """The method of an app that declares what its nodes hold."""
+
+    def lifespan(self, function: F, /) -> F:
+        """Declare a generator that opens pools, clients or models, yields once, and closes them.
+
+        Each node runs it up to the `yield` before it takes any work, and does not start if that raises. The
+        rest runs once the node has drained. Several are opened in the order of their declarations. It may be
+        `async` or plain. Connections and worker processes do not run it.
+        """
+        generator: Any = function
+        if inspect.isasyncgenfunction(generator):
+            opened = asynccontextmanager(generator)
+        elif inspect.isgeneratorfunction(generator):
+            opened = partial(_on_threads, generator)
+        else:
+            raise InvalidConfiguration(
+                f"a lifespan must be a function that yields once, not {function!r}",
+                hint="open what you need, `yield`, and close it; without @contextmanager",
+            )
+        self.features.add("lifespans")
+        self.declare("lifespan", _Lifespan(f"{function.__module__}.{function.__qualname__}", opened))
+        return function
+
+
+@asynccontextmanager
+async def _on_threads(generator: Callable[[], Iterator[object]]) -> AsyncIterator[None]:
+    manager = contextmanager(generator)()
+    await in_thread(manager.__enter__)
+    try:
+        yield
+    finally:
+        await aside(manager.__exit__, None, None, None)  # The node's own threads may all be stuck.
+
+
+class LifespanBlock(Block):
+    """Holds what the lifespans of an app have opened."""
+
+    name = "lifespans"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self._opened = AsyncExitStack()
+
+    async def prepare(self) -> None:
+        for lifespan in self.runtime.app.declared(_Lifespan).values():
+            await self._opened.enter_async_context(lifespan.open())
+
+    async def close(self) -> None:
+        await self._opened.aclose()

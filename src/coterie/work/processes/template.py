@@ -1,0 +1,147 @@
+"""The program of the template process, and of the workers that it forks.
+
+The node sends numbers. 0 comes with a socket, and asks for a worker on it; the answer is its process id. Any
+other number is the id of a worker to kill; the answer is its exit code.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import importlib
+import importlib.util
+import os
+import resource
+import signal
+import socket
+import sys
+import traceback
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import BinaryIO, NoReturn
+
+import msgspec
+
+from ...errors import InvalidArgument, NotRunning, TooLarge
+from ...kernel.synchronous import Presence
+from ...ports.bindings import Bindings
+from ...ports.context import CURRENT, Call
+from .jobs import JOBS, MAX_BYTES, NUMBER, Job, Program, Reply, Request, framed
+
+__all__ = ["main"]
+
+_SCRIPT = "__coterie_main__"
+"""The name of the node's main module here, so that what is under `if __name__ == "__main__"` does not run."""
+_PR_SET_PDEATHSIG = 1
+_read_request = msgspec.msgpack.Decoder(Request).decode
+
+
+def main() -> None:
+    """Import the program, and fork workers until the node has gone."""
+    control = socket.socket(fileno=os.dup(0))
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    Presence.barred = partial(
+        NotRunning,
+        "a worker process cannot use handles, connect, or run a node",
+        hint="pass the task what it needs, and let it return its result. "
+        'In a script, put what starts the program under `if __name__ == "__main__":`',
+    )
+    try:
+        _import(msgspec.json.decode(sys.argv.pop(), type=Program))
+    except BaseException:  # noqa: BLE001 - the node reports it
+        control.sendall(framed(traceback.format_exc()))
+        return
+    control.sendall(framed(""))
+    workers: set[int] = set()
+    try:
+        while (received := socket.recv_fds(control, NUMBER.size, 1))[0]:
+            if pid := NUMBER.unpack(received[0])[0]:
+                workers.remove(pid)
+                control.sendall(NUMBER.pack(_kill(pid)))
+            else:
+                workers.add(pid := _fork(control, received[1][0]))
+                control.sendall(NUMBER.pack(pid))
+    finally:
+        for pid in workers:
+            _kill(pid)
+        os._exit(0)  # The program may have started threads.
+
+
+def _import(program: Program) -> None:
+    sys.path[:] = program.path
+    for name, file in program.modules.items():
+        if name != "__main__" and (name in sys.modules or "." in name or importlib.util.find_spec(name)):
+            importlib.import_module(name)
+        elif (
+            spec := importlib.util.spec_from_file_location(name.replace("__main__", _SCRIPT), file)
+        ) and spec.loader:
+            spec.loader.exec_module(sys.modules.setdefault(spec.name, importlib.util.module_from_spec(spec)))
+
+
+def _kill(pid: int) -> int:
+    with suppress(ProcessLookupError, PermissionError):
+        os.killpg(pid, signal.SIGKILL)
+    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+
+def _fork(control: socket.socket, descriptor: int) -> int:
+    _flush()
+    os.set_inheritable(descriptor, False)
+    if pid := os.fork():
+        os.setpgid(pid, pid)
+        os.close(descriptor)
+        return pid
+    try:
+        control.close()
+        if sys.platform == "linux":  # In case the template itself is killed.
+            ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        if (random := sys.modules.get("numpy.random")) is not None:
+            random.seed()  # Or all workers would draw the same numbers.
+        link = socket.socket(fileno=descriptor)
+        _work(link, link.makefile("rb"))
+    finally:
+        os._exit(1)
+
+
+def _work(link: socket.socket, reader: BinaryIO) -> NoReturn:
+    while header := reader.read(NUMBER.size):
+        request = _read_request(reader.read(NUMBER.unpack(header)[0]))
+        CURRENT.set(Call("worker", Bindings(), work=request.step_key))
+        job = JOBS[request.job]
+        try:
+            reply = Reply(_call(job, request.arguments))
+        except BaseException as error:  # noqa: BLE001 - even `sys.exit()` fails only the call
+            sent = job.errors.to_failure(error)
+            failure = sent.code, sent.message, sent.hint, sent.outcome, sent.traceback
+            reply = Reply(sent.detail, failure, is_last=isinstance(error, MemoryError))
+        _flush()
+        link.sendall(framed(reply))
+    os._exit(0)
+
+
+def _call(job: Job, arguments: bytes) -> bytes:
+    declared = job.declared
+    given = msgspec.structs.asdict(declared.arguments.decode(arguments))
+    with ExitStack() as stack:
+        if job.memory_mb:
+            before = resource.getrlimit(resource.RLIMIT_DATA)
+            resource.setrlimit(resource.RLIMIT_DATA, (job.memory_mb << 20, before[1]))
+            stack.callback(resource.setrlimit, resource.RLIMIT_DATA, before)
+        for manager in declared.presence.around:
+            stack.enter_context(manager())
+        result = job.function(**given)
+    try:
+        encoded = declared.result.encode_valid(result)
+    except (TypeError, ValueError, OverflowError) as error:
+        raise InvalidArgument(f"the result of the task {declared.name} cannot be stored: {error}") from error
+    if len(encoded) > MAX_BYTES:
+        raise TooLarge(
+            f"the result of the task {declared.name} has more than {MAX_BYTES >> 20} MiB",
+            hint="write it to a file or an object store, and return where it is",
+        )
+    return encoded
+
+
+def _flush() -> None:
+    """Write what was printed: these processes end by a signal."""
+    with suppress(OSError, ValueError):
+        sys.stdout.flush()

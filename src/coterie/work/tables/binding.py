@@ -1,0 +1,100 @@
+"""`TablesBinding`: what one node or connection has made of the team's database."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import NamedTuple, TypeVar
+
+from ...calls.services import ErrorRegistry, ServiceBlock
+from ...errors import Unavailable
+from ...kernel import Runtime
+from ...ports.threads import Threads
+from .connector import Connector, Result
+from .letters import lane_of
+from .schema import listed
+
+__all__ = ["StuckRow", "TablesBinding"]
+
+T = TypeVar("T")
+
+_ANSWER_S = 60.0
+_KEPT_S = 86_400
+"""A record stays at least this long, for the attempt of a node that was frozen before its transaction."""
+
+
+class StuckRow(NamedTuple):
+    """A row of the outbox that could not be applied."""
+
+    id: int
+    subject: str
+    error: str
+
+
+class TablesBinding:
+    """Runs Coterie's own statements. `source` tells its rows from those of other apps."""
+
+    def __init__(self, runtime: Runtime, connector: Connector, source: str) -> None:
+        self.runtime = runtime
+        self.connector = connector
+        self.source = source
+        self.errors: ErrorRegistry = runtime.block(ServiceBlock).app.errors
+        self._threads = Threads(4, "coterie-tables")
+
+    async def call(self, work: Callable[[], T]) -> T:
+        """Run blocking code, on threads that the program cannot occupy. Raises `Unavailable` if it hangs."""
+        try:
+            async with asyncio.timeout(_ANSWER_S):
+                if self.connector.is_async:
+                    return await self.connector.bridged(work)
+                return await asyncio.get_running_loop().run_in_executor(self._threads, work)
+        except TimeoutError:
+            raise Unavailable(f"the database has not answered within {_ANSWER_S:g} s") from None
+
+    async def execute(self, *statements: str, **parameters: object) -> Result:
+        """Commit statements one by one, and return the result of the last. They may use `:source`."""
+
+        def execute() -> Result:
+            with self.connector.connected() as sql, self.connector.needing_tables():
+                return [sql.execute(each, source=self.source, **parameters) for each in statements][-1]
+
+        return await self.call(execute)
+
+    async def has_pending(self, path: str = "") -> bool:
+        """Return whether the outbox has a row for a run; without `path`, any row that is not held up."""
+        which = "lane = :lane" if path else f"lane NOT IN ({self.held_lanes('error IS NOT NULL')})"
+        statement = f"SELECT 1 FROM coterie_outbox WHERE source = :source AND {which} LIMIT 1"
+        return bool((await self.execute(statement, lane=lane_of(path))).rows)
+
+    @staticmethod
+    def held_lanes(condition: str) -> str:
+        """Return the query for the lanes that have a row which has failed, and meets a condition."""
+        return f"SELECT lane FROM coterie_outbox WHERE retry_at > 0 AND {condition}"
+
+    async def stuck(self, limit: int = 100) -> list[StuckRow]:
+        """Return the first rows of the outbox that could not be applied."""
+        found = await self.execute(
+            "SELECT id, subject, error FROM coterie_outbox WHERE source = :source AND retry_at > 0 "
+            f"ORDER BY id LIMIT {limit:d}"
+        )
+        return [StuckRow(*row) for row in found.rows]
+
+    def next_check(self, needed_s: float = 0.0) -> int:
+        """Return when to look whether a record is still needed, if it is for at least `needed_s`."""
+        return int(self.runtime.ports.clock.time() + needed_s) + _KEPT_S
+
+    async def clean(self) -> None:
+        """Delete the records of steps whose work is gone. Age is no reason: a parked run may resume."""
+        store, now = self.runtime.ports.store, int(self.runtime.ports.clock.time())
+        due = "SELECT step_key, owner FROM coterie_step WHERE check_at < :now AND source = :source LIMIT 500"
+        while rows := (await self.execute(due, now=now)).rows:
+            gone = [key for key, owner in rows if not (await store.scan(owner, limit=1)).entries]
+            await self.execute(
+                f"DELETE FROM coterie_step WHERE step_key IN {listed(gone)}",
+                f"UPDATE coterie_step SET check_at = :at WHERE step_key IN {listed([k for k, _ in rows])}",
+                at=self.next_check(),
+            )
+
+    def close(self) -> None:
+        """End its threads."""
+        self._threads.close()

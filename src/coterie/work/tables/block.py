@@ -1,0 +1,44 @@
+"""What a node makes of the team's own tables."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+
+from ...kernel import Block, Declarations, Requirement, Runtime
+from ..workflows import Runs
+from .binding import TablesBinding
+from .schema import check_tables
+from .tables import BaseTables
+
+__all__ = ["TablesBlock"]
+
+
+class TablesBlock(Block):
+    """Checks the tables, and lets steps and relays reach them. A relay is a leader's function."""
+
+    name = "tables"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.databases: list[TablesBinding] = []
+
+    @classmethod
+    def requires(cls, app: Declarations) -> Iterable[Requirement]:
+        yield Requirement(what=f"the outbox of the app {app.name!r}", several_keys=True)
+
+    async def open(self) -> None:
+        runtime = self.runtime
+        for tables in runtime.app.declared(BaseTables).values():
+            self.databases.append(binding := TablesBinding(runtime, tables.connector, tables.source))
+            runtime.bindings[TablesBinding, tables.connector] = binding
+            if (runs := runtime.bindings.get(Runs)) is not None:
+                runs.outboxes.append(binding.has_pending)
+
+    async def prepare(self) -> None:
+        for binding in self.databases:
+            await binding.call(partial(check_tables, binding.connector))
+
+    async def close(self) -> None:
+        for binding in self.databases:
+            binding.close()

@@ -1,0 +1,200 @@
+"""The team's own tables through SQLAlchemy, with a synchronous or an asynchronous engine."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Generator, Sequence
+from contextlib import contextmanager
+from functools import lru_cache
+from importlib import import_module
+from typing import Any, NoReturn, TypeVar
+
+import sqlalchemy as sa
+from sqlalchemy.dialects import mysql
+from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.schema import CreateIndex, CreateTable
+
+from ...errors import InvalidArgument, InvalidConfiguration
+from .connector import Connector, Dialect, Isolation, OwnSql, Result, Sql
+from .schema import TABLES
+
+__all__ = ["Alchemy", "add_tables"]
+
+T = TypeVar("T")
+
+_TYPES: dict[str, sa.types.TypeEngine[Any]] = {
+    "serial": sa.BigInteger().with_variant(sa.Integer(), Dialect.SQLITE.name.lower()),
+    "integer": sa.BigInteger(),
+    "name": sa.String(150),
+    "text": sa.Text(),
+    "bytes": sa.LargeBinary().with_variant(mysql.LONGBLOB(), "mysql", "mariadb"),
+}
+_AFTER_COMMIT = "coterie_after_commit"
+_text = lru_cache(maxsize=64)(sa.text)
+
+
+def add_tables(metadata: sa.MetaData) -> list[sa.Table]:
+    """Add Coterie's tables to `metadata`, in the default schema, and return them."""
+    return [
+        sa.Table(
+            table,
+            metadata,
+            *(
+                sa.Column(
+                    name, _TYPES[tp], primary_key=not at, nullable=tp in {"text", "bytes"}, index=is_indexed
+                )
+                for at, (name, tp, is_indexed) in enumerate(columns)
+            ),
+            schema=sa.BLANK_SCHEMA,
+            keep_existing=True,
+        )
+        for table, columns in TABLES.items()
+    ]
+
+
+class _StepSession(Session):
+    """The session of a step. Its transaction ends with the function."""
+
+    def commit(self) -> NoReturn:
+        raise InvalidArgument(
+            "a transaction of Coterie commits when its function returns",
+            hint="leave out commit(); to get a generated id, call flush()",
+        )
+
+    def rollback(self) -> NoReturn:
+        raise InvalidArgument(
+            "a transaction of Coterie rolls back when its function raises",
+            hint="to undo only a part, use `with session.begin_nested():`",
+        )
+
+
+class _Connection:
+    """A connection of SQLAlchemy, as `OwnSql`."""
+
+    def __init__(self, connection: sa.Connection, *, is_async: bool = False) -> None:
+        self._connection = connection
+        self._is_async = is_async
+
+    def execute(self, statement: str, **parameters: object) -> Result:
+        if not self._connection.in_transaction():
+            with self._connection.begin():
+                return self.execute(statement, **parameters)
+        result = self._connection.execute(_text(statement), parameters)
+        if result.returns_rows:
+            return Result(columns=[*result.keys()], rows=result.all(), changed=0)
+        return Result((), result.rowcount, ())
+
+    def atomic(self, isolation: Isolation | None = None) -> sa.RootTransaction:
+        connection = self._connection
+        if isolation is not None and Dialect.called(connection.dialect.name) is not Dialect.SQLITE:
+            connection.execution_options(isolation_level=isolation)
+        driver: Any = connection.connection.dbapi_connection
+        if isolation is None and _is_autocommit(connection.dialect, driver):
+            raise InvalidConfiguration(
+                "the engine commits each statement at once, so a step would not be atomic",
+                hint="give app.sqlalchemy an engine without AUTOCOMMIT",
+            )
+        return connection.begin()
+
+    def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        if self._is_async:
+            outer = _asyncio().AsyncSession(sync_session_class=lambda **_: _StepSession(self._connection))
+            session: Session = outer.sync_session
+        else:
+            outer = session = _StepSession(self._connection)
+        with session:
+            result = function(outer, *args, **kwargs)
+            if self._is_async:
+                driver: Any = self._connection.connection.dbapi_connection
+                result = driver.run_async(lambda _: result)
+            session.flush()
+        return result
+
+
+def _is_autocommit(dialect: sa.Dialect, driver: Any) -> bool:
+    try:
+        return dialect.detect_autocommit_setting(driver)
+    except NotImplementedError:
+        return False
+
+
+def _asyncio() -> Any:
+    return import_module("sqlalchemy.ext.asyncio")  # It needs greenlet, which a synchronous program may lack.
+
+
+class Alchemy(Connector):
+    """A database through an engine of SQLAlchemy."""
+
+    def __init__(self, engine: Any) -> None:
+        self.is_async = hasattr(engine, "sync_engine")
+        found = engine.sync_engine if self.is_async else engine
+        if not isinstance(found, sa.Engine):
+            raise InvalidConfiguration(
+                f"app.sqlalchemy takes an engine, not a {type(engine).__name__}",
+                hint="pass what create_engine or create_async_engine has returned",
+            )
+        self._engine = found
+        self.dialect = Dialect.called(found.dialect.name)
+
+    def __repr__(self) -> str:
+        return f"the database {self._engine.url!r}"
+
+    @property
+    def remedy(self) -> str:
+        tables = add_tables(sa.MetaData())
+        created: list[sa.ClauseElement] = [*map(CreateTable, tables)]
+        created += (CreateIndex(index) for table in tables for index in table.indexes)
+        sql = "".join(f"\n{' '.join(str(each.compile(self._engine)).split())};" for each in created)
+        return f"pass your metadata to app.sqlalchemy, and run create_all or Alembic; or run this SQL:{sql}"
+
+    @contextmanager
+    def connect(self) -> Generator[OwnSql, None, None]:
+        with self._engine.connect() as connection:
+            yield _Connection(connection, is_async=self.is_async)
+
+    def joined(self, session: Any, after_commit: Callable[[], None]) -> Sql:
+        session = session() if hasattr(session, "session_factory") else session  # It is a scoped one.
+        if hasattr(session, "sync_session") and not self.is_async:
+            raise InvalidArgument(
+                "an AsyncSession needs the tables of an AsyncEngine: app.sqlalchemy(engine)"
+            )
+        if not isinstance(session := getattr(session, "sync_session", session), Session):
+            raise InvalidArgument(f"the first argument must be a session, not {session!r:.60}")
+        bind = session.get_bind().engine
+        if bind.pool is not self._engine.pool and _place(bind.url) != _place(self._engine.url):
+            raise InvalidArgument(
+                f"the session belongs to {bind.url!r}, and not to {self!r}",
+                hint="no commit spans two databases: declare each with app.sqlalchemy(engine, name=...)",
+            )
+        if isinstance(session, _StepSession):  # The relay's next poll finds the row.
+            return _Connection(session.connection())
+        if _AFTER_COMMIT not in session.info:
+            sa.event.listen(session, "after_transaction_end", _after_end)
+        session.info.setdefault(_AFTER_COMMIT, set()).add(after_commit)
+        return _Connection(session.connection())
+
+    def listener(self, statement: str) -> tuple[Any, Callable[[], None]]:
+        connection = self._engine.connect()
+        driver = connection.connection.driver_connection
+        connection.detach()
+        try:
+            _Connection(connection).execute(statement)
+        except BaseException:
+            connection.close()
+            raise
+        return driver, connection.close
+
+    def bridged(self, work: Callable[[], T]) -> Awaitable[T]:
+        running: Awaitable[T] = _asyncio().AsyncSession().run_sync(lambda _: work())
+        return running
+
+
+def _place(url: sa.URL) -> tuple[object, ...]:
+    """Return which database a URL names, whatever the driver and the user."""
+    return url.get_backend_name(), url.host, url.port, url.database
+
+
+def _after_end(session: Session, transaction: SessionTransaction) -> None:
+    """Run the callbacks of a session. Its connection is back in the pool by now."""
+    callbacks = session.info[_AFTER_COMMIT]
+    while transaction.parent is None and callbacks:
+        callbacks.pop()()

@@ -1,0 +1,251 @@
+"""`SqlStep`: a function whose transaction commits once, because its record is a row in that transaction.
+
+The transaction first inserts its key. So a rival, such as the attempt of a node that was frozen, waits for
+that key, and then finds the result. To give a step up, Coterie inserts the key with a failure: either that
+finds the result, or no attempt can commit any more.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar, get_type_hints
+
+import msgspec
+
+from ...errors import Diverged, InvalidArgument, InvalidConfiguration, Unavailable
+from ...kernel import Attempts
+from ...kernel.executions import (
+    Ask,
+    Intent,
+    NoEffects,
+    RecordKind,
+    current_scope,
+    digest_of,
+    is_outage,
+    preserve,
+    recording,
+    revive,
+    within_scope,
+)
+from ...kernel.synchronous import Synchronous, in_thread, is_plain
+from ...ports.annotations import signature_of
+from ...ports.codec import UNENCODABLE, Codec, codec_for, result_codec
+from ...ports.context import acting, bound
+from ..workflows.keys import Keys
+from ..workflows.records import UNDO, Cause, encode
+from ..workflows.steps import Arguments, RecordedElsewhere, RunningStep
+from .binding import TablesBinding
+from .connector import Connector, Dialect, Isolation, OwnSql, Sql, Trouble, trouble_of
+
+__all__ = ["SqlStep"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+_ROW = (
+    "coterie_step (step_key, source, owner, failure, check_at) VALUES (:key, :source, :owner, :failure, :at)"
+)
+_INSERT = {
+    Dialect.POSTGRESQL: f"INSERT INTO {_ROW} ON CONFLICT DO NOTHING "
+    "RETURNING set_config('idle_in_transaction_session_timeout', :idle_ms, true)",
+    Dialect.MYSQL: f"INSERT IGNORE INTO {_ROW}",
+    Dialect.SQLITE: f"INSERT OR IGNORE INTO {_ROW}",
+}
+_read_cause = msgspec.msgpack.Decoder(Cause).decode
+
+
+class _Record(NamedTuple):
+    """The row of one step, before it has a result."""
+
+    key: str
+    source: str
+    owner: str
+    at: int
+
+
+class SqlStep(RecordedElsewhere, Synchronous, Generic[P, R]):
+    """A transaction on the team's own tables. See `Tables.transaction`."""
+
+    def __init__(
+        self, connector: Connector, function: Callable[..., Any], isolation: Isolation | None, idle_s: float
+    ) -> None:
+        self.__name__: str = function.__name__
+        self.__qualname__: str = function.__qualname__
+        self.__module__, self.__doc__ = function.__module__, function.__doc__
+        self.is_plain = is_plain(function)
+        if self.is_plain == connector.is_async:
+            wanted = "`async def`" if connector.is_async else "a plain `def`"
+            raise InvalidConfiguration(f"on this database's engine, {self.__name__} must be {wanted}")
+        signature = signature_of(function)
+        parameters = [*signature.parameters.values()][connector.takes_session :]
+        if len(parameters) == len(signature.parameters) and connector.takes_session:
+            raise InvalidConfiguration(f"{self.__name__} must take the session as its first argument")
+        self.__signature__: inspect.Signature = signature.replace(parameters=parameters)
+        hints = get_type_hints(function, include_extras=True)
+        self.__annotations__ = {
+            name: hints[name] for name in (*self.__signature__.parameters, "return") if name in hints
+        }
+        try:
+            for each in parameters:
+                codec_for(hints.get(each.name, Any))
+            self._result: Codec[R] = result_codec(function)
+        except InvalidConfiguration as error:
+            hint = "in place of an object of an ORM, pass or return its primary key"
+            raise InvalidConfiguration(f"{self.__name__}: {error.message}", hint=hint) from error
+        self._connector, self._function = connector, function
+        self._isolation, self._idle_s = isolation, idle_s
+
+    def __repr__(self) -> str:
+        return f"<transaction {self.__name__}>"
+
+    @property
+    def sync(self) -> Any:
+        """The same for code that is not `async`, and has no open transaction."""
+        self._connector.check_outside()
+        return super().sync
+
+    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run the transaction. In a step, a handler or other code that is repeated, it commits once."""
+        given = Arguments(args, kwargs)
+        if isinstance(scope := current_scope(), NoEffects):
+            raise scope.refusal()
+        if (execution := recording()) is None:
+            return self._decoded(await acting(self._run(None, given)))
+        ask = Ask(f"transaction {self.__qualname__}", digest_of((args, kwargs)))
+        async with Intent(execution, ask, is_effect=True) as intent:
+            if intent.record is None:
+                try:
+                    record = self._record(intent.key, execution.pages.prefix, 0)
+                    encoded = await acting(self._run(record, given))
+                except Exception as error:
+                    if not is_outage(error) and not isinstance(error, Diverged):  # It has been rolled back.
+                        await intent.saw(preserve(error))
+                    raise
+                await intent.replied(encoded)
+                return self._decoded(encoded)
+        if intent.record.kind is RecordKind.READ:
+            raise revive(intent.answer, execution)
+        return self._decoded(intent.answer)
+
+    async def attempt(self, step: RunningStep, given: Arguments) -> R:
+        return self._decoded(await self._run(self._record_of(step), given))
+
+    async def settle(self, step: RunningStep, cause: Cause) -> bool:
+        record = self._record_of(step)
+
+        def give_up() -> bool:
+            with self._connector.connected() as sql, sql.atomic():
+                found = self._claim(sql, record, encode(cause))
+                return found is not None and found[1] is None
+
+        return await self._binding.call(give_up)
+
+    @property
+    def _binding(self) -> TablesBinding:
+        return bound(TablesBinding, self._connector)
+
+    def _record_of(self, step: RunningStep) -> _Record:
+        runtime = self._binding.runtime
+        key = step.step_key + ("undo" if step.key.endswith(UNDO) else "")
+        return self._record(key, Keys(runtime.app.name).head(step.run.head.path), runtime.config.runs_s)
+
+    def _record(self, key: str, owner: str, needed_s: float) -> _Record:
+        return _Record(key, self._binding.source, owner, self._binding.next_check(needed_s))
+
+    async def _run(self, record: _Record | None, given: Arguments) -> bytes:
+        """Return the encoded result of a transaction that has committed, now or earlier."""
+        binding, time = self._binding, asyncio.get_running_loop().time
+        run: Callable[[Callable[[], bytes | Cause]], Awaitable[bytes | Cause]]
+        run = in_thread if self.is_plain else self._connector.bridged
+        only_sql = NoEffects(
+            f"{self.__name__} can only change its own database: nothing else would be rolled back with it",
+            "start runs, publish events and send signals through the outbox, with db.start and its siblings",
+        )
+        async for _ in Attempts(binding.runtime.ports.entropy):
+            try:
+                with within_scope(only_sql):
+                    outcome = await run(partial(self._transaction, record, given, time))
+            except Unavailable as error:
+                if error.__cause__ is None or trouble_of(error.__cause__) is not Trouble.CONTENTION:
+                    raise
+            else:
+                if isinstance(outcome, Cause):
+                    raise binding.errors.from_failure(outcome.failure)
+                return outcome
+        raise Unavailable(f"{self.__name__} has met a deadlock or a conflict at each attempt")
+
+    def _transaction(
+        self, record: _Record | None, given: Arguments, time: Callable[[], float]
+    ) -> bytes | Cause:
+        """Do one transaction. Return its result, or the error with which the step was given up."""
+        with self._connector.connected() as sql, self._idle_limit(sql), sql.atomic(self._isolation):
+            if record is not None and (found := self._claim(sql, record, None)) is not None:
+                if found == (None, None):
+                    raise Diverged(f"{self.__name__} has committed by itself, and was then interrupted")
+                return _read_cause(found[1]) if found[0] is None else found[0]
+            with self._too_slow(time):
+                encoded = self._encoded(sql.call(self._function, given.positional, given.keywords))
+                update = "UPDATE coterie_step SET result = :result WHERE step_key = :key AND failure IS NULL"
+                if record is not None and sql.execute(update, result=encoded, key=record.key).changed != 1:
+                    raise InvalidArgument(f"{self.__name__} has rolled back", hint="raise an error instead")
+            return encoded
+
+    def _claim(self, sql: Sql, record: _Record, failure: bytes | None) -> tuple[Any, Any] | None:
+        """Insert a record, and return None; or return the result and the failure in the one that exists."""
+        insert, idle_ms = _INSERT[self._connector.dialect], str(round(self._idle_s * 1000))
+        with self._connector.needing_tables():
+            inserted = sql.execute(insert, **record._asdict(), failure=failure, idle_ms=idle_ms)
+        if inserted.changed == 1 or inserted.rows:
+            return None
+        found = sql.execute("SELECT result, failure FROM coterie_step WHERE step_key = :key", key=record.key)
+        result, failure = (each and bytes(each) for each in found.rows[0])
+        return result, failure
+
+    @contextmanager
+    def _idle_limit(self, sql: OwnSql) -> Generator[None, None, None]:
+        """Let MySQL end the transaction if this node freezes. PostgreSQL is told so by `_claim`."""
+        if self._connector.dialect is not Dialect.MYSQL:
+            yield
+            return
+        sql.execute(f"SET @coterie_wait = @@wait_timeout, wait_timeout = {max(1, round(self._idle_s))}")
+        try:
+            yield
+        finally:
+            with suppress(Exception):  # Then the connection is lost, and the setting with it.
+                sql.execute("SET wait_timeout = @coterie_wait")
+
+    @contextmanager
+    def _too_slow(self, time: Callable[[], float]) -> Generator[None, None, None]:
+        """If the server ends a transaction that has idled, that is a failure, and no outage to wait out."""
+        began = time()
+        try:
+            yield
+        except Exception as error:
+            if trouble_of(error) is Trouble.AWAY and time() - began >= self._idle_s:
+                raise TimeoutError(
+                    f"{self.__name__} has lost its connection, probably after {self._idle_s:g} s without a "
+                    "statement. Do slow work outside of the transaction, or raise idle_s"
+                ) from error
+            raise
+
+    def _encoded(self, result: Any) -> bytes:
+        try:
+            copy = self._result.decode(encoded := self._result.encode(result))
+            if self._result.type is Any and copy != result:
+                raise TypeError(f"its {type(result).__name__} would come back changed")
+        except (*UNENCODABLE, InvalidArgument) as error:
+            raise InvalidArgument(
+                f"{self.__name__} was rolled back, since its result cannot be stored: {error}",
+                hint="annotate what it returns; in place of an object of an ORM, return its primary key",
+            ) from error
+        return encoded
+
+    def _decoded(self, encoded: bytes) -> R:
+        try:
+            return self._result.decode(encoded)
+        except InvalidArgument as error:
+            raise Diverged(f"{self.__name__} has committed with a result of another type: {error}") from error

@@ -1,0 +1,74 @@
+"""`Predecessors`: whether the node that has worked on a run is still at it, although it no longer owns it.
+
+That happens in two ways. A run was cancelled, and a thread of its step goes on: the undo must not overtake
+it. Or a step holds the GIL or blocks the loop until its node's lease expires. Once, that looks like any other
+failure. But if the next node falls silent too, the step is the likely cause, and would stall every node in
+turn. So the others wait for that node, which can still finish the run when it wakes.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+
+from ...errors import CoterieError
+from ...kernel import Runtime
+from ...kernel.members import members_of
+from ...kernel.questions import Question
+from .records import Head, Status
+
+__all__ = ["Predecessors"]
+
+_log = logging.getLogger("coterie.workflows")
+
+_WORKS_ON = Question[str, bool]("works on")
+_ANSWER_S = 1.0
+_PATIENCE_S = 60.0
+"""How long the second node that has fallen silent in a run may take to wake."""
+
+
+class Predecessors:
+    """Asks other nodes about runs, and answers them with `works_on`, which gets the path of a run."""
+
+    def __init__(self, runtime: Runtime, works_on: Callable[[str], Awaitable[bool]]) -> None:
+        self._runtime = runtime
+        self._time = runtime.ports.clock.monotonic
+        self._silent_since: dict[str, float] = {}
+        """By the id of a member."""
+        _WORKS_ON.answer(runtime, works_on)
+
+    async def is_at_work(self, head: Head) -> bool:
+        """Return whether to leave a run alone for now."""
+        if head.address in {"", self._runtime.address}:
+            return False
+        if head.status is Status.RUNNING:
+            return head.takeovers > 0 and await self._may_wake(head)
+        if head.cause is None or head.idle:
+            return False
+        is_member = any(node.address == head.address for node in members_of(self._runtime))
+        return is_member and await self._ask(head) is True
+
+    async def _may_wake(self, head: Head) -> bool:
+        now, silent = self._time(), self._silent_since
+        if now > silent.get(head.owner, now) + _PATIENCE_S or await self._ask(head) is False:
+            return False
+        if head.owner not in silent:
+            _log.warning(
+                "two nodes in a row have fallen silent in the run %s, so this one waits for %s. If a step "
+                "blocks the event loop or holds the GIL, move that into a task with process=True",
+                head.path,
+                head.node,
+            )
+            self._silent_since = {id_: at for id_, at in silent.items() if now < at + 10 * _PATIENCE_S}
+            self._silent_since[head.owner] = now
+        return True
+
+    async def _ask(self, head: Head) -> bool | None:
+        """Return the answer of the run's last node: False if that has ended, and None if it is silent."""
+        began = self._time()
+        try:
+            return await _WORKS_ON.ask_at(
+                self._runtime.ports.wire, head.address, head.path, timeout_s=_ANSWER_S
+            )
+        except CoterieError:
+            return None if self._time() - began > _ANSWER_S / 2 else False

@@ -1,0 +1,176 @@
+"""Starts, events and signals happen once if their transaction commits, and only then."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+from own_shop import Shop
+from safeguards import fails_without
+from sqlalchemy.orm import Session
+
+from coterie import EncryptionKeys, InvalidArgument, NotFound, Outcome, Unavailable, as_tenant, wait_for
+from coterie.errors import TooLarge
+from coterie.ports.background import cancel_and_wait
+from coterie.work.tables import TablesBlock, relay
+
+Urls = tuple[sa.URL, sa.URL]
+
+
+class Orders(Shop):
+    def __init__(self, urls: Urls) -> None:
+        super().__init__(urls)
+        self.seen: list[str] = []
+        self.events = self.app.topic("events", str, key=lambda event: event[0])
+        self.paid = paid = self.app.signal("paid", str)
+
+        @self.events.subscribe(group="all")
+        async def handle(event: str) -> None:
+            self.seen.append(event)
+
+        @self.app.task
+        def note(what: str) -> str:
+            self.seen.append(what)
+            return what
+
+        @self.app.workflow
+        async def order() -> str:
+            return await wait_for(paid) + await wait_for(paid)
+
+        self.note, self.order = note, order
+
+
+async def test_only_what_commits_happens(urls: Urls) -> None:
+    shop = Orders(urls)
+    async with shop.running(2) as cluster, shop.session() as call:
+        lost = await call("start", shop.note, "rolled back")
+        await call("publish", shop.events, "rolled back")
+        await call("rollback")
+        kept, run = await call("start", shop.note, "kept"), await call("start", shop.order.options(id="7"))
+        await call("signal", run, shop.paid, "a")
+        await call("signal", run, shop.paid, "b")
+        await call("publish", shop.events, "event")
+        await call("commit")
+        assert (await kept.result(), await shop.order.handle("7").result()) == ("kept", "ab")
+        with pytest.raises(NotFound, match="commit"):
+            await lost.result()
+        await cluster.run_until_idle()
+    assert sorted(shop.seen) == ["event", "kept"]
+    assert shop.sql("SELECT id FROM coterie_outbox") == []
+
+
+async def moves_once(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two further relays run beside the leader's, and every third commit of a batch loses its answer."""
+    shop, commits, commit = Orders(urls), [0], relay.Draft.commit
+    events = [f"{'ab'[n % 2]}{n:03}" for n in range(60)]
+
+    async def losing(self: Any, *args: Any, **kwargs: Any) -> int:
+        version = await commit(self, *args, **kwargs)
+        commits[0] += 1
+        if commits[0] % 3 == 0 and self.events:
+            raise Unavailable("the answer was lost", outcome=Outcome.UNKNOWN)
+        return version
+
+    async def rival(tables: Any) -> None:
+        while True:
+            await asyncio.gather(relay.Relay(tables, shop.db._wakers).run(), return_exceptions=True)
+
+    monkeypatch.setattr(relay.Draft, "commit", losing)
+    async with shop.running() as cluster, shop.session() as call:
+        tables = cluster.nodes[0].runtime.block(TablesBlock).databases[0]
+        rivals = [asyncio.create_task(rival(tables)) for _ in range(2)]
+        for event in events:
+            await call("publish", shop.events, event)
+            await call("commit")
+        await cluster.run_until_idle()
+        await cancel_and_wait(rivals)
+    assert sorted(shop.seen, key=lambda event: event[0]) == sorted(events)
+
+
+async def test_rows_move_once_and_in_order(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
+    await moves_once(urls, monkeypatch)
+
+
+@pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
+async def test_without_the_receipt_they_move_twice(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
+    with fails_without("receipts of relays"):
+        await moves_once(urls, monkeypatch)
+
+
+async def test_a_row_that_becomes_visible_late_is_not_skipped(urls: Urls) -> None:
+    shop = Orders(urls)
+    if shop.outside.name == "sqlite":  # It has one writer at a time.
+        return
+    async with shop.running(), shop.session() as slow, shop.session() as quick:
+        first, second = await slow("start", shop.note, "first"), await quick("start", shop.note, "second")
+        await quick("commit")
+        await second.result()
+        await slow("commit")
+        await first.result()
+    assert shop.seen == ["second", "first"]
+
+
+async def test_a_bad_row_holds_up_only_its_own_run(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(relay, "_RETRY_S", 2)
+    shop = Orders(urls)
+    async with shop.running() as cluster, shop.session() as call:
+        await call("start", shop.note, "before")
+        for part in "ab":
+            await call("signal", shop.order.handle("late"), shop.paid, part)
+        await call("start", shop.note, "after")
+        await call("commit")
+        await cluster.run_until_idle()
+        assert sorted(shop.seen) == ["after", "before"]
+        [row] = await cluster.nodes[0].runtime.block(TablesBlock).databases[0].stuck()
+        assert (row.subject, row.error[:8]) == ("signal paid to order/late", "NotFound")
+        assert await shop.order.run(id="late") == "ab"
+
+
+async def test_a_run_in_the_outbox_is_due(urls: Urls) -> None:
+    shop = Orders(urls)
+    async with shop.session() as call:
+        run = await call("start", shop.note, "early")
+        await call("commit")
+    async with shop.app.connect("memory:"):
+        assert (await run.status()).status == "due"
+    async with shop.running():
+        assert await run.result() == "early"
+
+
+async def test_a_row_keeps_its_tenant_and_its_secret(urls: Urls) -> None:
+    shop = Shop(urls)
+
+    @shop.app.task(per_tenant=True, encrypt=EncryptionKeys("k" * 32))
+    async def echo(secret: str) -> str:
+        return secret
+
+    async with shop.app.connect("memory:"), shop.session() as call:
+        with as_tenant("one"):
+            run = await call("start", echo, "hunter2")
+        await call("commit")
+    assert b"hunter2" not in bytes(shop.sql("SELECT body FROM coterie_outbox")[0])
+    async with shop.running():
+        with as_tenant("two"), pytest.raises(NotFound):
+            await run.result()
+        with as_tenant("one"):
+            assert await run.result() == "hunter2"
+
+
+async def test_bad_input_is_refused_before_any_sql(urls: Urls) -> None:
+    shop = Orders(urls)
+    async with shop.running(), shop.session() as call:
+        for arguments, error, message in (
+            (("start", shop.note, 7), InvalidArgument, "Expected `str`"),
+            (("start", shop.note, shop), InvalidArgument, "primary key"),
+            (("start", shop.note, "x" * 40_000), TooLarge, "too large"),
+            (("start", print), InvalidArgument, "a task or a workflow"),
+            (("publish", shop.events, 7), InvalidArgument, "Expected `str`"),
+        ):
+            with pytest.raises(error, match=message):
+                await call(*arguments)
+        await call("commit")
+        with pytest.raises(InvalidArgument, match="belongs to sqlite"):
+            await (shop.db.start(Session(sa.create_engine("sqlite://")), shop.note, "") or None)
+    assert shop.seen == []

@@ -1,0 +1,69 @@
+"""Tasks that run in worker processes."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import subprocess
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from coterie import App, Retry, step_key
+
+app = App("crunching")
+stock = app.map("stock", int)
+ONCE = Retry(attempts=1)
+
+
+@app.error
+@dataclass
+class TooBigError(Exception):
+    size: int
+
+
+@app.task(process=True, retry=ONCE)
+def pid() -> int:
+    return os.getpid()
+
+
+@app.task(process=True, retry=ONCE)
+def key() -> str:
+    return step_key()
+
+
+@app.task(process=True, retry=ONCE, memory_mb=300)
+def misbehave(how: str) -> bytes:
+    match how:
+        case "segfault":
+            ctypes.string_at(0)
+        case "exit":
+            sys.exit(3)
+        case "_exit":
+            os._exit(4)
+        case "memory":
+            return bytes(bytearray(400 << 20)[:1])
+        case "declared":
+            raise TooBigError(7)
+        case "handle":
+            stock.sync.get("tea")
+        case "large":
+            return bytes(17 << 20)
+        case "type":
+            return 1
+    return how.encode()
+
+
+def linger(file: str) -> None:
+    """Ignore SIGTERM, start a child, and write both ids to a file."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    child = subprocess.Popen(["sleep", "100"])
+    Path(f"{file}.new").write_text(f"{os.getpid()} {child.pid}")
+    Path(f"{file}.new").rename(file)
+    time.sleep(100)
+
+
+forever = app.task(name="forever", process=True, retry=ONCE)(linger)
+limited = app.task(name="limited", process=True, retry=ONCE, timeout_s=2)(linger)

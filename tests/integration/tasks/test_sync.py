@@ -1,0 +1,158 @@
+"""Synchronous code can do what asynchronous code can."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import textwrap
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coterie import Actor, App, Transaction, as_tenant, deadline, wait_for
+from coterie.errors import NotRunning
+from coterie.testing import cluster_fixture
+
+app = App("shop")
+stock, own = app.map("stock", int), app.map("own", int, per_tenant=True)
+by_count = stock.index("count", lambda count: count)
+sold, approved = app.topic("sold", str), app.signal("approved", bool)
+cluster = cluster_fixture(app, nodes=2)
+
+
+@app.task
+def add(a: int, b: int) -> int:
+    return a + b
+
+
+@app.workflow
+async def order() -> bool:
+    return await wait_for(approved)
+
+
+@app.transactional
+async def sell(txn: Transaction, item: str) -> None:
+    txn.put(stock, item, await txn.get(stock, item, 0) - 1)
+
+
+@sold.subscribe(group="stock")
+def count(item: str) -> None:
+    sell.sync(item)
+
+
+@app.service
+class Till:
+    async def total(self, cents: int) -> int:
+        return cents
+
+    def plain(self, cents: int) -> int:
+        return cents
+
+    async def lines(self) -> AsyncIterator[int]:
+        for line in range(3):
+            yield line
+
+
+@dataclass
+class Visits:
+    count: int = 0
+
+
+@app.actor
+class Door(Actor[Visits]):
+    async def enter(self) -> int:
+        self.state.count += 1
+        return self.state.count
+
+
+till, door = app.client(Till), app.client(Door)
+
+
+def test_runs(cluster: Any) -> None:
+    assert add.sync(1, 2) == add.sync.start(1, 2).result() == add.sync.options(id="x").run(1, 2) == 3
+    assert add.options(id="x").sync.start(1, 2).sync.status().status == "done"
+    assert [run.result() for run in add.sync.start_many([(1, 1), (2, 2)], id=lambda a, _: str(a))] == [2, 4]
+    run = order.sync.start()
+    cluster.run_until_idle()
+    run.signal(approved, True)
+    assert run.result() is True
+
+
+def test_maps_and_topics(cluster: Any) -> None:
+    stock.sync.put_many({"tea": 2, "rum": 5})
+    sold.sync.publish("tea")
+    cluster.run_until_idle()
+    assert {item.key: stock.sync.get(item.key) for item in stock.sync.scan()} == {"rum": 5, "tea": 1}
+    assert [item.key for item in by_count.sync.find(5)] == ["rum"]
+    assert next(sold.sync.read(start="earliest")).value == "tea"
+
+
+def test_clients(cluster: Any) -> None:
+    assert till.sync.total(1) == app.sync(till.total)(1) == till.plain(1) == till.sync.plain(1) == 1
+    assert list(till.sync.lines()) == [0, 1, 2]
+    assert door.for_key("a").sync.enter() + door.sync.for_key("a").enter() == 3
+
+
+def test_a_lock_excludes_other_threads(cluster: Any) -> None:
+    lock = app.lock("tea").sync
+
+    def add_one(_: int) -> None:
+        with lock as lease:
+            stock.sync.put("tea", stock.sync.get("tea", 0) + 1, fence=lease)
+
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(add_one, range(40)))
+    with pytest.raises(KeyError), lock:
+        raise KeyError
+    with app.sync.lock("tea", wait_s=0):
+        assert stock.sync.get("tea") == 40
+
+
+def test_tenants_and_deadlines(cluster: Any) -> None:
+    with app.sync:
+        with as_tenant("one"), deadline(5):
+            own.sync.put("tea", 1)
+        with as_tenant("two"):
+            assert own.sync.get("tea") is None
+
+
+def test_the_configured_engine_is_out_of_reach(cluster: Any) -> None:
+    async def connect() -> None:
+        async with app.connect():
+            pass
+
+    with pytest.raises(NotRunning, match="a test has a cluster"), ThreadPoolExecutor(1) as thread:
+        thread.submit(asyncio.run, connect()).result()
+
+
+async def test_the_same_fixture_serves_async_tests(cluster: Any) -> None:
+    assert await add(1, 2) == await asyncio.to_thread(add.sync, 1, 2) == 3
+    with ThreadPoolExecutor(1) as stranger:
+        assert await asyncio.wrap_future(stranger.submit(add.sync, 1, 2)) == 3
+
+
+def test_it_connects_at_first_use_also_after_a_fork(tmp_path: Path) -> None:
+    program = """
+        import os
+        from coterie import App
+
+        app = App("forks")
+        counts = app.map("counts", int)
+
+        def add():
+            return counts.sync.update("n", lambda n: n + 1, default=0)
+
+        add()
+        children = [os.fork() or os._exit(0 if [add() for _ in range(20)] else 1) for _ in range(3)]
+        add()
+        assert [os.waitpid(child, 0)[1] for child in children] == [0, 0, 0]
+        print(add())
+    """
+    command = [sys.executable, "-W", "error", "-c", textwrap.dedent(program)]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert (done.stdout, done.stderr) == ("63\n", "")
