@@ -26,6 +26,7 @@ from ..kernel.partitions.groups import Ownership
 from ..kernel.telemetry.logs import unexpected
 from ..ports.background import Background
 from ..ports.store import Commit
+from ..ports.threads import STARTED, Started
 from .checkpoints import PARENT_POLL_S, Checkpoint, EventExecution, done_step, owed_keys
 from .delegation import AssistantDied, delegate
 from .events import journal_of
@@ -284,14 +285,12 @@ class _Dispatcher:
     async def _attempt(self, worker: _Worker) -> BaseException | None:
         """Let a worker call the handler, and return the handler's error if there is one."""
         try:
-            if self._subscription.batches or worker.address:
-                await self._handle_once(worker)
-            else:
-                await self._handle_each(worker)
+            await self._handle(worker)
         except asyncio.CancelledError as cancelled:
             if self.finishing or worker.lane is None:
                 raise
-            self._workers[worker].uncancel()
+            while self._workers[worker].uncancel():  # It may have taken several timeouts to end.
+                pass
             failure = worker.interrupted or RuntimeError("the handler has raised CancelledError")
             failure.__cause__ = cancelled  # Its traceback shows where the handler was.
             return failure
@@ -300,6 +299,18 @@ class _Dispatcher:
         except BaseException as error:  # noqa: BLE001 - the program's own code runs here
             return error
         return None
+
+    async def _handle(self, worker: _Worker) -> None:
+        STARTED.set(threads := Started())  # A first attempt has no `Execution` yet that would do this.
+        try:
+            if self._subscription.batches or worker.address:
+                await self._handle_once(worker)
+            else:
+                await self._handle_each(worker)
+        except (Exception, asyncio.CancelledError) as error:
+            if threads.are_running and worker.scope is not None:
+                await worker.scope.open(new=True).outlast(threads, error)
+            raise
 
     async def _handle_each(self, worker: _Worker) -> None:
         """Handle one event after the other on this node. This is the hot path."""

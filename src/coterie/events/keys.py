@@ -34,6 +34,7 @@ class Keys(GroupKeys):
     def __init__(self, app: str) -> None:
         super().__init__(app, "topic")
         self.all: str = f"{app}/topic/"
+        self.outboxes: str = f"{self.all}out/"
         self.cursors: str = f"{self.all}cursor/"
         self.journals: str = f"{self.all}done/"
         self.ids: str = f"{self.all}id/"
@@ -56,7 +57,7 @@ class Keys(GroupKeys):
 
     def outbox(self, topic: str, partition: int) -> str:
         """Return what the keys of events on their way to the Log begin with."""
-        return f"{self.all}out/{topic}/{partition:04}/"
+        return f"{self.outboxes}{topic}/{partition:04}/"
 
     def later(self, topic: str, partition: int) -> str:
         """Return what the keys of events for later begin with."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
+from ..events.keys import Keys
 from ..events.topic import Subscription
 from ..kernel import Runtime
 from ..kernel.timers import Timers
@@ -28,6 +29,8 @@ async def work_left(runtime: Runtime) -> AsyncIterator[str]:
             found += (await store.scan(prefix, limit=1)).entries
         for entry in found:
             yield f"the run {path_in_index(entry.key)}"
+    if (await store.scan(Keys(runtime.app.name).outboxes, limit=1)).entries:
+        yield "events on their way to the log"
     for subscription in runtime.app.declared(Subscription).values():
         if await subscription.lag():
             yield f"the events of {subscription.name}"

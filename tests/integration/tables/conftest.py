@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 from uuid import uuid4
 
 import pytest
+import pytest_asyncio
 import sqlalchemy as sa
 
-from coterie.kernel.synchronous.presence import own_loop
 from coterie.testing import lab
 
 POSTGRES = pytest.mark.servers("postgres")
@@ -20,9 +20,9 @@ DRIVERS = [
 ]
 
 
-@pytest.fixture(scope="module")
-def postgresql() -> Iterator[sa.URL]:
-    with own_loop(lab.start("postgres")) as (server, _):
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def postgresql() -> AsyncIterator[sa.URL]:
+    async with lab.start("postgres") as server:
         yield sa.make_url(server.url).set(drivername="postgresql+psycopg", query={})
 
 

@@ -65,7 +65,7 @@ async def test_a_task_can_be_started_awaited_used_as_a_step_and_run_here() -> No
         assert await double(1, name="x") == 2
         assert await (await double.start(2, id="two")).result() == 4
         assert await both(3) == -12
-        assert await double.local(4) == double.function(4) == 8
+        assert await double.local(4) == await asyncio.to_thread(double.function, 4) == 8
         assert len(await double.find()) == 3
         assert await negate.find() == []
 

@@ -177,13 +177,13 @@ class Execution:
                 if self._stopped is None and is_final(error):
                     await self.end(error)
             if threads.are_running:
-                await self._outlast(threads, error)
+                await self.outlast(threads, error)
             raise
         STARTED.set(outer)
         await self.end()
         return result
 
-    async def _outlast(self, threads: Started, error: BaseException) -> None:
+    async def outlast(self, threads: Started, error: BaseException) -> None:
         """Wait for the threads of code that has failed. Neither a retry nor an undo may run beside them."""
         self.cause_of(error)
         await threads.outlast(math.inf if is_cancelled() else _THREADS_S)

@@ -12,7 +12,7 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, NoReturn
 
@@ -43,6 +43,7 @@ _FIRST_POLL_S, _POLL_S = 0.01, 0.25
 """It looks again soon after any news, since senders leave out notifications that would follow closely."""
 _RETRY_S = 10
 _CLEAN_S = 3600.0
+_CLOSE_S = 2.0
 _LISTEN_S = 300.0
 """After this time it listens on a new connection: nothing tells it if the old one has been cut off."""
 
@@ -167,7 +168,12 @@ class Relay:
     async def _listening(self, is_lost: asyncio.Event) -> AsyncGenerator[None, None]:
         """Set `_news` at each notification. Each driver of PostgreSQL has a way of its own to get them."""
         loop, call = asyncio.get_running_loop(), self._tables.call
-        driver, close = await call(partial(self._tables.connector.listener, f"LISTEN {CHANNEL}"))
+        opening = loop.create_task(call(partial(self._tables.connector.listener, f"LISTEN {CHANNEL}")))
+
+        async def close() -> None:
+            with suppress(Exception):
+                async with asyncio.timeout(_CLOSE_S):  # Even after a cancellation, it may yet be opened.
+                    await call((await opening)[1])
 
         def read() -> None:
             try:
@@ -184,7 +190,8 @@ class Relay:
             self._news.set()
 
         async with AsyncExitStack() as stack:
-            stack.push_async_callback(call, close)
+            stack.push_async_callback(close)
+            driver, _ = await asyncio.shield(opening)
             if hasattr(driver, "add_listener"):  # asyncpg
                 await driver.add_listener(CHANNEL, lambda *_: self._news.set())
                 driver.add_termination_listener(lambda _: is_lost.set())

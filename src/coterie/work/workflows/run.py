@@ -386,7 +386,7 @@ class Run(OwnedRun, Player):
             raise Stuck(f"{failure.message}. Resume that run, and then this one") from None
         if undoes:
             raise Stuck(f"the step {call.name!r} could not be undone: {_text(failure)}") from failure
-        cause = self._cause(call, failure, unsure=unsure and not isinstance(call.function, RecordedElsewhere))
+        cause = self._cause(call, failure, unsure=unsure)
         if await self._settled_elsewhere(call, cause):
             return None
         return await self._fail(call, cause, verdict.tries.failures, began)
@@ -477,9 +477,10 @@ class Run(OwnedRun, Player):
 
     def _cause(self, call: StepCall, failure: BaseException, *, unsure: bool) -> Cause:
         """Return a step's final error as it is recorded; raise `Stuck` if a pivot forbids going back."""
+        is_atomic = call.is_transaction or isinstance(call.function, RecordedElsewhere)
         # A handle's error only speaks for that operation, and not for what the function has done before.
-        after_effect = came_through_a_handle(failure) and not call.is_transaction
-        unsure = (unsure and not call.is_transaction) or (after_effect and not self.is_declared(failure))
+        after_effect = came_through_a_handle(failure) and not is_atomic
+        unsure = (unsure and not is_atomic) or (after_effect and not self.is_declared(failure))
         pivot_did_nothing = call.pivot and not self.past_pivot and not unsure
         if self.head.pivot and not pivot_did_nothing and not self.is_declared(failure):
             raise Stuck(
