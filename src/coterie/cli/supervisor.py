@@ -92,7 +92,8 @@ class Supervisor:
     """Keeps `children` running until `stop`.
 
     One that has not ended when its `drain_s` and another `grace_s` are over is killed: it may be stopped, or
-    its event loop blocked, and would never end.
+    its event loop blocked, and would never end. A supervisor that `reloads` keeps running when all have been
+    given up, since the next `reload` may mend them.
     """
 
     def __init__(
@@ -104,6 +105,7 @@ class Supervisor:
         note: Note,
         drain_s: float = 30.0,
         grace_s: float = 20.0,
+        reloads: bool = False,
     ) -> None:
         self._children = children
         self._drain_s = drain_s
@@ -112,19 +114,29 @@ class Supervisor:
         self._restart = restart
         self._show = self._until_they_leave(show)
         self._note = self._until_they_leave(note)
+        self._reloads = reloads
         self._stopping = asyncio.Event()
+        """Set while the nodes are ending: for good if somebody has asked for that, else for a reload."""
+        self._overdue: asyncio.TimerHandle | None = None
+
+    def reload(self) -> None:
+        """Tell every node to drain, and start them all again once the last one has ended."""
+        if not self._stopping.is_set():
+            self._overdue = self._drain(self._drain_s)
 
     def stop(self) -> None:
         """Tell every node to drain; said again, to hurry; said a third time, kill them."""
-        self._stopping.set()
         self._asked += 1
         if self._asked > _HURRY:
             self._kill()
-            return
+        else:
+            self._drain(self._drain_s if self._asked < _HURRY else 0.0)
+
+    def _drain(self, drain_s: float) -> asyncio.TimerHandle:
+        self._stopping.set()
         for child in self._children:
             child.send(signal.SIGTERM)
-        wait_s = self._grace_s + (self._drain_s if self._asked < _HURRY else 0.0)
-        asyncio.get_running_loop().call_later(wait_s, self._kill)
+        return asyncio.get_running_loop().call_later(drain_s + self._grace_s, self._kill)
 
     def _kill(self) -> None:
         for child in self._children:
@@ -132,13 +144,25 @@ class Supervisor:
 
     async def run(self) -> list[Child]:
         """Run until all have ended, and return those that were given up."""
+        await self._keep_all()
+        while self._reloads:
+            await self._stopping.wait()
+            if self._asked or self._overdue is None:
+                break
+            self._overdue.cancel()
+            self._stopping.clear()
+            for child in self._children:
+                child.restarts, child.was_ready = Restarts(), False
+            await self._keep_all()
+        return [child for child in self._children if child.state == "given up"]
+
+    async def _keep_all(self) -> None:
         tasks = [asyncio.create_task(self._keep(child)) for child in self._children]
         try:
             await asyncio.gather(*tasks)
         finally:
             await cancel_and_wait(tasks)
             self._kill()
-        return [child for child in self._children if child.state == "given up"]
 
     def _until_they_leave(self, tell: Callable[..., None]) -> Callable[..., None]:
         def told(*arguments: Any, **facts: Any) -> None:
@@ -146,7 +170,7 @@ class Supervisor:
                 tell(*arguments, **facts)
             except OSError:
                 # Nobody reads this any more, as after `up | head`: end like any other part of a pipe.
-                if not self._stopping.is_set():
+                if not self._asked:
                     self.stop()
 
         return told

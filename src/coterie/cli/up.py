@@ -28,6 +28,7 @@ from .faults import FaultInjector
 from .generator import Terminal
 from .options import as_json, load, node_options, note_exposed, run_async
 from .output import on_terminal
+from .sources import Sources
 from .supervisor import Child, Supervisor, node_arguments
 
 __all__ = ["command"]
@@ -48,6 +49,7 @@ def command(
     *,
     nodes: Annotated[int, Meta(ge=1, le=64)] = 3,
     restart: bool = True,
+    reload: bool = False,
     members: Literal[1, 3] | None = None,
     zones: str = "",
     chaos: bool = False,
@@ -65,6 +67,7 @@ def command(
     Options:
         --nodes: How many nodes.
         --restart: Start a node that died again.
+        --reload: Restart the nodes whenever a Python file of the program changes. For development.
         --members: How many members of an engine that is started here; by default 3 if they elect a leader,
             else 1.
         --zones A,B,C: Spread the nodes over these zones.
@@ -73,6 +76,7 @@ def command(
 
     Examples:
         coterie up examples/shop.py --nodes 3                     # http://127.0.0.1:8000, :8001, :8002
+        coterie up shop.py --nodes 1 --reload                     # while you work on it
         coterie up shop:app --nodes 2 --http 127.0.0.1:0          # any free ports
         coterie up examples/shop.py --engine nats                 # starts three members of NATS as well
         coterie up examples/shop.py --engine postgres             # or another of: coterie lab list
@@ -80,7 +84,9 @@ def command(
         coterie up shop:app --json | jq -c 'select(.event == "ready")'
     """
     clusters = _clusters(options, members)
-    app, config, settings = load(target, {**options, **dict.fromkeys(clusters)})
+    sources = Sources(target) if reload else None
+    with nullcontext() if sources is None else sources.waiting_out_errors(terminal):
+        app, config, settings = load(target, {**options, **dict.fromkeys(clusters)})
     note_exposed(settings)
     if config.log_format == "text" and on_terminal() and not terminal.json:
         options["log_format"] = "color"  # The nodes write to pipes.
@@ -112,7 +118,7 @@ def command(
             for each in configs
         ]
 
-    up = Up(app, config, children, restart=restart, as_json=terminal.json, injector=injector)
+    up = Up(app, config, children, restart=restart, as_json=terminal.json, injector=injector, sources=sources)
     lost = run_async(up.run(clusters))
     if lost:
         raise Unavailable(
@@ -169,7 +175,9 @@ class Up:
         restart: bool,
         as_json: bool,
         injector: FaultInjector | None = None,
+        sources: Sources | None = None,
     ) -> None:
+        self._sources = sources
         self._injector = injector
         self._app = app
         self._config = config
@@ -193,6 +201,8 @@ class Up:
         if urls:
             named = (f"{OPTIONS[name].environment}={shlex.quote(url)}" for name, url in urls.items())
             title += f"\nfor other commands: export {' '.join(named)}"
+        if self._sources is not None:
+            title += f"\nthey restart when a Python file in {self._sources.folder} changes"
         board = Board(title, children, as_json=self._as_json)
         try:
             supervisor = Supervisor(
@@ -201,6 +211,7 @@ class Up:
                 show=board.show,
                 note=board.note,
                 drain_s=config.drain_s,
+                reloads=self._sources is not None,
             )
             loop = asyncio.get_running_loop()
             for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
@@ -227,7 +238,16 @@ class Up:
                 supervisor.stop()  # It cannot be started again, and without it there is nothing to do.
                 raise
 
+        async def keep_reloading(sources: Sources) -> None:
+            while True:
+                await asyncio.sleep(sources.pause_s)
+                if files := await asyncio.to_thread(sources.changed):
+                    tell("reloading", f"{files[0]} has changed: restarting", files=files)
+                    supervisor.reload()
+
         keeping = [asyncio.create_task(keep_engine(cluster)) for cluster in clusters]
+        if self._sources is not None:
+            keeping.append(asyncio.create_task(keep_reloading(self._sources)))
         try:
             return await supervisor.run()
         finally:

@@ -223,3 +223,51 @@ class Terminal:
         while self._read():
             pass
         return os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
+
+
+GREETER = """
+import words
+from coterie import App
+
+app = App("greeter")
+
+
+@app.service
+class Work:
+    async def greet(self) -> str:
+        return words.GREETING
+"""
+
+
+def test_with_reload_the_nodes_follow_the_source_and_errors_are_waited_out(
+    start: Start, tmp_path: Path
+) -> None:
+    def save(text: str) -> None:
+        (tmp_path / "new").write_text(text)
+        (tmp_path / "new").replace(tmp_path / "words.py")
+
+    (tmp_path / "greeter.py").write_text(GREETER)
+    save("GREETING = (")
+    up = start("up", "greeter.py", "--nodes", "2", "--http", "127.0.0.1:0", "--json", "--reload")
+    up.wait_event("waiting")
+    assert "SyntaxError" in up.events[0]["error"]["message"]
+    save("GREETING = 'hello'")
+    first = ready(up, 2).values()
+    assert [call(node, "greet").json() for node in first] == ["hello", "hello"]
+
+    (tmp_path / ".venv").mkdir()
+    (tmp_path / ".venv/foreign.py").touch()
+    save("GREETING = [")
+    assert up.wait_event("reloading")["files"] == [str(tmp_path / "words.py")]
+    for _ in first:
+        assert "words.py, line 1" in up.wait_event("given_up")["reason"]
+    assert not any(alive(node["pid"]) for node in first)
+
+    save("GREETING = 'howdy'")
+    assert [call(node, "greet").json() for node in ready(up, 2).values()] == ["howdy", "howdy"]
+    up.signal(signal.SIGINT)
+    assert up.wait() == 0
+
+
+def test_with_reload_a_wrong_command_still_ends_it(start: Start) -> None:
+    assert start("up", "missing.py", "--reload").wait() == 2

@@ -1,0 +1,67 @@
+"""The Python files of a program, which `coterie up --reload` watches."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from importlib.util import cache_from_source
+from pathlib import Path
+
+from ..errors import InvalidConfiguration
+from ..node.target import module_of
+from .generator import Terminal
+from .output import fail
+from .program import ProgramError
+
+__all__ = ["Sources"]
+
+_PAUSE_S = 0.3
+_FOREIGN = ("__pycache__", "node_modules", "site-packages")
+
+
+class Sources:
+    """The files in and below the folder from which TARGET is imported. It polls, which works everywhere."""
+
+    def __init__(self, target: str) -> None:
+        file = Path(target.partition(":")[0])
+        self.folder: str = module_of(file)[1] if file.is_file() else str(Path.cwd())
+        self.pause_s: float = _PAUSE_S
+        """How long to wait between two looks, so that a large folder takes at most a tenth of a core."""
+        self._seen = self._look()
+
+    def changed(self) -> list[str]:
+        """Return the files that were changed, added or removed since the last look."""
+        before, self._seen = self._seen, self._look()
+        files = sorted({file for file, *_ in before ^ self._seen})
+        for file in files:
+            with suppress(OSError):  # Python would miss a change in the same second that keeps the size.
+                Path(cache_from_source(file)).unlink()
+        return files
+
+    def _look(self) -> set[tuple[str, int, int]]:
+        began, found = time.thread_time(), set()
+        for folder, folders, names in os.walk(self.folder):
+            folders[:] = [name for name in folders if not name.startswith(".") and name not in _FOREIGN]
+            for file in (Path(folder, name) for name in names if name.endswith(".py") and name[0] != "."):
+                with suppress(OSError):  # An editor is replacing it.
+                    status = file.stat()
+                    found.add((str(file), status.st_mtime_ns, status.st_size))
+        self.pause_s = max(_PAUSE_S, 10 * (time.thread_time() - began))
+        return found
+
+    @contextmanager
+    def waiting_out_errors(self, terminal: Terminal) -> Iterator[None]:
+        """If the program cannot be loaded, show why, and run this command again once a file has changed."""
+        try:
+            yield
+        except (ProgramError, InvalidConfiguration) as error:
+            if not isinstance(error, ProgramError) and not hasattr(error, "__notes__"):
+                raise  # It names no line of the program, so the command or a setting is wrong.
+            fail(error, as_json=terminal.json)
+            terminal.report(f"waiting for a change in {self.folder}", event="waiting")
+            while not self.changed():
+                time.sleep(self.pause_s)
+            os.execv(sys.executable, sys.orig_argv)  # noqa: S606 - this process has imported the old files
