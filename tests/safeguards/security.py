@@ -20,6 +20,7 @@ from coterie.engines.tcp.tls import TlsStream
 from coterie.errors import CorruptData
 from coterie.gateway import authentication, login, tickets
 from coterie.gateway.oidc import Issuer
+from coterie.gateway.workflows import WorkflowServices
 from coterie.kernel import tenancy
 from coterie.kernel.results import EncryptedResults
 from coterie.ports.codec.encryption import MissingKey, key_id
@@ -294,6 +295,12 @@ def let_any_peer_answer_at_an_unknown_address(patch: pytest.MonkeyPatch) -> None
             original(credentials, kind, directory)
 
     _around(patch, NodeCredentials, "expect", expect)
+
+
+@safeguard("a workflow is closed to HTTP without a rule")
+def open_workflows(patch: pytest.MonkeyPatch) -> None:
+    """Only the handles check their rules, which let the app's code start a workflow for anybody."""
+    patch.setattr(WorkflowServices, "authorize", lambda *_: None)
 
 
 # Tenants

@@ -85,6 +85,10 @@ class Access:
         Without principals, whoever is let in may do everything.
         """
 
+    def admits(self, exchange: Exchange, action: Action, target: str) -> bool:
+        """Return whether the sender's roles are enough for `authorize`."""
+        return exchange.principal is None
+
     def may_browse(self, exchange: Exchange) -> bool:
         """Return whether the sender may learn which methods there are."""
         return exchange.principal is None

@@ -13,6 +13,7 @@ from contextlib import suppress
 
 import msgspec
 
+from ..calls.services import Dispatcher
 from ..calls.services.spec import MethodSpec
 from ..calls.services.versions import refer_to_other_versions
 from ..errors import InvalidConfiguration, NotFound, Overloaded, RemoteError, TooLarge, most_similar
@@ -48,6 +49,7 @@ from .request import (
 from .streams import send_stream
 from .topics import TICKETS, TopicStreams
 from .tracing import end_span, start_span
+from .workflows import WorkflowServices
 
 __all__ = ["Gateway", "create_asgi"]
 
@@ -66,7 +68,7 @@ def create_asgi(
 
     It does not start or stop the backend, which must be running when a request comes. Latencies are measured
     with `clock`, or else with the event loop's, which may be a thousand times coarser. The backend's
-    `runtime` is needed if the configuration has principals.
+    `runtime` is needed if the configuration has principals or workflows.
     """
     return Gateway(backend, config or GatewayConfig(), clock, runtime, mounted=True)
 
@@ -90,16 +92,18 @@ class Gateway:
         self._tracer = None if runtime is None else runtime.operations.tracer
         self._sessions = None if runtime is None else runtime.sessions
         self._access = _access(config, runtime, mounted=mounted)
+        self._workflows = _workflows(config, runtime, self._access)
+        self._services = {**backend.services, **(self._workflows.specs if self._workflows else {})}
         self._methods: dict[str, MethodSpec] = {
             f"/{service.name}/{method.name}": method
-            for service in backend.services.values()
+            for service in self._services.values()
             for method in service.methods.values()
         }
         self.console_off: str = _why_no_console(config, runtime, mounted=mounted)
         """Why the console is not served; empty if it is."""
         self._runtime = runtime
         self._console: Console | None = None
-        self._pages = Pages(backend, config, self._access, self.collect)
+        self._pages = Pages(backend, self._services, config, self._access, self.collect)
         self.topics: TopicStreams = TopicStreams(backend, config, self._access, self._sessions)
         self._running: set[RequestGuard] = set()
         self._polls = (-math.inf, -math.inf)
@@ -129,6 +133,12 @@ class Gateway:
     def polled(self) -> bool:
         """Whether something keeps asking `/readyz`, unlike a script that only waits for the start."""
         return self._monotonic() - self._polls[0] < 2 * _MAX_POLL_S
+
+    def end_streams(self) -> None:
+        """Tell the clients that follow topics or runs to reconnect: this node is shutting down."""
+        self.topics.end()
+        if self._workflows is not None:
+            self._workflows.dispatcher.cutoff.end()
 
     def cancel_all(self) -> None:
         """Cancel the requests that are being answered; their clients get a 502."""
@@ -210,17 +220,25 @@ class Gateway:
         if method is None:
             await self._page(exchange)
             return
-        await self._authorize(exchange, "call", method.target)
+        callee = await self._callee(exchange, method)
         if exchange.method != "POST":
             await exchange.answer_other_method(b"POST, OPTIONS")
             return
         start_span(self._tracer, exchange, mounted=self._mounted)
         if (quota := self._access.quota(exchange)) is None:
-            await self._call(exchange, method, guard, receive)
+            await self._call(exchange, callee, method, guard, receive)
             return
         async with quota:  # Before the body: a tenant that withholds its bodies would take all places.
             exchange.metadata = msgspec.structs.replace(exchange.metadata or Metadata(), counted=True)
-            await self._call(exchange, method, guard, receive)
+            await self._call(exchange, callee, method, guard, receive)
+
+    async def _callee(self, exchange: Exchange, method: MethodSpec) -> Backend | Dispatcher:
+        """Raise unless the sender may call a method; return what answers it."""
+        if self._workflows is not None and method.service in self._workflows.specs:
+            self._workflows.authorize(exchange, method)
+            return self._workflows.dispatcher
+        await self._authorize(exchange, "call", method.target)
+        return self._backend
 
     async def _authorize(self, exchange: Exchange, action: Action, target: str) -> None:
         try:
@@ -231,7 +249,12 @@ class Gateway:
             raise
 
     async def _call(
-        self, exchange: Exchange, method: MethodSpec, guard: RequestGuard, receive: Receive
+        self,
+        exchange: Exchange,
+        callee: Backend | Dispatcher,
+        method: MethodSpec,
+        guard: RequestGuard,
+        receive: Receive,
     ) -> None:
         headers = exchange.headers
         timeout_s, call_metadata = timeout(headers, method, self._config), exchange.metadata
@@ -247,12 +270,10 @@ class Gateway:
         guard.called(timeout_s, watch_now=method.streaming)
         if method.streaming:
             self._access.watch_revocation(exchange, guard)
-            items = self._backend.stream(
-                method, given, timeout_s=timeout_s, metadata=call_metadata, session=session
-            )
+            items = callee.stream(method, given, timeout_s=timeout_s, metadata=call_metadata, session=session)
             await send_stream(exchange, method, items)
             return
-        result = await self._backend.invoke(
+        result = await callee.invoke(
             method, given, timeout_s=timeout_s, metadata=call_metadata, session=session
         )
         guard.answered()
@@ -296,7 +317,9 @@ class Gateway:
         path = path[:200]  # Looking for similar names is slow on long texts.
         service, _, method = path.strip("/").partition("/")
         spec = self._backend.services.get(service)
-        if spec is not None:
+        if service == "workflows" and method.partition("/")[0] not in self._config.workflows:
+            hint = "name the workflow or task in coterie.toml: [gateway.workflows] NAME = []"
+        elif spec is not None:
             known = [f"/{service}/{name}" for name in spec.methods]
             near = most_similar(method.strip("/"), spec.methods)
             hint = f"did you mean /{service}/{near}?" if near else f"there are: {', '.join(known[:20])}"
@@ -363,6 +386,14 @@ def _access(config: GatewayConfig, runtime: Runtime | None, *, mounted: bool) ->
     if runtime is None:
         raise InvalidConfiguration("oidc, api_keys, login and client_ca need the runtime of a node")
     return AuthenticatingAccess(config, runtime)
+
+
+def _workflows(config: GatewayConfig, runtime: Runtime | None, access: Access) -> WorkflowServices | None:
+    if not config.workflows:
+        return None
+    if runtime is None:
+        raise InvalidConfiguration("[gateway.workflows] needs the runtime of a node")
+    return WorkflowServices(runtime, config.workflows, access)
 
 
 def _why_no_console(config: GatewayConfig, runtime: Runtime | None, *, mounted: bool) -> str:

@@ -123,6 +123,10 @@ class AuthenticatingAccess(Access):
                 raise HttpError(303, "this needs a login", headers=[login]) from None
             raise unauthorized("this needs a token", b"Bearer") from None
 
+    def admits(self, exchange: Exchange, action: Action, target: str) -> bool:
+        who = exchange.principal
+        return who is None or self._block.permissions.admits(who, action, target)
+
     def may_browse(self, exchange: Exchange) -> bool:
         who = exchange.principal
         return who is None or self._block.permissions.holds(who, "coterie:pages")

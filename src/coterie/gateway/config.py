@@ -90,6 +90,8 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The PEM file with its key, unless `certificate` holds that too."""
     client_ca: str = ""
     """The PEM file with the authorities whose client certificates are accepted."""
+    workflows: dict[str, tuple[str, ...]] = {}
+    """The workflows and tasks at `/workflows/NAME`, each with the signals, updates and queries to serve."""
     topics: tuple[str, ...] = ()
     """The topics that clients may follow at `/topics/NAME`."""
     topic_origins: tuple[str, ...] = ()

@@ -6,6 +6,7 @@ policy allows its own style and script, by their hashes, and calls of its own or
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
@@ -64,7 +65,7 @@ document.addEventListener("submit", async (event) => {
 TEMPLATE = Template(_STYLE, _SCRIPT)
 
 
-def json_index(backend: Backend, root: str) -> dict[str, Any]:
+def json_index(backend: Backend, services: Mapping[str, ServiceSpec], root: str) -> dict[str, Any]:
     """Return what there is, with the paths below `root` at which it is found."""
     return {
         "app": backend.app_name,
@@ -79,7 +80,7 @@ def json_index(backend: Backend, root: str) -> dict[str, Any]:
                 }
                 for method in service.methods.values()
             }
-            for service in backend.services.values()
+            for service in services.values()
         },
         "links": {name: f"{root}/{name}" for name in _LINKS},
     }
@@ -88,15 +89,17 @@ def json_index(backend: Backend, root: str) -> dict[str, Any]:
 _LINKS = ("openapi.json", "asyncapi.json", "healthz", "readyz", "metrics")
 
 
-def html_index(backend: Backend, config: GatewayConfig, root: str) -> bytes:
+def html_index(
+    backend: Backend, services: Mapping[str, ServiceSpec], config: GatewayConfig, root: str
+) -> bytes:
     """Return the page, in UTF-8."""
-    document = openapi(backend, config, root)
+    document = openapi(backend, services, config, root)
     return TEMPLATE.render(
         backend.app_name,
         element("h1", backend.app_name),
         element("p", f"node {backend.name}", class_="soft"),
         element("nav", [element("a", name, href=f"{root}/{name}") for name in ("console", *_LINKS)]),
-        [_service(service, document, root) for service in backend.services.values()],
+        [_service(service, document, root) for service in services.values()],
     ).encode()
 
 

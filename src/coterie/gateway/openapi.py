@@ -10,7 +10,7 @@ import msgspec
 
 from ..calls.resilience.keys import MAX_KEY
 from ..calls.services.outcomes import COME_BACK
-from ..calls.services.spec import MethodSpec, ParameterSpec
+from ..calls.services.spec import MethodSpec, ParameterSpec, ServiceSpec
 from ..errors import CoterieError
 from ..ports.codec import encode_hook
 from ..ports.codec.schemas import REF, Schema, Schemas
@@ -34,9 +34,11 @@ _STATUSES: dict[int, str] = {
 }
 
 
-def openapi(backend: Backend, config: GatewayConfig, root: str) -> dict[str, Any]:
+def openapi(
+    backend: Backend, services: Mapping[str, ServiceSpec], config: GatewayConfig, root: str
+) -> dict[str, Any]:
     """Return the document as plain JSON values; `root` is the path under which the gateway is mounted."""
-    methods = [method for service in backend.services.values() for method in service.methods.values()]
+    methods = [method for service in services.values() for method in service.methods.values()]
     schemas = _MethodSchemas(methods)
     responses = _error_responses(backend.errors, secured=config.secured)
     document: dict[str, Any] = {
@@ -49,7 +51,7 @@ def openapi(backend: Backend, config: GatewayConfig, root: str) -> dict[str, Any
         "servers": [{"url": root or "/"}],
         "tags": [
             {"name": service.name, "description": service.doc} if service.doc else {"name": service.name}
-            for service in backend.services.values()
+            for service in services.values()
         ],
         "paths": {
             f"/{method.service}/{method.name}": {"post": _operation(method, schemas, responses)}
@@ -76,7 +78,7 @@ def _as_json(value: Any) -> Any:
 def _operation(method: MethodSpec, schemas: _MethodSchemas, responses: Mapping[str, Any]) -> dict[str, Any]:
     summary, _, description = method.doc.partition("\n")
     operation: dict[str, Any] = {
-        "operationId": method.target,
+        "operationId": method.target.replace("/", "."),
         "tags": [method.service],
         "summary": summary.rstrip(".") or method.name,
         "parameters": [{"$ref": f"#/components/parameters/{name}"} for name in ("Timeout", "IdempotencyKey")],

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 import msgspec
 
+from ..calls.services import ServiceSpec
 from ..kernel.telemetry import Family, render
 from .access import Access
 from .asyncapi import asyncapi
@@ -33,9 +34,15 @@ class Pages:
     """The pages by their path."""
 
     def __init__(
-        self, backend: Backend, config: GatewayConfig, access: Access, collect: Callable[[], Iterable[Family]]
+        self,
+        backend: Backend,
+        services: Mapping[str, ServiceSpec],
+        config: GatewayConfig,
+        access: Access,
+        collect: Callable[[], Iterable[Family]],
     ) -> None:
         self._backend = backend
+        self._services = services
         self._config = config
         self._access = access
         self._collect = collect
@@ -64,9 +71,11 @@ class Pages:
         if b"text/html" in exchange.headers.get(b"accept", b""):
             exchange.extra.append((b"content-security-policy", TEMPLATE.content_policy.encode()))
             return Page(
-                200, b"text/html; charset=utf-8", html_index(self._backend, self._config, exchange.root)
+                200,
+                b"text/html; charset=utf-8",
+                html_index(self._backend, self._services, self._config, exchange.root),
             )
-        return _json(json_index(self._backend, exchange.root))
+        return _json(json_index(self._backend, self._services, exchange.root))
 
     def _openapi(self, exchange: Exchange) -> Page:
         root = exchange.root
@@ -74,7 +83,9 @@ class Pages:
             # An app is mounted under few root paths, so a small cache is enough.
             if len(self._documents) >= _MAX_ROOTS:
                 self._documents.clear()
-            self._documents[root] = msgspec.json.encode(openapi(self._backend, self._config, root))
+            self._documents[root] = msgspec.json.encode(
+                openapi(self._backend, self._services, self._config, root)
+            )
         return Page(200, b"application/json", self._documents[root])
 
     def _asyncapi(self, exchange: Exchange) -> Page:

@@ -97,7 +97,7 @@ class HttpServer:
 
     async def finish_requests(self, timeout_s: float) -> None:
         """Wait for the requests that are running now. The port stays open, so `/readyz` still answers."""
-        self.gateway.topics.end()
+        self.gateway.end_streams()
         if self._shared.tasks:
             await asyncio.wait(self._shared.tasks.copy(), timeout=timeout_s)
 
@@ -112,7 +112,7 @@ class HttpServer:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         self._shared.draining = True
-        self.gateway.topics.end()
+        self.gateway.end_streams()
         await self._accept_backlog()
         return_to_children(self._descriptor)
         self._server.close()

@@ -160,7 +160,7 @@ class MountedNode:
         async with self._starting:
             if self._gateway is not None and not self._ended:
                 self._ended = True
-                self._gateway.topics.end()
+                self._gateway.end_streams()
                 await self._node.drain()
                 await self._node.close()
 

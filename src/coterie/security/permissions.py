@@ -95,6 +95,11 @@ class Permissions:
         if self._held_by(who).isdisjoint(rule.who):
             self._deny(who, action, target, f"that needs {rule}")
 
+    def admits(self, who: Principal, action: Action, target: str) -> bool:
+        """Return whether `check` would pass, without recording a denial."""
+        rule = self.rules.get((action, target))
+        return rule is not None and not self._held_by(who).isdisjoint(rule.who)
+
     def authorize(
         self,
         action: Action,

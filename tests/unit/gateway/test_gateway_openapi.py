@@ -60,7 +60,7 @@ class Sample:
 
 
 def _document(root: str = "") -> dict[str, Any]:
-    document = openapi(Sample(), GatewayConfig(), root)  # type: ignore[arg-type] - it reads no more
+    document = openapi(Sample(), Sample().services, GatewayConfig(), root)  # type: ignore[arg-type] - it reads no more
     OpenAPIV31SpecValidator(document).validate()
     return document
 

@@ -457,12 +457,10 @@ class Runs:
             self._watches -= 1
 
     async def _watch_end(self, path: str) -> Head:
-        async with aclosing(self._changes(path)) as changes:
-            async for change in changes:
-                if change.value is not None and change.key == self.keys.head(path):
-                    head = read_head(change.value)
-                    if head.is_settled:
-                        return head
+        async with aclosing(self.heads(path)) as heads:
+            async for head in heads:
+                if head.is_settled:
+                    return head
         raise AssertionError("changes never end")
 
     async def _changes(self, path: str) -> AsyncGenerator[Change, None]:
@@ -506,6 +504,15 @@ class Runs:
                         yield answer
                 elif read_head(change.value).is_settled:
                     return
+
+    async def heads(self, path: str) -> AsyncGenerator[Head, None]:
+        """Yield the state of a run and each change, until it ends or is parked."""
+        async with aclosing(self._changes(path)) as changes:
+            async for change in changes:
+                if change.value is not None and change.key == self.keys.head(path):
+                    yield (head := read_head(change.value))
+                    if head.is_settled:
+                        return
 
     # Changes of state.
 
