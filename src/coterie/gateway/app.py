@@ -23,7 +23,7 @@ from ..kernel.telemetry import Counter, Family, Histogram, gauge
 from ..kernel.telemetry.logs import logged_as
 from ..ports import Clock
 from ..ports.bindings import Bindings
-from ..ports.context import Call, Metadata, trace_ids
+from ..ports.context import CURRENT, Call, Metadata, trace_ids
 from ..ports.usage import Usage
 from .access import OPEN_PATHS, Access
 from .authentication import AuthenticatingAccess
@@ -166,7 +166,7 @@ class Gateway:
         if scope["type"] == "lifespan":
             await _lifespan(receive, send)
             return
-        started = self._monotonic()
+        started, around = self._monotonic(), CURRENT.get(None)
         exchange = (Exchange if scope["type"] == "http" else WebSocketExchange)(scope, send)
         if exchange.websocket:
             await receive()  # websocket.connect
@@ -186,6 +186,8 @@ class Gateway:
         finally:
             if exchange.span is not None:
                 end_span(exchange.span, exchange.status)
+            if around is not None:  # Middleware, or a test's client, must not go on as the sender.
+                CURRENT.set(around)
         self._count(exchange, method, self._monotonic() - started)
 
     def _admit(self, guard: RequestGuard) -> None:

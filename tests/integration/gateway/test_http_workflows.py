@@ -178,6 +178,7 @@ async def test_a_start_can_be_repeated(cluster: Cluster) -> None:
     assert await bob.refused("checkout/start", arguments=TEA, id="a/7") == 422
     for wrong in ({"id": ""}, {"queue": "fast"}, {"arguments": {"order": {"sku": "tea", "free": True}}}):
         assert await ada.refused("checkout/start", "", **{"arguments": TEA, **wrong}) == 400
+    assert principal().kind == "node"  # The requests ran in this task, and have left no caller behind.
     await asyncio.sleep(1)
     assert len(await checkout.find()) == 3
 
