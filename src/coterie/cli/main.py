@@ -29,6 +29,7 @@ _NO_ROOM = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 """Errors of writing, which do not name the file."""
 
 _MODULES = {
+    "init": "init",
     "run": "run",
     "up": "up",
     "sim": "sim",
@@ -81,6 +82,7 @@ class _Root(Group):
 
 
 _EXAMPLES = """Examples:
+  coterie init
   coterie run examples/shop.py
   coterie up examples/shop.py --nodes 3
   coterie call examples/shop.py Shop.restock '{"sku": "tea", "quantity": 10}'

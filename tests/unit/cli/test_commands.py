@@ -199,7 +199,7 @@ def test_a_schedule_is_paused_resumed_and_filled_up_without_a_node(run: Run, tmp
 
 WRONG = [
     (("statsu", "APP"), "no such command 'statsu'. Did you mean 'status'?", "coterie --help"),
-    (("zzz",), "no such command 'zzz'. There are: run, up,", "coterie --help"),
+    (("zzz",), "no such command 'zzz'. There are: init, run, up,", "coterie --help"),
     (("run",), "TARGET is missing", "coterie run shop.py"),
     (("run", "APP", "--htp", "x"), "no such option '--htp'", "coterie run --help"),
     (("run", "APP", "--lease-s", "soon"), "must be a number, not 'soon'", "between 0.2 and 3600 seconds"),
