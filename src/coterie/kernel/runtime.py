@@ -71,6 +71,19 @@ class Runtime:
     `fail` shuts the node down when it must not continue.
     """
 
+    address: str = ""
+    """Where other nodes reach this one, once it listens."""
+    http_address: str = ""
+    """The base URL of its HTTP gateway, or empty."""
+    services: tuple[str, ...] = ()
+    """The names of the services that it answers."""
+    workflows: tuple[str, ...] = ()
+    """The names of the workflows that it runs, with their versions."""
+    subscriptions: tuple[str, ...] = ()
+    """The groups, with their topics, whose events it handles: `shipping/orders`."""
+    indexes: tuple[str, ...] = ()
+    """The secondary indexes that it declares."""
+
     def __init__(
         self,
         app: Declarations,
@@ -94,20 +107,8 @@ class Runtime:
         self.name: str = name or f"{socket.gethostname()[:59]}-{self.id[-4:].lower()}"
         self.lease_s: float = config.lease_s or ports.store.guarantees.lease_s
         """How long a silent node keeps what it holds. The engine's own default outlives a failover."""
-        self.address: str = ""
-        """Where other nodes reach this one, once it listens."""
-        self.http_address: str = ""
-        """The base URL of its HTTP gateway, or empty."""
-        self.services: tuple[str, ...] = ()
-        """The names of the services that it answers."""
-        self.workflows: tuple[str, ...] = ()
-        """The names of the workflows that it runs, with their versions."""
-        self.subscriptions: tuple[str, ...] = ()
-        """The groups, with their topics, whose events it handles: `shipping/orders`."""
         self.schemas: dict[str, int] = {}
         """A fingerprint of the type of each topic."""
-        self.indexes: tuple[str, ...] = ()
-        """The secondary indexes that it declares."""
         self.fail = fail
         self.threads: ProgramThreads = ProgramThreads(config.threads)
         """What runs the program's plain functions."""

@@ -41,8 +41,6 @@ def blocks_of(app: Declarations | None) -> Iterator[type[Block]]:
     def uses(feature: str) -> bool:
         return app is None or feature in app.features
 
-    if uses("lifespans"):  # It closes last.
-        yield LifespanBlock
     if uses("sessions"):
         yield SessionBlock
     yield from (MembershipBlock, DetectionBlock)
@@ -66,6 +64,8 @@ def blocks_of_process(
     yield from _credentials(app, config, ports)
     if config.tracing == "on":
         yield TracingBlock
+    if node and "lifespans" in app.features:  # It opens before the app's work, and closes after it.
+        yield LifespanBlock
     if config.edge:  # An edge is the only member of a cluster of its own.
         yield from (MembershipBlock, DetectionBlock, EdgeBlock, ServiceBlock)
     else:

@@ -20,6 +20,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 from weakref import WeakSet
 
+from ..errors import Outcome, Overloaded
 from .background import backoff_s
 from .context import CURRENT
 
@@ -34,6 +35,7 @@ _log = logging.getLogger("coterie.threads")
 
 _IDLE_S = 60.0
 _OWN_THREADS = 32
+_MAX_WAITING = 100_000
 _OVERDUE_S = 5.0
 """After this time, a thread that its attempt has to wait for is worth a warning."""
 
@@ -53,6 +55,12 @@ class Threads(Executor):
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()
         with self._lock:
+            if len(self._waiting) >= _MAX_WAITING:
+                self._waiting = deque(job for job in self._waiting if not job[0].cancelled())
+                if len(self._waiting) > _MAX_WAITING // 2:
+                    raise Overloaded(
+                        f"too many calls wait for {self.size} threads", outcome=Outcome.NOT_APPLIED
+                    )
             self._waiting.append((future, partial(fn, *args, **kwargs)))
             self._dispatch()
         return future
@@ -136,13 +144,15 @@ class ProgramThreads(Threads):
     @contextmanager
     def lending(self) -> Generator[None, None, None]:
         """If a thread waits for the running task, let another take its place: the task may need that one."""
-        if lent := int(asyncio.current_task() in self.serving):
-            self.resize(lent)
-            self.on_room()
+        if not self.serving or asyncio.current_task() not in self.serving:
+            yield
+            return
+        self.resize(1)
+        self.on_room()
         try:
             yield
         finally:
-            self.resize(-lent)
+            self.resize(-1)
 
 
 class Started:

@@ -273,6 +273,20 @@ async def test_a_node_takes_only_what_it_has_room_for() -> None:
         assert [await run.result() for run in runs] == sorted(began) == list(range(100))
 
 
+async def test_tasks_that_pause_between_attempts_leave_their_threads_to_others() -> None:
+    app, attempts = App("jobs"), Counter[int]()
+
+    @app.task(retry=Retry(attempts=2, base_s=600, longest_s=600))
+    def mail(number: int) -> None:
+        attempts[number] += 1
+        raise OSError("the mail server is away")
+
+    async with Cluster(app, nodes=1):
+        for number in range(40):
+            await mail.start(number)
+        await until(lambda: len(attempts) == 40)
+
+
 async def test_tasks_that_wait_for_tasks_do_not_use_up_the_threads() -> None:
     app = App("jobs")
     everybody = threading.Barrier(32)

@@ -364,7 +364,7 @@ class Run(OwnedRun, Player):
             level = logging.INFO if 0 < verdict.tries.outages < _MANY_FAILURES else logging.WARNING
             text = "%s of %s failed and will be retried: %s"
             _log.log(level, text, call.name, self.path, _text(error), exc_info=unexpected(error))
-        await self.waits.pause(verdict.pause_s)
+        await self._workload.rest(self.head, self.waits.pause(verdict.pause_s))
         await self.check_owned()  # Or the retry could follow another node's undo.
 
     async def _give_up(

@@ -155,7 +155,7 @@ class Runner(Runs):
     def prepare(self) -> None:
         """Let others tell this node that there is work."""
         WAKE.answer(self.runtime, lambda wanted: self.wake() and self.workload.could_take(*wanted))
-        self.runtime.threads.on_room = self._due.set
+        self.workload.on_room = self._due.set
         self._membership.followers.append(lambda _event: self._orphaned.set())
         self._membership.followers.append(lambda _event: self._due.set())
 
@@ -237,30 +237,30 @@ class Runner(Runs):
         needs = [name for head in heads for name in self.workload.needs(head)]
         self._claiming.update(paths)
         self.workload.count(needs, 1)
+        version = None
         try:
             version = await committing
         finally:
             self._claiming.difference_update(paths)
-            self.workload.count(needs, -1)
+            if version is None:
+                self.workload.count(needs, -1)
         if version is None:
             return False
         for path, head in zip(paths, heads, strict=True):
             if (other := self.runs.get(path)) is not None:  # Two claims overlapped: the later one wins.
                 if other.claim.version > version:
+                    self.workload.count(self.workload.needs(head), -1)
                     continue
                 other.stop()
             workflow = self.workflows[head.workflow]
             run = self.runs[path] = Run(self, self.workload, workflow, head, version, adopted=adopted)
-            self.workload.count(taken := self.workload.needs(head), 1)
-            run.task.add_done_callback(partial(self._over, run, taken))
+            run.task.add_done_callback(partial(self._over, run, self.workload.needs(head)))
             if adopted:
                 self.events.add((head.workflow, "adopted"))
         return True
 
     def _over(self, run: Run, taken: Sequence[str], _task: object) -> None:
         run.over.set()
-        if any(self.workload.free(name) <= 0 for name in taken):
-            self._due.set()
         self.workload.count(taken, -1)
         if self.runs.get(run.path) is run:
             del self.runs[run.path]

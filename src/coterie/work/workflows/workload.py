@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sized
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sized
+from functools import partial
 
 from ...errors import InvalidConfiguration
 from ...kernel import Runtime
@@ -38,6 +40,11 @@ class Workload:
         self._queues = runtime.app.declared(Queue)
         self._used: Counter[str] = Counter()
         """By pool or queue."""
+        self._rested: dict[str, deque[asyncio.Future[None]]] = {THREADS: deque(), WORKERS: deque()}
+        """By pool: the tasks that wait for their next attempt. They come before any new run."""
+        self.on_room: Callable[[], None] = lambda: None
+        """Called when a pool or a queue that was full has room."""
+        self._threads.on_room = partial(self.count, (THREADS,), 0)
         if unknown := set(self._config.queue_names) - {DEFAULT, *self._queues}:
             raise InvalidConfiguration(
                 f"the setting `queues` names {min(unknown)!r}, and the app declares no such queue",
@@ -85,7 +92,30 @@ class Workload:
     def count(self, needs: Iterable[str], change: int) -> None:
         """Note that a run takes up what it `needs`, with 1, or no longer does, with -1."""
         for name in needs:
+            was_full = self.free(name) <= (not change)
             self._used[name] += change
+            while (rested := self._rested.get(name)) and self.free(name) > 0:
+                if not (turn := rested.popleft()).done():
+                    turn.set_result(None)
+                    self._used[name] += 1
+            if was_full and self.free(name) > 0:
+                self.on_room()
+
+    async def rest(self, head: Head, pause: Awaitable[None]) -> None:
+        """Let others have a task's place in its pool during a pause, and wait for a place afterwards."""
+        if not (pool := self.pools.get(head.workflow)) or head.cause is not None:
+            await pause
+            return
+        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.count((pool,), -1)
+        try:
+            await pause
+            self._rested[pool].append(turn)
+            self.count((pool,), 0)
+            await turn
+        finally:
+            if turn.cancel() or turn.cancelled():  # Its end gives a place back.
+                self._used[pool] += 1
 
     @property
     def is_crowded(self) -> bool:
