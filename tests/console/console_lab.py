@@ -69,8 +69,10 @@ class Shop:
 
 
 @contextmanager
-def running_shop(folder: Path, nodes: int, *options: str) -> Iterator[Shop]:
-    shutil.copy(Path(__file__).with_name("troubled_shop.py"), folder / "shop.py")
+def running_shop(
+    folder: Path, nodes: int, *options: str, program: str = "troubled_shop.py"
+) -> Iterator[Shop]:
+    shutil.copy(Path(__file__).with_name(program), folder / "shop.py")
     command = [
         sys.executable,
         "-m",

@@ -62,9 +62,22 @@ def shoot_demo() -> None:
             shoot(page, view, IMAGES / f"console-{view}.png")
 
 
+def shoot_tasks() -> None:
+    with (
+        TemporaryDirectory() as data,
+        running_shop(Path(data), 2, program="back_office.py") as office,
+        chromium() as browser,
+    ):
+        office.shell("python shop.py")
+        time.sleep(WARM_UP_S / 3)
+        page = browser.new_page(base_url=f"{office.url()}/console/", viewport={"width": 1280, "height": 720})
+        shoot(page, "overview", IMAGES / "console-tasks.png")
+
+
 def main() -> None:
     if not sys.argv[1:]:
         shoot_demo()
+        shoot_tasks()
     stop = threading.Event()
     with (
         TemporaryDirectory() as data,

@@ -258,6 +258,7 @@ def test_configuration_is_changed_and_rolled_back(page: Page, shop: Shop) -> Non
 def test_the_keyboard_alone_runs_a_job(page: Page, shop: Shop) -> None:
     page.goto("#overview")
     wait_loaded(page)
+    expect(page.locator("nav a")).to_have_count(len(VIEWS))  # This program has something for each.
     page.keyboard.press("9")
     expect(button(page, "Run now")).to_be_visible()
     page.keyboard.press("Control+k")
@@ -373,6 +374,34 @@ def test_a_trace_reaches_from_the_request_to_the_event_handler(page: Page, shop:
     )
     panel(page, "Trace").get_by_role("link", name="process orders").click()
     expect(panel(page, "process orders")).to_contain_text("shipping")
+
+
+def test_a_team_with_only_jobs_sees_its_queues_and_retries_what_has_failed(
+    page: Page, tmp_path: Path
+) -> None:
+    def runs(status: str) -> set[str]:
+        listed = json.loads(office.shell(f"coterie workflows shop.py --status {status} --json"))
+        return {each["run"] for each in listed["runs"]}
+
+    with running_shop(tmp_path, 1, program="back_office.py") as office:
+        office.shell("python shop.py")
+        page.goto(f"{office.url()}/console/")
+        expect(page.locator("nav a")).to_have_text(["Overview", "Workflows", "Traces", "Errors"])
+        expect(page.locator("h1")).to_have_text("4 runs have failed in the last hour.")
+        heavy = row(panel(page, "Queues"), "heavy")
+        expect(heavy.locator("td")).to_contain_text(["heavy", "3", "2 of 2"])
+        page.evaluate(AXE.read_text())
+        assert not page.evaluate("axe.run().then((result) => result.violations)")
+        failures = row(panel(page, "Failed in the last hour"), "send_invoice")
+        expect(failures).to_contain_text("ConnectionError: the mail server does not answer")
+        (tmp_path / "mended").touch()
+        act(failures, "Retry 3")
+        wait_until(lambda: "send_invoice/order-8" in runs("done"))
+        assert [path.partition("/")[0] for path in runs("failed")] == ["monthly_report"]
+        heavy.get_by_role("link", name="3").click()
+        expect(page.get_by_role("checkbox")).to_have_count(3)
+        act(row(page, 'path="uploads/prices-4.csv"'), "Cancel")
+        assert wait_until(lambda: runs("cancelled")) == {"import_file/prices-4"}
 
 
 def test_bad_links_are_explained(page: Page) -> None:

@@ -15,13 +15,16 @@ from ..gateway.admin import workflow_changes as changes
 from ..gateway.admin.values import Listed
 from ..gateway.admin.workflows import (
     Attributes,
+    RunCounts,
     RunDetail,
     RunList,
     RunSummary,
     RunValues,
     Statuses,
+    WithArguments,
     WorkflowName,
     list_runs,
+    run_counts,
     run_values,
     runs_of,
     show_run,
@@ -58,6 +61,8 @@ def list_workflow_runs(
     workflow: WorkflowName = "",
     attributes: Attributes = None,
     search: str = "",
+    queue: str = "",
+    with_arguments: WithArguments = False,
     limit: Listed = 100,
 ) -> None:
     """List runs: where they are, and what they wait for. By default all that have not ended.
@@ -66,10 +71,12 @@ def list_workflow_runs(
 
     Options:
         --search TEXT: Only runs whose name contains this.
+        --queue NAME: Only runs of this queue.
 
     Examples:
         coterie workflows shop:app
         coterie workflows shop:app --status parked --json
+        coterie workflows shop:app --status failed --arguments
         coterie workflows shop:app --with customer=ada --status done --status failed
         coterie workflows shop:app --workflow checkout@1   # what still needs the old version
     """
@@ -77,21 +84,42 @@ def list_workflow_runs(
         program.report(f"The app {program.app.name!r} declares no workflows.", runs=[])
         return
 
-    async def read(runtime: Runtime) -> tuple[RunList, bool]:
+    async def read(runtime: Runtime) -> tuple[RunList, RunCounts, bool]:
         found = await list_runs(
-            runtime, statuses=statuses, workflow=workflow, attributes=attributes, search=search, limit=limit
+            runtime,
+            statuses=statuses,
+            workflow=workflow,
+            attributes=attributes,
+            search=search,
+            queue=queue,
+            with_arguments=with_arguments,
+            limit=limit,
         )
-        return found, bool(runs_of(runtime).nodes)
+        return found, await run_counts(runtime), bool(runs_of(runtime).nodes)
 
-    found, has_nodes = program.run(read, empty=lambda found: not found[0].runs)
+    found, counted, has_nodes = program.run(read, empty=lambda found: not any(found[1].counts.values()))
     if program.json:
         print_json({"runs": found.runs})
         return
-    print_rows(map(_row, found.runs), "There are no such runs.")
+    empty = "There are no such runs." if statuses else "No such run is waiting, running or parked."
+    print_rows((_row(run, with_arguments=with_arguments) for run in found.runs), empty)
     if found.more:
         echo(f"There are more than {limit}: --limit shows them.")
+    for line in () if statuses else _ended(program.target, counted):
+        echo(line)
     for line in _what_to_do(program.target, found.runs, has_nodes=has_nodes):
         echo(line)
+
+
+def _ended(target: str, counted: RunCounts) -> Iterator[str]:
+    """Yield what a list leaves out by default: how many of the app's runs have ended, and how."""
+    ended = {
+        each: n for each in (Status.FAILED, Status.CANCELLED, Status.DONE) if (n := counted.counts[each])
+    }
+    if ended:
+        told = ", ".join(f"{n:,}{'+' * (n == counted.limit)} {each}" for each, n in ended.items())
+        yield f"Runs of the app that have ended: {told}. To list them:"
+        yield click.style(f"  coterie workflows {target} --status {next(iter(ended))}", fg="cyan")
 
 
 def _what_to_do(target: str, runs: list[RunSummary], *, has_nodes: bool) -> Iterator[str]:
@@ -107,8 +135,9 @@ def _what_to_do(target: str, runs: list[RunSummary], *, has_nodes: bool) -> Iter
         yield click.style(f"  coterie run {target}", fg="cyan")
 
 
-def _row(run: RunSummary) -> Row:
-    return pick(run, "run status node started") | {"due": None if run.signals else run.due, "note": run.note}
+def _row(run: RunSummary, *, with_arguments: bool) -> Row:
+    row = pick(run, "run status node started took_s attempts" + " arguments" * with_arguments)
+    return row | {"due": None if run.signals else run.due, "note": run.note}
 
 
 @command("workflows show")

@@ -109,6 +109,8 @@ class Console:
         body = await read_body(receive, exchange.headers, self._config.max_body_bytes)
         guard.called(self._config.max_timeout_s)
         arguments, reason = _decode(endpoint, body)
+        if arguments.get(endpoint.data_if):
+            self._access.authorize(exchange, "manage", "the cluster")
         who = "console:localhost" if exchange.principal is None else str(exchange.principal)
         result: object
         if previews:
@@ -169,7 +171,8 @@ class Console:
         """Run a query once for all who ask at about the same time."""
         loop = asyncio.get_running_loop()
         key = hashlib.sha256(msgspec.json.encode((endpoint.function.__name__, arguments))).digest()
-        if endpoint.data and self._config.has_principals and self._reads.get((who, key), 0) <= loop.time():
+        is_data = endpoint.data or arguments.get(endpoint.data_if)
+        if is_data and self._config.has_principals and self._reads.get((who, key), 0) <= loop.time():
             await self._audit(endpoint, arguments, who, "")
             if len(self._reads) >= _MAX_READS:
                 self._reads.clear()

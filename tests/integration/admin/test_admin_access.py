@@ -101,6 +101,8 @@ async def test_roles() -> None:
         await sign_in(node, api, "coterie-observer")
         actions = {name for name, each in endpoints().items() if each.acts}
         assert not await allowed() & {*actions, "scan_map", "dead_letters", "run_values", "configs"}
+        assert (await api.post("list_runs")).status_code == 200
+        assert (await api.post("list_runs", with_arguments=True)).status_code == 403
         assert not (await api("about"))["may_act"]
         assert {"name": "http_token", "value": "(secret)"} in await api("settings")
         await sign_in(node, api, "coterie-operator")
@@ -113,8 +115,11 @@ async def test_actions_and_reads_of_data_are_audited_without_their_values() -> N
         await api("put_entry", **WRITE, reason="recount")
         for _ in range(3):
             await api("scan_map", name="stock")
+            await api("list_runs")
+            await api("list_runs", with_arguments=True)
         events = [each async for _, link in AuditLog(node.runtime).newest_first() for each in link.events]
         assert [(each.who, each.target, each.detail) for each in events if each.action == "console"] == [
+            ("service:ada", "coterie workflows list desk --arguments", ""),
             ("service:ada", "coterie map scan desk stock", ""),
             ("service:ada", "coterie map put desk stock tea ...", "recount"),
         ]

@@ -64,6 +64,7 @@ async def test_encrypted_values_stay_on_the_node() -> None:
             await api("scan_map", name="cards"),
             await api("run_values", run="pay/1"),
             await api("show_run", run="pay/1"),
+            await api("list_runs", statuses=["done"], with_arguments=True),
         ]
         assert "ada" in json.dumps(shown)
         assert "4111-1111" not in json.dumps(shown)

@@ -85,7 +85,7 @@ def settle(*cents: int) -> None:
             buy = app.workflows["buy"]
             for each in cents:
                 await buy.start(each, id=str(each))
-            for each in (5, 13, 500):
+            for each in (5, 13, 500, *cents):
                 with suppress(Exception):  # The commands show it.
                     await buy.handle(str(each)).result()
 
@@ -126,8 +126,23 @@ def test_runs_are_listed_shown_resumed_retried_and_cancelled(run: Run) -> None:
     settle()
     assert run("show", target, "buy/13", "--json")["result"] == "receipt 13"
     assert run("show", target, "buy/500", "--json")["result"] == "receipt 500"
-    assert run(target) == "There are no such runs.\n"
+    assert run(target).startswith("No such run is waiting, running or parked.\n")
+    assert run(target, "--status", "failed") == "There are no such runs.\n"
     assert run("cancel", target, "buy/5") == "buy/5 was left as it is\n"
+
+
+def test_a_list_tells_of_the_failures_that_it_leaves_out(run: Run) -> None:
+    target = "flows_for_commands.py"
+    settle(5, 500, 501)
+    assert "2 failed, 1 done" in (told := run(target))
+    assert f"coterie workflows {target} --status failed" in told
+    assert "cents=" not in run(target, "--status", "failed")
+    assert "cents=500" in run(target, "--status", "failed", "--arguments")
+    run("retry", target, "buy/500")  # No node takes it.
+    (waiting,) = run("queues", target, "--json")["queues"]
+    assert (waiting["queue"], waiting["waiting"]) == ("(none)", 1)
+    assert waiting["oldest_s"] < 86400
+    assert "(none)  1" in run("queues", target)
 
 
 def test_a_run_is_terminated_without_a_node(run: Run) -> None:

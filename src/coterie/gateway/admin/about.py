@@ -6,12 +6,15 @@ from contextlib import suppress
 
 import msgspec
 
+from ...calls.services import ServiceBlock
 from ...errors import CoterieError
 from ...kernel import Runtime
+from ...state.coordination.declarations import CoordinationDeclarations
 from ...version import __version__
 from .chaos import faults
 from .demo import demo_progress
 from .registry import query
+from .services import methods_of
 
 __all__ = ["About", "about"]
 
@@ -29,6 +32,8 @@ class About(msgspec.Struct, frozen=True):
     demo: bool
     """Whether `coterie demo` started this node."""
     time: float
+    declares: list[str]
+    """The kinds of things that the program has, such as `topic`. The console has no menu for others."""
     principal: str = ""
     may_act: bool = True
 
@@ -41,4 +46,15 @@ async def about(runtime: Runtime) -> About:
         await faults(runtime)
         chaos = True
     app, demo = runtime.app, await demo_progress(runtime) is not None
-    return About(app.name, app.target, __version__, runtime.name, chaos, demo, runtime.ports.clock.time())
+    now = runtime.ports.clock.time()
+    return About(app.name, app.target, __version__, runtime.name, chaos, demo, now, _kinds(runtime))
+
+
+def _kinds(runtime: Runtime) -> list[str]:
+    app = runtime.app
+    others = {
+        "service": methods_of(runtime.block(ServiceBlock).app),  # It may only call them.
+        "merged map": "replication" in app.features,
+        "lock": isinstance(app, CoordinationDeclarations) and app.locks,
+    }
+    return sorted({kind for kind, _ in app.everything} | {kind for kind, found in others.items() if found})

@@ -42,6 +42,7 @@ class NodeLoad(msgspec.Struct, frozen=True):
     name: str
     calls: Red
     pending: int
+    runs: int
     cpu: float
     memory_bytes: int
     loop_lag_s: float
@@ -187,7 +188,8 @@ def _pending(kind: str, nodes: Sequence[Summary]) -> int:
 
 def _load(name: str, node: Summary) -> NodeLoad:
     calls, pending = _total("method", [node]), _pending("method", [node])
-    return NodeLoad(name, calls, pending, node.cpu_s / node.seconds, node.memory_bytes, node.loop_lag_s)
+    runs, cpu = _pending("workflow", [node]), node.cpu_s / node.seconds
+    return NodeLoad(name, calls, pending, runs, cpu, node.memory_bytes, node.loop_lag_s)
 
 
 def _activities(kind: str, details: Mapping[str, Detail]) -> list[Activity]:

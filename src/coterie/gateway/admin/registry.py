@@ -133,6 +133,8 @@ class Endpoint:
     """Its words, such as `locks list`, and any option that it needs to do the same as the console."""
     data: bool = False
     """Whether the result holds stored values, events, or arguments of the app. Only operators see those."""
+    data_if: str = ""
+    """The parameter that asks for such data, if the result has none without it."""
     title: str = ""
     """What the console asks before an action."""
     consequence: str = ""
@@ -235,9 +237,11 @@ class _Printing(TypedDict, total=False):
     failed: Callable[[Any], object]
 
 
-def query(command: str, *, data: bool = False, **printing: Unpack[_Printing]) -> Callable[[F], F]:
+def query(
+    command: str, *, data: bool = False, data_if: str = "", **printing: Unpack[_Printing]
+) -> Callable[[F], F]:
     """Declare a function that changes nothing. `Endpoint` explains the parameters."""
-    return _register(command=command, data=data, **printing)
+    return _register(command=command, data=data, data_if=data_if, **printing)
 
 
 def action(

@@ -98,7 +98,7 @@ def _recorded(position: str, record: StepRecord, before: float, now: float) -> S
         step.state, step.began, step.took_s = "waited", before, max(0.0, detail.at - before)
         step.error = None if record.result else "no signal came in time"
     elif detail.cause is not None:
-        step.state, step.error = "failed", redact(f"{detail.cause.code}: {detail.cause.message}")
+        step.state, step.error = "failed", redact(str(detail.cause))
     elif position.endswith(UNDO):
         step.state = "undone"
     return step

@@ -277,7 +277,7 @@ cancel_runs: Callable[..., Awaitable[Changed]] = _declare(
     "cancel",
     _CANCEL,
     "Cancelled",
-    "Each run undoes what it has done, the newest step first.",
+    "Each run stops. Its steps that have an undo are undone, the newest one first.",
     """Cancel runs: a node undoes what they have done. Those that have ended are left as they are.
 
     Examples:

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Annotated, Any
 
 import msgspec
 
 from ...calls.services import ServiceBlock
-from ...errors import NotFound
-from ...kernel import Runtime
+from ...errors import CoterieError, NotFound
+from ...kernel import Runtime, read_all, read_record
+from ...kernel.executions import TRIES, read_tries
+from ...kernel.reading import pages
 from ...kernel.telemetry.logs import redact
-from ...work.workflows import Head, Runs, Signal, Status, Workflow
+from ...work.workflows import Head, Queue, Runs, Signal, Status, Workflow
 from ...work.workflows.history import Filter, count_runs, find_runs, last_step_at, queries_of, read_run
+from ...work.workflows.keys import waits_since
+from ...work.workflows.payloads import pieces_of
+from ...work.workflows.records import read_detail, read_past
 from ...work.workflows.replay import Replayed, replay
-from .registry import Cli, query
+from .registry import Cli, Table, query
 from .text import moment, span
 from .timeline import Step, steps_of
 from .values import Limit, shown
@@ -27,9 +33,11 @@ __all__ = [
     "RunSummary",
     "RunValues",
     "Statuses",
+    "WithArguments",
     "WorkflowName",
     "list_runs",
     "notes_of",
+    "run_counts",
     "run_values",
     "runs_of",
     "show_run",
@@ -39,6 +47,11 @@ _SLOW_S = 60.0
 """A step that takes longer is worth a note."""
 _AT_ONCE = 50
 _MAX_COUNTED = 1000
+_MAX_WAITING = 10_000
+_MAX_ENTRIES = 50
+"""How much of a journal is read for a row of a list."""
+_MAX_ARGUMENTS = 200
+"""How many characters of its arguments a row has."""
 
 
 Paths = Annotated[tuple[str, ...], Cli(metavar="RUN")]
@@ -50,6 +63,7 @@ Attributes = Annotated[
     dict[str, str] | None,
     Cli("--with", help="Only runs that were started with this attribute; can be repeated."),
 ]
+WithArguments = Annotated[bool, Cli("--arguments", help="Show what each run was started with.")]
 
 
 class RunCounts(msgspec.Struct, frozen=True):
@@ -57,7 +71,8 @@ class RunCounts(msgspec.Struct, frozen=True):
 
     counts: dict[Status, int]
     limit: int
-    workflows: list[str]
+    workflows: dict[str, dict[Status, int]]
+    """The share of each in `counts`."""
     signals: list[str]
 
 
@@ -72,12 +87,18 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     started: float
     due: float | None
     ended: float | None
+    took_s: float | None
+    """From when a node took it, to its end or until now."""
+    attempts: int | None
+    """The most that one of its steps has had. None if it has not begun, is parked, or has a long journal."""
     turn: int
     attributes: dict[str, str]
     queue: str | None
     signals: tuple[str, ...]
     note: str | None
     """What it waits for, or why it has ended."""
+    arguments: str | None = None
+    """Their beginning, if they were asked for and are not withheld."""
 
 
 class RunList(msgspec.Struct, frozen=True):
@@ -85,6 +106,20 @@ class RunList(msgspec.Struct, frozen=True):
 
     runs: list[RunSummary]
     more: bool
+
+
+class QueueSummary(msgspec.Struct):
+    """The runs that wait for a place in a queue, those that have one, and its limits."""
+
+    queue: str
+    waiting: int
+    more: bool
+    """Whether `waiting` and `oldest_s` may be higher, because the queue is too long to be read."""
+    oldest_s: float | None
+    running: int | None = None
+    concurrency: int | None = None
+    per_key: int | None = None
+    starts_per_s: float | None = None
 
 
 class Choice(msgspec.Struct, frozen=True):
@@ -128,13 +163,13 @@ def runs_of(runtime: Runtime) -> Runs:
 async def run_counts(runtime: Runtime) -> RunCounts:
     """Count the runs by status. The work does not grow beyond that for 1,000 runs of each."""
     names = sorted({each.base for each in runtime.app.declared(Workflow).values()})
-    counts = {
-        each: await count_runs(runs_of(runtime), each, limit=_MAX_COUNTED) if names else 0 for each in Status
-    }
-    return RunCounts(counts, _MAX_COUNTED, names, sorted(runtime.app.declared(Signal)))
+    found = {each: await count_runs(runs_of(runtime), each, limit=_MAX_COUNTED) for each in Status if names}
+    counts = {each: found[each].total() if names else 0 for each in Status}
+    shares = {name: {each: found[each][name] for each in Status} for name in names}
+    return RunCounts(counts, _MAX_COUNTED, shares, sorted(runtime.app.declared(Signal)))
 
 
-@query("workflows list")
+@query("workflows list", data_if="with_arguments")
 async def list_runs(
     runtime: Runtime,
     *,
@@ -142,16 +177,65 @@ async def list_runs(
     workflow: WorkflowName = "",
     attributes: Attributes = None,
     search: str = "",
+    queue: str = "",
+    with_arguments: WithArguments = False,
     limit: Limit = 100,
 ) -> RunList:
     """Return the runs that match. Without `statuses`, those that have not ended, parked ones first."""
     if not runtime.app.declared(Workflow):
         return RunList([], more=False)
     runs, statuses = runs_of(runtime), statuses or Filter().statuses
-    wanted = Filter(statuses=statuses, workflow=workflow, attributes=attributes or {}, search=search)
+    wanted = Filter(
+        statuses=statuses, workflow=workflow, attributes=attributes or {}, search=search, queue=queue
+    )
     heads = await find_runs(runs, wanted, limit=limit + 1)
-    notes = await notes_of(runs, heads[:limit])
-    return RunList([_summary(head, notes[head.path]) for head in heads[:limit]], len(heads) > limit)
+    notes, rows = await notes_of(runs, heads[:limit]), list[RunSummary]()
+    for first in range(0, len(notes), _AT_ONCE):
+        part = heads[first : min(first + _AT_ONCE, limit)]
+        rows += await asyncio.gather(
+            *(_summary(runs, each, notes[each.path], with_arguments) for each in part)
+        )
+    return RunList(rows, len(heads) > limit)
+
+
+@query(
+    "workflows queues",
+    table=Table(
+        "queue waiting more oldest_s running concurrency per_key starts_per_s",
+        "The app declares no tasks or workflows.",
+    ),
+    json="queues",
+)
+async def queues(runtime: Runtime) -> list[QueueSummary]:
+    """Show the queues: how many runs wait in each, how long the oldest has waited, and how many are running.
+
+    `(none)` stands for the runs that wait only for a node. At most 10,000 runs of a queue are looked at.
+
+    Examples:
+        coterie workflows queues shop:app
+    """
+    found, declared = [], runtime.app.declared(Workflow).values()
+    for queue in runtime.app.declared(Queue).values():
+        runs = runs_of(runtime)
+        summary = await _backlog(runs, queue.name, runs.keys.queue(queue.name))
+        summary.running = len(await read_all(runs.store, runs.keys.places(queue.name)))
+        summary.concurrency, summary.per_key = queue.concurrency, queue.per_key
+        summary.starts_per_s = None if queue.rate is None else queue.rate.rate
+        found.append(summary)
+    if any(each.queue is None for each in declared):
+        found.append(await _backlog(runs := runs_of(runtime), "(none)", *runs.keys.ready))
+    return found
+
+
+async def _backlog(runs: Runs, name: str, *indexes: str) -> QueueSummary:
+    since: list[float] = []
+    for prefix in indexes:
+        async for entries in pages(runs.store, prefix, size=1000):
+            since += (waits_since(entry.key) for entry in entries)
+            if len(since) >= _MAX_WAITING:
+                break
+    oldest_s = max(0.0, runs.clock.time() - min(since)) if since else None
+    return QueueSummary(name, min(len(since), _MAX_WAITING), len(since) >= _MAX_WAITING, oldest_s)
 
 
 @query("workflows show")
@@ -162,32 +246,69 @@ async def show_run(runtime: Runtime, run: str) -> RunDetail:
     now = runs.clock.time()
     replayed = replay(app.declared(Workflow), app.errors, head, records, runs.payloads(run))
     note = (await notes_of(runs, [head]))[head.path]
-    story, choices = _story(head, note, replayed, now)
+    steps = steps_of(head, records, replayed, now)
+    story, choices = _story(head, note, replayed, steps, now)
     return RunDetail(
-        **msgspec.structs.asdict(_summary(head, note)),
+        **msgspec.structs.asdict(await _summary(runs, head, note)),
         story=story,
         choices=choices,
         problem=redact(replayed.problem) or None,
         would_undo=list(replayed.undo),
-        steps=steps_of(head, records, replayed, now),
+        steps=steps,
     )
 
 
 @query("workflows show", data=True)
 async def run_values(runtime: Runtime, run: str) -> RunValues:
     """Return the arguments of a run, its result, and its answers to queries."""
-    runs, base = runs_of(runtime), run.partition("/")[0]
+    runs = runs_of(runtime)
     head, _ = await read_run(runs, run)
     queries = {name: _plain(value) for name, value in (await queries_of(runs, run)).items()}
     values = _plain(head.arguments), _plain(head.result) if head.status is Status.DONE else None, queries
-    declared = runtime.app.declared(Workflow).values()
+    return RunValues(*(_shown(runs, head, _json(each)) for each in values))
+
+
+def _shown(runs: Runs, head: Head, text: str) -> str | None:
+    base, declared = head.workflow.partition("@")[0], runs.runtime.app.declared(Workflow).values()
     encrypted = any(each.base == base and each.encrypt is not None for each in declared)
-    return RunValues(
-        *(shown(runtime, msgspec.json.encode(each).decode(), encrypted=encrypted) for each in values)
-    )
+    return shown(runs.runtime, text, encrypted=encrypted)
 
 
-def _summary(head: Head, note: str) -> RunSummary:
+def _arguments(runs: Runs, head: Head) -> str | None:
+    """Return the arguments of a run as they are written in a call, unless they are large or withheld."""
+    if (given := _opened(runs, head, head.arguments)) is None:
+        return None
+    text = redact(", ".join(f"{name}={_json(value)}" for name, value in _plain(given).items()))
+    return _shown(runs, head, text[:_MAX_ARGUMENTS] + "…" * (len(text) > _MAX_ARGUMENTS))
+
+
+async def _attempts(runs: Runs, head: Head) -> int | None:
+    if head.has_ended:
+        past = await runs.store.get(runs.keys.past(head.path))
+        if past is None or (records := _opened(runs, head, past.value)) is None:
+            return None
+        return max((read_detail(each.detail).attempts for _, each in read_past(records)), default=None)
+    if not head.began or head.status is Status.PARKED:  # The count of a step that gives up begins anew.
+        return None
+    prefix, most = runs.keys.journal(head.path, head.turn), 1
+    page = await runs.store.scan(prefix, limit=_MAX_ENTRIES)
+    for entry in page.entries:
+        _, slash, within = entry.key[len(prefix) :].partition("/")
+        if not slash:
+            most = max(most, read_detail(read_record(entry.value).detail).attempts)
+        elif within == TRIES:
+            most = max(most, read_tries(entry.value).failures + 1)
+    return None if page.more else most
+
+
+def _opened(runs: Runs, head: Head, kept: bytes) -> bytes | None:
+    """Return a value of a run, unless it is large, or its key is missing. A list has to go on without it."""
+    with suppress(CoterieError):
+        return None if pieces_of(kept) else runs.payloads(head.path).open(kept)
+    return None
+
+
+async def _summary(runs: Runs, head: Head, note: str, with_arguments: bool = False) -> RunSummary:
     return RunSummary(
         run=head.path,
         workflow=head.workflow.partition("@")[0],
@@ -197,11 +318,14 @@ def _summary(head: Head, note: str) -> RunSummary:
         started=head.created,
         due=head.due if head.status is Status.DUE else None,
         ended=head.ended or None,
+        took_s=max(0.0, (head.ended or runs.clock.time()) - head.began) if head.began else None,
+        attempts=await _attempts(runs, head),
         turn=head.turn,
         attributes=dict(head.attributes),
         queue=head.queue or None,
         signals=head.signals,
         note=note or None,
+        arguments=_arguments(runs, head) if with_arguments else None,
     )
 
 
@@ -227,7 +351,7 @@ def _note(runs: Runs, head: Head) -> str:
     if head.queued and head.queue not in runs.queues:
         return f"waits in the queue {head.queue!r}, which is not declared: declare it, or cancel the run"
     if head.cause is not None:
-        told = redact(f"{head.cause.code}: {head.cause.message}")
+        told = redact(str(head.cause))
         return told if head.has_ended else f"is being undone: {told}"
     if head.has_ended:
         return head.left_unread
@@ -241,7 +365,9 @@ def _note(runs: Runs, head: Head) -> str:
     return ""
 
 
-def _story(head: Head, note: str, replayed: Replayed, now: float) -> tuple[str, list[Choice]]:
+def _story(
+    head: Head, note: str, replayed: Replayed, steps: list[Step], now: float
+) -> tuple[str, list[Choice]]:
     """Return where a run is, and what a person may do."""
     following = ", ".join(name for _, name in replayed.open)
     undoes = f"undo {', '.join(replayed.undo)}" if replayed.undo else "end it; there is nothing to undo"
@@ -257,7 +383,8 @@ def _story(head: Head, note: str, replayed: Replayed, now: float) -> tuple[str, 
         return note, []
     if head.has_ended:
         ended = "has failed" if head.status is Status.FAILED else "was cancelled"
-        return f"{ended}, and its steps were undone: {note}", [Choice("retry", "start it again")]
+        undone = ", and its steps were undone" if any(each.state == "undone" for each in steps) else ""
+        return f"{ended}{undone}: {note}", [Choice("retry", "start it again")]
     if head.cause is not None:
         return note, []
     signals = [name.removeprefix("signal ") for _, name in replayed.open if name.startswith("signal ")]
@@ -267,6 +394,10 @@ def _story(head: Head, note: str, replayed: Replayed, now: float) -> tuple[str, 
     if head.signals or head.ready:
         return note or "waits for a node.", answers
     return note or f"sleeps until {moment(head.due)}, for another {span(head.due - now)}.", []
+
+
+def _json(value: object) -> str:
+    return msgspec.json.encode(value).decode()
 
 
 def _plain(encoded: bytes) -> Any:

@@ -4,7 +4,7 @@ import { closeDialog, openDialog } from "./dialog.js";
 import { find, h, redraw } from "./dom.js";
 import { updates } from "./live.js";
 import { address } from "./route.js";
-import { menu } from "./views.js";
+import { menu, reachable } from "./views.js";
 import { button, facts, row, withValue } from "./widgets.js";
 
 const MAX_OPTIONS = 12;
@@ -105,12 +105,12 @@ function paletteOptions(text) {
     const subject = element.closest("tr, li, section")?.querySelector("td, h2")?.textContent;
     return { label: `${element.textContent}: ${subject}`, run: () => element.click() };
   });
-  const known = [...menu().map(({ title, name }) => jump(title, address(name))), ...actions];
+  const known = [...reachable().map(({ title, name }) => jump(title, address(name))), ...actions];
   const words = text.toLowerCase().split(" ");
   const options = known.filter(({ label }) => words.every((word) => label.toLowerCase().includes(word)));
   if (/^[\da-f]{32}$/.test(text)) options.push(jump(`Open trace ${text}`, address("traces", { id: text })));
-  for (const view of text ? ["workflows", "traces"] : [])
-    options.push(jump(`Search ${view} for ${text}`, address(view, { search: text })));
+  for (const { name, title } of menu().filter(({ name }) => text && ["workflows", "traces"].includes(name)))
+    options.push(jump(`Search ${title.toLowerCase()} for ${text}`, address(name, { search: text })));
   return options.slice(0, MAX_OPTIONS);
 }
 

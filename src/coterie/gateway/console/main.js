@@ -9,7 +9,7 @@ import { live, refresh, trackQueries, updates } from "./live.js";
 import { address, currentView } from "./route.js";
 import { about, loginPage } from "./session.js";
 import { phone } from "./topology.js";
-import { menu, VIEWS } from "./views.js";
+import { menu, views } from "./views.js";
 import { button, headline, link, loaded } from "./widgets.js";
 
 let menuOpen = false;
@@ -28,7 +28,7 @@ function page() {
       loaded(answer, () => null),
     );
   const urgent = diagnosis().data?.findings.filter(needsYou).map(viewOf) ?? [];
-  const view = VIEWS.find(({ name }) => name === currentView());
+  const view = views().find(({ name }) => name === currentView());
   document.title = `${urgent.length ? `(${urgent.length}) ` : ""}${view?.title ?? "Not found"} · ${data.app} · Coterie`;
   const lost = `${data.node}, which serves this page, does not answer. What you see is from ${moment(data.time)}. Reconnecting…`;
   return [
@@ -44,7 +44,7 @@ function page() {
   ];
 }
 
-/** @param {(typeof VIEWS)[number] | undefined} view */
+/** @param {ReturnType<typeof views>[number] | undefined} view */
 function content(view) {
   try {
     return view?.draw() ?? headline("There is no such page.", link("#overview", "Go to the overview"));

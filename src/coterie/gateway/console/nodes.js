@@ -4,7 +4,8 @@ import { capitalize, compareNames, count, duration, list, moment, number, percen
 import { live } from "./live.js";
 import { cursor } from "./rates.js";
 import { param } from "./route.js";
-import { about, cli } from "./session.js";
+import { RUNNABLES } from "./run.js";
+import { about, cli, declares, hasCalls } from "./session.js";
 import { CLIENTS, topology } from "./topology.js";
 import { badge, facts, footer, loaded, padded, panel, pick, table } from "./widgets.js";
 
@@ -65,10 +66,11 @@ export function topologyPanel() {
   );
 }
 
-export function nodesPanel() {
+/** @param {number} columns */
+export function nodesPanel(columns) {
   return panel(
     "Nodes",
-    { note: cursor() > 0 && `load at ${moment(cursor())}` },
+    { columns, note: cursor() > 0 && `load at ${moment(cursor())}` },
     withNodes((nodes) => nodeTable(nodes, loadAtCursor())),
     footer(cli("status")),
   );
@@ -162,11 +164,16 @@ function nodeTable(nodes, top) {
   rows.sort((a, b) => +isHealthy(a) - +isHealthy(b));
   return table(rows, { key: (node) => node.name, current: param("node") }, [
     ["Node", ({ name }) => pick({ node: name }, name)],
-    ["Zone", (node) => node.zone || "–", "wide"],
+    nodes.some(({ zone }) => zone) && ["Zone", (node) => node.zone || "–", "wide"],
     ["State", nodeBadge],
-    ["Leases", leases, "wrap wide"],
-    ["Calls/s", ({ load }) => load && number(load.calls.per_s), "numeric"],
-    ["p99", ({ load }) => duration(load?.calls.p99_s), "numeric wide"],
+    nodes.some((node) => node.leases.length) && ["Leases", leases, "wrap wide"],
+    declares(...RUNNABLES) && [
+      "Runs",
+      ({ load }) => load && number(load.runs),
+      hasCalls() ? "numeric wide" : "numeric",
+    ],
+    hasCalls() && ["Calls/s", ({ load }) => load && number(load.calls.per_s), "numeric"],
+    hasCalls() && ["p99", ({ load }) => duration(load?.calls.p99_s), "numeric wide"],
     ["CPU", ({ load }) => load && percent(load.cpu, 1), "numeric wide"],
     ["Memory", ({ load }) => load && `${number(load.memory_bytes / 1e6)} MB`, "numeric wide"],
     ["Started", (node) => moment(node.started), "numeric"],

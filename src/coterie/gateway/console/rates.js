@@ -4,20 +4,32 @@ import { h } from "./dom.js";
 import { duration, moment, number, percent } from "./format.js";
 import { live } from "./live.js";
 import { param, setParams } from "./route.js";
+import { RUNNABLES } from "./run.js";
+import { declares, hasCalls } from "./session.js";
 import { faint, loaded, missingNodes, panel, remark, row, tabs, withValue } from "./widgets.js";
 
 /** @import { Point } from "coterie-api" */
 
-/** @type {[string, (point: Point) => number | null, (value: number) => string][]} */
-const SERIES = [
-  ["Calls/s", ({ calls }) => calls.per_s, number],
-  ["Failed", ({ calls }) => calls.per_s && calls.errors_per_s / calls.per_s, (share) => percent(share, 1)],
-  ["Median", ({ calls }) => calls.p50_s, duration],
-  ["p99", ({ calls }) => calls.p99_s, duration],
-  ["Workflows/s", (point) => point.workflows.per_s, number],
-  ["Events behind", (point) => point.lag_events, number],
-  ["Loop lag", (point) => point.loop_lag_s, duration],
-];
+/** @param {Point["calls"]} red */
+const failedShare = (red) => red.per_s && red.errors_per_s / red.per_s;
+/** @param {number} share */
+const asPercent = (share) => percent(share, 1);
+
+/** @returns {[string, (point: Point) => number | null, (value: number) => string, shown: boolean][]} */
+function series() {
+  const [calls, runs] = [hasCalls(), declares(...RUNNABLES)];
+  return [
+    ["Calls/s", (point) => point.calls.per_s, number, calls],
+    ["Failed", (point) => failedShare(point.calls), asPercent, calls],
+    ["Median", (point) => point.calls.p50_s, duration, calls],
+    ["p99", (point) => point.calls.p99_s, duration, calls],
+    ["Runs/s", (point) => point.workflows.per_s, number, runs],
+    ["Failed", (point) => failedShare(point.workflows), asPercent, runs && !calls],
+    ["Median", (point) => point.workflows.p50_s, duration, runs && !calls],
+    ["Events behind", (point) => point.lag_events, number, declares("topic")],
+    ["Loop lag", (point) => point.loop_lag_s, duration, true],
+  ];
+}
 
 /** The earlier moment that the user looks at, or 0 for now. */
 export const cursor = () => Number(param("at")) || 0;
@@ -57,7 +69,8 @@ function charts(points) {
   return h(
     "div.rates",
     {},
-    SERIES.map(([label, read, format]) => {
+    series().map(([label, read, format, shown]) => {
+      if (!shown) return null;
       const values = points.map((point) => read(point) ?? 0);
       const value = read(points[index]);
       return [

@@ -2,23 +2,24 @@
 
 import { offer } from "./actions.js";
 import { h } from "./dom.js";
-import { capitalize, moment } from "./format.js";
+import { capitalize, duration, moment } from "./format.js";
 import { live } from "./live.js";
-import { param, setParams } from "./route.js";
-import { about, cli } from "./session.js";
+import { here } from "./route.js";
+import { askForValues, cli, declares, showsValues } from "./session.js";
 import { waterfall } from "./waterfall.js";
 import {
   badge,
-  button,
   facts,
   faint,
   footer,
   jsonBlock,
+  link,
   loaded,
   padded,
   panel,
   prose,
   remark,
+  row,
 } from "./widgets.js";
 
 /** @import { RunDetail, Status } from "coterie-api" */
@@ -43,15 +44,30 @@ const LEGEND = {
 };
 const MAX_STEPS = 200;
 
+/** The kinds of declarations that have runs. */
+export const RUNNABLES = ["task", "workflow"];
+
+/** What this program has runs of: "task", or "tasks and workflows". */
+export function runnables(ending = "", between = " or ") {
+  const kinds = RUNNABLES.filter((kind) => declares(kind));
+  return (kinds.length ? kinds : ["workflow"]).map((kind) => kind + ending).join(between);
+}
+
 /** @param {Status} status */
-export const runBadge = (status) => badge(ICONS[status], capitalize(status));
+export const statusName = (status) => (status === "due" ? "Waiting" : capitalize(status));
+/** @param {Status} status */
+export const runBadge = (status) => badge(ICONS[status], statusName(status));
 
 /** @param {string} path */
 export function runPanel(path) {
   const answer = live("show_run", { run: path });
   return panel(
     path,
-    { columns: 7, detail: true, note: answer.data && runBadge(answer.data.status) },
+    {
+      columns: 7,
+      detail: true,
+      note: row(answer.data && runBadge(answer.data.status), link(here({ run: "" }), "Close")),
+    },
     loaded(answer, (run) => [
       padded(h("p", {}, prose(sentence(run.story))), run.problem && remark(prose(run.problem))),
       run.steps.length > 0 && timeline(run),
@@ -60,6 +76,9 @@ export function runPanel(path) {
         facts({
           Started: moment(run.started),
           Ended: run.ended && moment(run.ended),
+          Took: run.ended && run.took_s !== null && duration(run.took_s),
+          Attempts: (run.attempts ?? 0) > 1 && run.attempts,
+          Queue: run.queue,
           Node: run.node,
           ...run.attributes,
           ...Object.fromEntries(
@@ -69,14 +88,13 @@ export function runPanel(path) {
               .filter(([, error]) => error),
           ),
         }),
-        param("values") && values(run),
+        showsValues() && values(run),
       ),
     ]),
     footer(
       cli("workflows show", path),
-      about().may_act &&
-        !param("values") &&
-        button("Show arguments and result", () => setParams({ values: "shown" })),
+      askForValues("Show arguments and result"),
+      answer.data?.status === "failed" && link("#errors", "Tracebacks of the last hour"),
     ),
   );
 }
@@ -115,7 +133,8 @@ function choices({ run, status, steps, choices: advised }) {
   const last = steps.findLast(
     ({ number, state }) => /^\d+$/.test(number) && ["done", "failed", "waited"].includes(state),
   );
-  if (!last) return offers;
+  const sameAsRetry = steps.length === 1 && advised.some(({ action }) => action === "retry");
+  if (!last || sameAsRetry) return offers;
   const from_step = steps.some((each) => each !== last && each.step === last.step) ? last.number : last.step;
   return [
     offers,

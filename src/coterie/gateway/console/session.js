@@ -4,13 +4,31 @@ import { credentials } from "./api.js";
 import { h } from "./dom.js";
 import { quote } from "./format.js";
 import { live, refresh } from "./live.js";
-import { command, link, problem, prose, remark, row } from "./widgets.js";
+import { param, setParams } from "./route.js";
+import { button, command, link, problem, prose, remark, row } from "./widgets.js";
 
 /** @import { About } from "coterie-api" */
 
 /** Views are drawn only once this has been answered. */
 export function about() {
   return /** @type {About} */ (live("about", {}).data);
+}
+
+/** Whether the program has something of one of these kinds, such as "topic". @param {string[]} kinds */
+export function declares(...kinds) {
+  return kinds.some((kind) => about().declares.includes(kind));
+}
+
+export const hasCalls = () => declares("service", "actor");
+
+/** Whether to show the values of runs. With logins each look is audited, so the user has to ask for it. */
+export function showsValues() {
+  return about().may_act && (!about().principal || !!param("values"));
+}
+
+/** @param {string} label */
+export function askForValues(label) {
+  return about().may_act && !showsValues() && button(label, () => setParams({ values: "shown" }));
 }
 
 /** Show a command for this app. @param {string} name @param {string[]} args */

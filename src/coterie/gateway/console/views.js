@@ -5,32 +5,40 @@ import { chaos } from "./chaos.js";
 import { config } from "./config.js";
 import { demo } from "./demo.js";
 import { errors } from "./errors.js";
+import { capitalize } from "./format.js";
 import { jobs } from "./jobs.js";
 import { maps } from "./maps.js";
 import { overview } from "./overview.js";
+import { RUNNABLES, runnables } from "./run.js";
 import { services } from "./services.js";
-import { about } from "./session.js";
+import { about, declares } from "./session.js";
 import { state } from "./state.js";
 import { topics } from "./topics.js";
 import { traces } from "./traces.js";
 import { workflows } from "./workflows.js";
 
-export const VIEWS = [
+/** `needs` says what a program must declare, one of them at least, for the view to be in its menu. */
+export const views = () => [
   { name: "overview", title: "Overview", draw: overview },
+  { name: "workflows", title: capitalize(runnables("s", " and ")), draw: workflows, needs: RUNNABLES },
   { name: "traces", title: "Traces", draw: traces },
-  { name: "workflows", title: "Workflows", draw: workflows },
-  { name: "topics", title: "Topics", draw: topics },
-  { name: "services", title: "Services", draw: services },
-  { name: "state", title: "State and locks", draw: state },
-  { name: "maps", title: "Maps", draw: maps },
-  { name: "actors", title: "Actors", draw: actors },
-  { name: "jobs", title: "Jobs", draw: jobs },
-  { name: "config", title: "Configuration", draw: config },
+  { name: "topics", title: "Topics", draw: topics, needs: ["topic"] },
+  { name: "services", title: "Services", draw: services, needs: ["service"] },
+  { name: "state", title: "State and locks", draw: state, needs: ["map", "lock", "leader"] },
+  { name: "maps", title: "Maps", draw: maps, needs: ["merged map"] },
+  { name: "actors", title: "Actors", draw: actors, needs: ["actor"] },
+  { name: "jobs", title: "Scheduled jobs", draw: jobs, needs: ["scheduled function", "set of schedules"] },
+  { name: "config", title: "Configuration", draw: config, needs: ["configuration"] },
   { name: "errors", title: "Errors", draw: errors },
   { name: "chaos", title: "Chaos", draw: chaos },
   { name: "demo", title: "CAP demo", draw: demo },
 ];
 
+/** The views that the palette finds. Code can take a lock that no declaration tells of. */
+export function reachable() {
+  return views().filter(({ name }) => (name !== "chaos" && name !== "demo") || about()[name]);
+}
+
 export function menu() {
-  return VIEWS.filter(({ name }) => (name !== "chaos" && name !== "demo") || about()[name]);
+  return reachable().filter(({ needs }) => !needs || declares(...needs));
 }

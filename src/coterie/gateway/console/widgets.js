@@ -8,6 +8,7 @@ import { announce } from "./toast.js";
 /** @import { Content, Props } from "./dom.js" */
 /** @import { Answer } from "./live.js" */
 /** @import { Params } from "./route.js" */
+/** @template T @typedef {[heading: string, cell: (row: T) => Content, classes?: string]} Column */
 /** @typedef {"need" | "heal" | "ok" | "fail" | "dot" | "wait" | "undo" | "pause"} Icon */
 
 /**
@@ -47,6 +48,8 @@ export const remark = (...content) => h("p.remark", {}, content);
 export const faint = (...content) => h("span.faint", {}, content);
 /** @param {Content} text */
 export const code = (text) => h("code", {}, text);
+/** At most two lines. The pointer shows all of `title`. @param {Content} content @param {string} title */
+export const clamped = (content, title) => h("div.clamped", { title }, content);
 /** @param {string} text */
 export const block = (text) => h("pre", { tabindex: 0 }, text);
 /** The API sends the app's values as JSON text, or null if it withholds them. @param {string | null} text */
@@ -154,10 +157,11 @@ export function meter(part, whole) {
  * @template T
  * @param {T[]} rows
  * @param {{ key: (row: T) => string | number, current?: string, empty?: Content }} options
- * @param {[heading: string, cell: (row: T) => Content, classes?: string][]} columns
+ * @param {(Column<T> | false)[]} wanted
  */
-export function table(rows, { key, current, empty }, columns) {
+export function table(rows, { key, current, empty }, wanted) {
   if (!rows.length) return empty && remark(empty);
+  const columns = wanted.filter((column) => column !== false);
   const head = columns.map(([heading, , classes]) => h("th", { class: classes }, h("span", {}, heading)));
   const body = rows.map((each) => {
     const cells = columns.map(([, cell, classes]) => h("td", { class: classes }, cell(each)));

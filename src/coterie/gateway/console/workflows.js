@@ -1,13 +1,17 @@
-// Workflows: which runs are stuck? This is the list with its bulk actions; `run.js` shows one run.
+// Tasks and workflows: which runs are stuck, or have failed? This is the list with its bulk actions; `run.js` shows one run.
 
 import { actionButton } from "./actions.js";
 import { h, redraw } from "./dom.js";
-import { capitalize, count, moment, number } from "./format.js";
+import { count, duration, moment, number } from "./format.js";
 import { live } from "./live.js";
-import { param } from "./route.js";
-import { runBadge, runPanel, STATUSES } from "./run.js";
+import { runCounts, total } from "./queues.js";
+import { param, setParams } from "./route.js";
+import { runBadge, runnables, runPanel, statusName, STATUSES } from "./run.js";
+import { askForValues, declares, showsValues } from "./session.js";
 import {
   button,
+  clamped,
+  code,
   facts,
   faint,
   filter,
@@ -19,11 +23,12 @@ import {
   pick,
   prose,
   remark,
+  row,
   table,
   tabs,
 } from "./widgets.js";
 
-/** @import { Api, RunCounts, RunList, Status } from "coterie-api" */
+/** @import { Api, RunCounts, RunList, RunSummary, Status } from "coterie-api" */
 
 const PAGE = 50;
 const MAX_ROWS = 500;
@@ -41,28 +46,35 @@ function change(changes) {
 }
 
 export function workflows() {
-  const counts = live("run_counts", {}, { everyS: 4 });
-  if (counts.data?.workflows.length === 0)
-    return headline("This app has no workflows.", prose("Declare one with `@app.workflow`."));
+  const counts = runCounts();
+  if (counts.data && !Object.keys(counts.data.workflows).length)
+    return headline(
+      "This app has no tasks or workflows.",
+      prose("Declare one with `@app.task` or `@app.workflow`."),
+    );
   const statuses = STATUSES.filter((status) => !param("status") || status === param("status"));
-  const key = `${statuses} ${param("search")}`;
+  const wanted = { statuses, search: param("search"), workflow: param("workflow"), queue: param("queue") };
+  const key = JSON.stringify(wanted);
   if (listing.key !== key) listing = newListing(key);
   const runs = live(
     "list_runs",
-    { statuses, search: param("search"), limit: listing.limit },
+    { ...wanted, with_arguments: showsValues(), limit: listing.limit },
     { smooth: true, holdWhile: "tbody:hover" },
   );
   /** @type {[string, import("./dom.js").Content][]} */
   const options = STATUSES.map((status) => [
     status,
-    [capitalize(status), counts.data && faint(total(counts.data, status))],
+    [statusName(status), counts.data && !wanted.queue && faint(total(counts.data, status, wanted.workflow))],
   ]);
   return [
     loaded(counts, story),
     panel(
       "Runs",
-      { columns: param("run") ? 5 : 12 },
-      padded(tabs("status", [["", "All"], ...options]), filter("search", "Filter by id or workflow")),
+      {
+        columns: param("run") ? 5 : 12,
+        note: row(onlyOf("workflow"), onlyOf("queue"), askForValues("Show arguments")),
+      },
+      padded(tabs("status", [["", "All"], ...options]), filter("search", `Filter by id or ${runnables()}`)),
       loaded(runs, (found) => [runTable(found), found.runs.length > 0 && bulkActions(found, statuses)]),
       Object.keys(listing.refused).length > 0 &&
         padded(remark("These runs were not changed:"), facts(listing.refused)),
@@ -71,21 +83,30 @@ export function workflows() {
   ];
 }
 
-/** @param {RunCounts} counted @param {Status} status */
-function total({ counts, limit }, status) {
-  const n = counts[status] ?? 0;
-  return n >= limit ? `${number(limit)}+` : number(n);
+/** A filter that a link has set, as a button that removes it. @param {"workflow" | "queue"} name */
+function onlyOf(name) {
+  const label = name === "queue" ? `Only the queue ${param(name)}` : `Only ${param(name)}`;
+  return (
+    param(name) &&
+    button([label, h("span", { "aria-hidden": true }, "×")], () => setParams({ [name]: "" }), {
+      key: name,
+      "aria-pressed": true,
+    })
+  );
 }
 
 /** @param {RunCounts} counted */
 function story(counted) {
-  const { parked } = counted.counts;
+  const { parked, failed } = counted.counts;
   return headline(
-    parked
-      ? `${total(counted, "parked")} ${parked === 1 ? "run is" : "runs are"} stuck.`
-      : "No run is stuck.",
+    [
+      parked
+        ? `${total(counted, "parked")} ${parked === 1 ? "run is" : "runs are"} stuck.`
+        : "No run is stuck.",
+      !!failed && ` ${total(counted, "failed")} ${failed === 1 ? "has" : "have"} failed.`,
+    ],
     !!parked && "A parked run keeps its progress and waits for you. ",
-    `Right now, ${total(counted, "running")} running and ${total(counted, "due")} waiting for a time, a signal or a node.`,
+    `Right now, ${total(counted, "running")} running and ${total(counted, "due")} waiting for a place, a node, a time or a signal.`,
   );
 }
 
@@ -102,20 +123,38 @@ function runTable({ runs }) {
       onchange,
     });
   }
+  const roomy = !param("run");
+  /** @param {RunSummary} run */
+  const given = (run) =>
+    run.arguments === null ? faint("encrypted or too large") : clamped(code(run.arguments), run.arguments);
   return table(runs, { key: ({ run }) => run, current: param("run"), empty: "No run matches." }, [
     ["Select", ({ run }) => checkbox(run), "controls"],
-    ["Run", ({ run }) => pick({ run, values: "" }, run), "wrap"],
+    ["Run", ({ run }) => pick({ run }, run), "wrap"],
+    roomy && showsValues() && ["Arguments", given, "wrap wide"],
     ["Status", ({ status }) => runBadge(status)],
-    ["Note", ({ note }) => faint(note), param("run") ? "unseen" : "wrap wide"],
+    roomy && ["Error or note", ({ note }) => note && clamped(faint(note), note), "wrap wide"],
+    roomy && ["Attempts", ({ attempts }) => attempts, "numeric wide"],
+    roomy && ["Took", ({ took_s }) => took_s !== null && duration(took_s), "numeric wide"],
     ["Started", ({ started }) => moment(started), "numeric wide"],
+    roomy && ["Actions", nextAction, "controls wide"],
   ]);
+}
+
+/** @param {RunSummary} run */
+function nextAction({ run, status }) {
+  if (listing.all || listing.paths.size) return null; // It could be taken for the button of the selection.
+  const args = { paths: [run] };
+  if (status === "parked") return actionButton("Resume", "resume_runs", args);
+  if (status === "failed" || status === "cancelled") return actionButton("Retry", "retry_runs", args);
+  return status !== "done" && actionButton("Cancel", "cancel_runs", args);
 }
 
 /** @param {RunList} found @param {Status[]} statuses */
 function bulkActions({ runs, more }, statuses) {
   const { all, paths, limit } = listing;
+  const named = `${statusName(statuses[0]).toLowerCase()} runs${param("workflow") && ` of ${param("workflow")}`}`;
   const selected = all || paths.size > 0;
-  const args = all ? { statuses } : { paths: [...paths] };
+  const args = all ? { statuses, workflow: param("workflow") } : { paths: [...paths] };
   /** @param {Api["resume_runs"]["result"]["result"]} result */
   function done({ refused }) {
     const reasons = Object.entries(refused)
@@ -130,12 +169,13 @@ function bulkActions({ runs, more }, statuses) {
         : button(`Select ${count(runs.length, "run")}`, () =>
             change({ paths: new Set(runs.map(({ run }) => run)) }),
           ),
-      // An action can choose runs by their status, but not by a search text.
+      // An action can choose runs by their status, but not by a search text or a queue.
       more &&
         !all &&
         param("status") &&
         !param("search") &&
-        button(`Select all ${param("status")} runs`, () => change({ all: true })),
+        !param("queue") &&
+        button(`Select all ${named}`, () => change({ all: true })),
       more &&
         (limit < MAX_ROWS
           ? button("Show more", () => change({ limit: limit + 3 * PAGE }))
@@ -143,15 +183,16 @@ function bulkActions({ runs, more }, statuses) {
     ),
     selected &&
       footer(
-        h("b", {}, all ? `All ${param("status")} runs:` : `${number(paths.size)} selected:`),
+        h("b", {}, all ? `All ${named}:` : `${number(paths.size)} selected:`),
         actionButton("Resume", "resume_runs", args, { done }),
         actionButton("Retry", "retry_runs", args, { done }),
-        actionButton(
-          "Fork",
-          "fork_runs",
-          { ...args, from_step: "1" },
-          { done, fields: { from_step: "From step: its number or name" } },
-        ),
+        declares("workflow") &&
+          actionButton(
+            "Fork",
+            "fork_runs",
+            { ...args, from_step: "1" },
+            { done, fields: { from_step: "From step: its number or name" } },
+          ),
         actionButton("Cancel runs", "cancel_runs", args, { done }),
       ),
   ];

@@ -23,7 +23,7 @@ from .execution import Execution, Section, ownership_lost
 from .journal import GlobalTransactions, Journal, Owner, Payloads, SelfRecording, StepRecord, read_record
 from .once import once
 from .outages import MANY_OUTAGES, OUTAGES, is_cancelled, is_outage, is_panic, outage_pause_s, patiently
-from .pages import EFFECT, TRIES, Tries
+from .pages import EFFECT, TRIES, Tries, read_tries
 from .raised import preserve, revive
 from .records import Ask, RecordKind, classes_in, digest_of
 from .replay import diverged
@@ -95,6 +95,7 @@ __all__ = [
     "patiently",
     "preserve",
     "read_record",
+    "read_tries",
     "recorded",
     "recorded_scan",
     "recording",

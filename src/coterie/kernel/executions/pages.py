@@ -26,7 +26,7 @@ from ..versions import move_key
 from .journal import Journal, StepRecord, read_record
 from .records import Record, RecordKind, up_to_last_effect
 
-__all__ = ["EFFECT", "TRIES", "Pages", "Send", "Tries"]
+__all__ = ["EFFECT", "TRIES", "Pages", "Send", "Tries", "read_tries"]
 
 Send: TypeAlias = Callable[[Commit], Awaitable[int]]
 """Makes a commit, and returns its revision."""
@@ -53,6 +53,11 @@ class Tries(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc
 _encode = msgspec.msgpack.Encoder().encode
 _read_tries = record_decoder(Tries, "the attempts at an execution")
 _read_page = record_decoder(tuple[list[Record], str], "a page of an execution")
+
+
+def read_tries(value: bytes) -> Tries:
+    """Return what the entry `tries` of an execution says."""
+    return _read_tries(read_record(value).result)
 
 
 class Pages:
@@ -116,7 +121,7 @@ class Pages:
         for key, entry in entries.items():
             name = key[len(self.prefix) :]
             if name == TRIES:
-                self.tries, self._tries_version = _read_tries(read_record(entry.value).result), entry.version
+                self.tries, self._tries_version = read_tries(entry.value), entry.version
             elif name.isdigit():
                 last = (await self.journal.open(entry.value)).result
                 parts = [await self.journal.open(entries[f"{key}.{part}"].value) for part in range(last[0])]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import aclosing, suppress
 
@@ -64,6 +65,7 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
     """What they were started with."""
     search: str = ""
     """Text that the name of the run contains."""
+    queue: str = ""
 
     def takes(self, head: Head) -> bool:
         """Return whether a run is wanted."""
@@ -73,6 +75,7 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
             and (not name or head.workflow.partition("@")[0] == name)
             and (not version or str(head.version) == version)
             and self.search in head.path
+            and self.queue in {"", head.queue}
             and self.attributes.items() <= head.attributes.items()
         )
 
@@ -96,7 +99,7 @@ async def runs_in_pages(runs: Runs, wanted: Filter) -> AsyncGenerator[list[Head]
     An index leads to those with a status or an attribute, without a look at all others.
     """
     keys = runs.keys
-    indexes = [prefix for status in wanted.statuses for prefix in _indexes(runs, status)]
+    indexes = [prefix for status in wanted.statuses for prefix in _indexes(runs, status, wanted.queue)]
     if wanted.attributes:  # One index is enough: the filter looks at the others.
         indexes = [keys.attribute(*next(iter(wanted.attributes.items())))]
     beginning = f"{name}/" if (name := wanted.workflow.partition("@")[0]) else ""
@@ -112,20 +115,22 @@ async def runs_in_pages(runs: Runs, wanted: Filter) -> AsyncGenerator[list[Head]
                 yield page
 
 
-async def count_runs(runs: Runs, status: Status, *, limit: int) -> int:
-    """Count the runs with a status, up to `limit`. This reads only their index."""
-    count = 0
+async def count_runs(runs: Runs, status: Status, *, limit: int) -> Counter[str]:
+    """Count the runs with a status by workflow, up to `limit` in all. This reads only their index."""
+    counts: Counter[str] = Counter()
     for prefix in _indexes(runs, status):
         async for entries in _index_pages(runs, prefix):
-            if (count := count + len(entries)) >= limit:
-                return limit
-    return count
+            wanted = entries[: limit - counts.total()]
+            counts.update(path_in_index(entry.key).partition("/")[0] for entry in wanted)
+            if counts.total() == limit:
+                return counts
+    return counts
 
 
-def _indexes(runs: Runs, status: Status) -> tuple[str, ...]:
+def _indexes(runs: Runs, status: Status, queue: str = "") -> tuple[str, ...]:
     keys = runs.keys
     if status is Status.DUE:
-        return keys.due, keys.queues
+        return keys.due, keys.queue(queue) if queue else keys.queues
     return ({Status.PARKED: keys.parked, Status.RUNNING: keys.owned}.get(status, keys.ended(status)),)
 
 

@@ -27,12 +27,17 @@ from ...ports.store import ABSENT, Check, Commit, Put
 from .queues import HIGHEST
 from .records import LATEST, Head, Status, encode
 
-__all__ = ["Keys", "path_in_index"]
+__all__ = ["Keys", "path_in_index", "waits_since"]
 
 
 def path_in_index(key: str) -> str:
     """Return the name of the run that an index entry is about."""
     return "/".join(key.rsplit("/", 2)[1:])
+
+
+def waits_since(key: str) -> float:
+    """Return since when the run with this index entry has waited for a place, or for a node."""
+    return abs(float(key.rsplit("/", 3)[1]))
 
 
 class Keys:
@@ -45,6 +50,8 @@ class Keys:
         self.due: str = f"{self.all}due/"
         self.parked: str = f"{self.all}parked/"
         self.queues: str = f"{self.all}queue/"
+        self.ready: tuple[str, ...] = (f"{self.due}-",)
+        """What the index entries begin with of the runs that wait only for a node."""
         self._ended = f"{self.all}ended/"
         self._attributes = f"{self.all}by/"
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from ...errors import InvalidArgument, Outcome
+from ...errors import InvalidArgument, Outcome, RemoteError
 from ...kernel import StepRecord
 from ...kernel.names import quoted
 from ...ports.codec import record_decoder
@@ -100,6 +100,11 @@ class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """
         detail = failure.detail if len(failure.detail) <= _MAX_DETAIL_BYTES else b""
         return cls(failure.code, clipped(failure.message), clipped(failure.hint), failure.outcome, detail)
+
+    def __str__(self) -> str:
+        # All errors that the app does not declare have one code, and their type as the detail.
+        type_name = self.code == RemoteError.code and self.detail and msgspec.msgpack.decode(self.detail)
+        return f"{type_name or self.code}: {self.message}"
 
     @property
     def failure(self) -> Failure:

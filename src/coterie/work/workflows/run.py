@@ -160,7 +160,7 @@ class Run(OwnedRun, Player):
                     span.fail(f"Parked: {stuck}")
                 raise
             if span is not None and self.head.cause is not None:
-                span.fail(f"{self.head.cause.code}: {self.head.cause.message}")
+                span.fail(str(self.head.cause))
             return continued
 
     async def _play(self) -> bool:
@@ -214,7 +214,7 @@ class Run(OwnedRun, Player):
         if self.head.pivot:
             raise Stuck(
                 f"the run failed after its pivot {self.head.pivot!r}, so nothing is undone: "
-                f"{cause.code}: {cause.message}. Handle the error in the body and resume the run, "
+                f"{cause}. Handle the error in the body and resume the run, "
                 "or terminate it"
             )
         if self.head.cause is None and steps:

@@ -33,7 +33,6 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def of(cls, head: Head, id_: str) -> RunStatus:
         """Return the status of a run that the caller knows as `id_`."""
-        cause = "" if head.cause is None else f"{head.cause.code}: {head.cause.message}"
         return cls(
             id=id_,
             version=head.version,
@@ -42,6 +41,6 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
             ended=datetime.fromtimestamp(head.ended, UTC) if head.has_ended else None,
             attributes=head.attributes,
             waits_for=head.signals,
-            error=redact(head.error or cause),
+            error=redact(head.error or str(head.cause or "")),
             unread=head.unread,
         )
