@@ -1,23 +1,25 @@
-"""A program that has only jobs: some fail, some succeed at the third attempt, and imports pile up."""
+"""A program that has only tasks: some fail, some succeed at the third attempt, and imports pile up."""
 
 from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections import Counter
 from datetime import date
 from pathlib import Path
 
-from coterie import App, Retry, step
+from coterie import App, Retry
 
 app = App("shop")
-mail = app.queue("mail", concurrency=10)
+mail = app.queue("mail", concurrency=10, per_node=4)
 heavy = app.queue("heavy", concurrency=2)
 calls: Counter[str] = Counter()
 
 
-async def deliver(to: str) -> None:
-    await asyncio.sleep(random.uniform(0.05, 0.4))
+@app.task(queue=mail, retry=Retry(attempts=3))
+def send_invoice(order: int, to: str) -> None:
+    time.sleep(random.uniform(0.05, 0.4))
     calls[to] += 1
     if to.endswith(".invalid") and not Path("mended").exists():
         raise ConnectionError("the mail server does not answer")
@@ -25,29 +27,16 @@ async def deliver(to: str) -> None:
         raise TimeoutError("try again later")
 
 
-async def load(path: str) -> None:
+@app.task(queue=heavy)
+async def import_file(path: str) -> None:
     await asyncio.sleep(3600)
 
 
-async def render(month: date) -> None:
-    await asyncio.sleep(random.uniform(0.5, 2))
+@app.task(retry=Retry(attempts=1))
+def monthly_report(month: date) -> None:
+    time.sleep(random.uniform(0.5, 2))
     if month.month == 2:
         raise KeyError("exchange_rate")
-
-
-@app.workflow(queue=mail)
-async def send_invoice(order: int, to: str) -> None:
-    await step(deliver, to, retry=Retry(attempts=3))
-
-
-@app.workflow(queue=heavy)
-async def import_file(path: str) -> None:
-    await step(load, path)
-
-
-@app.workflow
-async def monthly_report(month: date) -> None:
-    await step(render, month, retry=Retry(attempts=1))
 
 
 async def start_some() -> None:

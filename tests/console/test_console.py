@@ -386,10 +386,11 @@ def test_a_team_with_only_jobs_sees_its_queues_and_retries_what_has_failed(
     with running_shop(tmp_path, 1, program="back_office.py") as office:
         office.shell("python shop.py")
         page.goto(f"{office.url()}/console/")
-        expect(page.locator("nav a")).to_have_text(["Overview", "Workflows", "Traces", "Errors"])
+        expect(page.locator("nav a")).to_have_text(["Overview", "Tasks", "Traces", "Errors"])
         expect(page.locator("h1")).to_have_text("4 runs have failed in the last hour.")
         heavy = row(panel(page, "Queues"), "heavy")
         expect(heavy.locator("td")).to_contain_text(["heavy", "3", "2 of 2"])
+        expect(row(panel(page, "Queues"), "mail")).to_contain_text("4 per node")
         page.evaluate(AXE.read_text())
         assert not page.evaluate("axe.run().then((result) => result.violations)")
         failures = row(panel(page, "Failed in the last hour"), "send_invoice")

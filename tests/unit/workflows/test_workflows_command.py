@@ -145,6 +145,21 @@ def test_a_list_tells_of_the_failures_that_it_leaves_out(run: Run) -> None:
     assert "(none)  1" in run("queues", target)
 
 
+def test_a_task_that_waits_for_a_thread_counts_as_waiting(run: Run) -> None:
+    Path("only_a_task.py").write_text(
+        "from coterie import App\napp = App('flows')\n@app.task\ndef mail() -> None: ...\n"
+    )
+    app = load_app("only_a_task.py")
+
+    async def start() -> None:
+        async with connect(app, config=NodeConfig(engine="sqlite:///.coterie/flows.db")):
+            await app.workflows["mail"].start()
+
+    Path(".coterie").mkdir()
+    asyncio.run(start())
+    assert [each["waiting"] for each in run("queues", "only_a_task.py", "--json")["queues"]] == [1]
+
+
 def test_a_run_is_terminated_without_a_node(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 13)

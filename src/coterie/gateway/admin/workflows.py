@@ -119,6 +119,7 @@ class QueueSummary(msgspec.Struct):
     running: int | None = None
     concurrency: int | None = None
     per_key: int | None = None
+    per_node: int | None = None
     starts_per_s: float | None = None
 
 
@@ -201,7 +202,7 @@ async def list_runs(
 @query(
     "workflows queues",
     table=Table(
-        "queue waiting more oldest_s running concurrency per_key starts_per_s",
+        "queue waiting more oldest_s running concurrency per_key per_node starts_per_s",
         "The app declares no tasks or workflows.",
     ),
     json="queues",
@@ -219,7 +220,11 @@ async def queues(runtime: Runtime) -> list[QueueSummary]:
         runs = runs_of(runtime)
         summary = await _backlog(runs, queue.name, runs.keys.queue(queue.name))
         summary.running = len(await read_all(runs.store, runs.keys.places(queue.name)))
-        summary.concurrency, summary.per_key = queue.concurrency, queue.per_key
+        summary.concurrency, summary.per_key, summary.per_node = (
+            queue.concurrency,
+            queue.per_key,
+            queue.per_node,
+        )
         summary.starts_per_s = None if queue.rate is None else queue.rate.rate
         found.append(summary)
     if any(each.queue is None for each in declared):

@@ -66,8 +66,12 @@ export function failuresPanel() {
 
 export function queuesPanel() {
   /** @param {QueueSummary} queue */
-  function limits({ per_key, starts_per_s }) {
-    const all = [per_key && `${number(per_key)} per key`, starts_per_s && `${number(starts_per_s)} starts/s`];
+  function limits({ per_key, per_node, starts_per_s }) {
+    const all = [
+      per_node && `${number(per_node)} per node`,
+      per_key && `${number(per_key)} per key`,
+      starts_per_s && `${number(starts_per_s)} starts/s`,
+    ];
     return all.filter(Boolean).join(", ");
   }
   /** Only the row of the runs without a queue has no limit. @param {QueueSummary} row */

@@ -50,7 +50,7 @@ class Keys:
         self.due: str = f"{self.all}due/"
         self.parked: str = f"{self.all}parked/"
         self.queues: str = f"{self.all}queue/"
-        self.ready: tuple[str, ...] = (f"{self.due}-",)
+        self.ready: tuple[str, ...] = (f"{self.due}-", f"{self.queues}~")
         """What the index entries begin with of the runs that wait only for a node."""
         self._ended = f"{self.all}ended/"
         self._attributes = f"{self.all}by/"
