@@ -501,7 +501,7 @@ async def test_a_thread_reaches_the_node_through_its_loop_and_no_other() -> None
 
     def blocking() -> None:
         asyncio.run_coroutine_threadsafe(counts.add("times"), loop).result()
-        with pytest.raises(InvalidArgument, match="run_coroutine_threadsafe"):
+        with pytest.raises(InvalidArgument, match=r"go through \.sync"):
             asyncio.run(counts.add("times"))
 
     work = as_step(app, lambda: asyncio.to_thread(blocking))

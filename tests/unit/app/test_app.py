@@ -87,7 +87,6 @@ def test_what_runs_by_itself_must_be_async_and_take_what_it_gets() -> None:
 
     declared = (
         (app.leader("x"), "leader 'x'"),
-        (app.every(1), "schedule"),
         (app.transactional, "transaction"),
     )
     for declare, what in declared:

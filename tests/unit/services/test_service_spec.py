@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 from typing import Annotated, Any, Generic, TypeVar
 
@@ -107,8 +107,8 @@ class PositionalOnly:
 
 
 class Sync:
-    def f(self, x: int) -> int:
-        return x
+    def f(self, x: int) -> Iterator[int]:
+        yield x
 
 
 class NoSelf:
@@ -215,7 +215,7 @@ class TwoTexts:
         (Star, "Star.f: the parameter *xs: 'int' has no fixed name; name each one"),
         (StarStar, "StarStar.f: the parameter **xs: 'int' has no fixed name; name each one"),
         (PositionalOnly, "PositionalOnly.f: the parameter x: 'int' has no fixed name; name each one"),
-        (Sync, "Sync.f is not `async def` (make it async, or rename it with a leading underscore"),
+        (Sync, "Sync.f is not `async def`, but yields, or returns something to await (make it async"),
         (NoSelf, "NoSelf.f takes no `self` (make it a method"),
         (OnlyKeywords, "OnlyKeywords.f takes no `self` (make it a method"),
         (Empty, "the service Empty has no public method (add one:"),

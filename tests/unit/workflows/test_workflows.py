@@ -303,7 +303,7 @@ async def test_a_step_without_an_answer_is_worth_a_warning_only_if_that_lasts(
     [
         (lambda: asyncio.sleep(1), "awaits something at .*test_workflows.py:[0-9]+ that cannot be replayed"),
         (lambda: stock.get("tea"), "used StrongMap.* directly"),
-        (lambda: step(object), "is not an `async def` function"),  # type: ignore[arg-type,return-value]
+        (lambda: step(object), "the result of the step 'object' cannot be stored"),
         (lambda: step(unstorable), "the result of the step 'unstorable' cannot be stored"),
         (lambda: step(wrong_type), "the result of the step 'wrong_type' cannot be stored"),
         (lambda: step(tell, object()), "an argument of tell cannot be compared"),  # type: ignore[arg-type]

@@ -14,6 +14,7 @@ from typing import Any, get_args, get_origin, get_type_hints
 import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration, NotFound, RemoteError
+from ...kernel.synchronous import is_plain
 from ...ports.annotations import signature_of, unaliased
 from ...ports.codec import (
     ENCODER,
@@ -383,9 +384,10 @@ def describe_method(service: str, name: str, function: Any, typevars: dict[Any, 
     """Return the description of one method; raise as `describe` does."""
     where = f"{service}.{name}"
     streaming = inspect.isasyncgenfunction(function)
-    if inspect.isgeneratorfunction(function):
+    may_be_plain = is_plain(function) and not inspect.isgeneratorfunction(function)
+    if not (streaming or may_be_plain or inspect.iscoroutinefunction(function)):
         raise InvalidConfiguration(
-            f"{where} is a stream, so it must be `async def`",
+            f"{where} is not `async def`, but yields, or returns something to await",
             hint="make it async, or rename it with a leading underscore to keep it private",
         )
     hints = _hints(where, function, typevars)
