@@ -62,7 +62,7 @@ def encode_hook(value: Any) -> Any:
         return value.model_dump(by_alias=True, round_trip=True)
     if isinstance(value, Portable):
         return value.__portable__()
-    if hasattr(value, "get_secret_value"):
+    if hasattr(cls, "get_secret_value"):  # Of the class, since a mock has any attribute.
         return value.get_secret_value()
     core = sys.modules.get("pydantic_core")
     if core is not None and cls.__module__.partition(".")[0] in _PRINTED:
