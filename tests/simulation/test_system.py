@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from coterie import App
 from coterie.testing.simulation import Refused, Request, Settings, Target, Verdict, World, run, run_pinned
 
 FILE = str(Path(__file__).resolve())
@@ -102,6 +103,17 @@ def test_what_a_thread_would_do_may_sleep_while_others_go_on() -> None:
             assert list(pool.map(abs, [-1, 2])) == [1, 2]
 
     on_host(program)
+
+
+def test_a_blocking_handle_is_refused() -> None:
+    stock = App("shop").map("stock", int)
+
+    async def program() -> None:
+        with pytest.raises(Refused):
+            await asyncio.to_thread(lambda: stock.sync.get("tea"))
+
+    with pytest.raises(Refused, match=r"\.sync cannot be simulated, at .*test_system.py"):
+        on_host(program)
 
 
 def test_worker_threads_of_anyio_run_on_the_loop() -> None:

@@ -25,6 +25,7 @@ __all__ = [
 ]
 
 _SIMULATOR = str(Path(__file__).parent)
+_SYNC = str(Path(__file__).parents[2] / "kernel" / "synchronous")
 _STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 
 
@@ -82,7 +83,7 @@ def _call_site() -> str:
     """
     frame: FrameType | None = sys._getframe(1)  # noqa: SLF001 - the way to a caller's line
     while frame is not None:
-        if is_of_program(frame):
+        if is_of_program(frame) and not frame.f_code.co_filename.startswith(_SYNC):
             return f"{frame.f_code.co_filename}:{frame.f_lineno} in {frame.f_code.co_name}"
         frame = frame.f_back
     return "an unknown place"

@@ -16,6 +16,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
+from ....kernel.synchronous import Blocking
 from ..errors import refuse
 from ..loop.loop import VirtualLoop
 from .environment import Environment
@@ -26,6 +27,7 @@ __all__ = ["patch"]
 _THREAD = refused(
     "a thread", "threads run in an order of their own; use tasks, or asyncio.to_thread, which runs at once"
 )
+_SYNC = refused(".sync", "no thread can wait for the loop here; make the function `async def`, and await it")
 _C_ARES = refused(
     "a lookup by aiodns or pycares",
     "they ask the real name server from a thread of C code; use `await loop.getaddrinfo(host, port)`, "
@@ -44,6 +46,7 @@ def patch(patches: Patches) -> None:
     patches.simulate(_thread, dict.fromkeys(("start_new_thread", "start_joinable_thread"), _THREAD))
     patches.simulate(ThreadPoolExecutor, {"submit": _submit})
     patches.simulate(time, {"sleep": _sleep})
+    patches.simulate(sys.modules[Blocking.__module__], {"check_may_block": _SYNC})
     finder = _Adapting(patches)
     sys.meta_path.insert(0, finder)
     patches.on_close(sys.meta_path.remove, finder)
