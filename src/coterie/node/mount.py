@@ -6,7 +6,8 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
 from contextlib import asynccontextmanager
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -19,10 +20,13 @@ from ..kernel import NodeConfig
 from ..kernel.sessions.session import Sessions, check_claims
 from ..kernel.telemetry.log_output import configure
 from ..ports.context import CURRENT, Call
+from ..ports.threads import ProgramThreads
 from .node import Node
 from .settings import resolve
 
 __all__ = ["MountedNode", "asgi"]
+
+T = TypeVar("T")
 
 Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
@@ -35,6 +39,24 @@ def asgi(app: ServiceDeclarations, *, config: NodeConfig | None = None) -> Mount
     if config is None:
         config, _ = resolve({"http": "off"}, os.environ)
     return MountedNode(app, config)
+
+
+async def _on(node: Node, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
+    """Run a request on the loop of a test's node. Starlette's `TestClient` has a loop of its own."""
+    here, there = asyncio.get_running_loop(), node.call.bindings[ProgramThreads].loop
+    if here is there:
+        await app(scope, receive, send)
+    else:
+        await _call_on(there, app, scope, partial(_call_on, here, receive), partial(_call_on, here, send))
+
+
+async def _call_on(
+    loop: asyncio.AbstractEventLoop, function: Callable[..., Awaitable[T]], *args: object
+) -> T:
+    async def call() -> T:
+        return await function(*args)
+
+    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call(), loop))
 
 
 class MountedNode:
@@ -71,7 +93,7 @@ class MountedNode:
             return
         node = self._surrounding()
         gateway = self._gateway or await self._start() if node is None else self._open_gateway(node)
-        await gateway(scope, receive, send)
+        await (gateway(scope, receive, send) if node is None else _on(node, gateway, scope, receive, send))
 
     @asynccontextmanager
     async def lifespan(self, _outer: object = None) -> AsyncIterator[None]:
@@ -89,14 +111,14 @@ class MountedNode:
             if scope["type"] == "lifespan":
                 await app(scope, receive, send)
                 return
-            call = CURRENT.get(None)
-            if call is None or self._surrounding() is None:
+            call, node, run = self._tested(), self._surrounding(), partial(self._run, app)
+            if call is None or node is None:
                 if self._gateway is None:
                     await self._start()
                 call = self._call
             token = CURRENT.set(msgspec.structs.replace(call, acted=False, changing=0))
             try:
-                await self._run(app, scope, receive, send)
+                await (run(scope, receive, send) if node is None else _on(node, run, scope, receive, send))
             finally:
                 CURRENT.reset(token)
 
@@ -129,9 +151,14 @@ class MountedNode:
             await send({"type": "http.response.body", "body": body})
 
     def _surrounding(self) -> Node | None:
-        """Return the node of the `Cluster` that the running code is within, if it is."""
-        call = CURRENT.get(None)
+        """Return the node of the `Cluster` that a test is running, if any."""
+        call = self._tested()
         return None if call is None else call.bindings.get((Node, self._app))
+
+    def _tested(self) -> Call | None:
+        """Return the call that leads to that cluster. The thread of a plain test has no current one."""
+        calls = CURRENT.get(None), *reversed(self._app.presence.tested)
+        return next((call for call in calls if call and call.bindings.get((Node, self._app))), None)
 
     async def _start(self) -> Gateway:
         async with self._starting:
