@@ -160,9 +160,12 @@ class WorkflowDeclarations(ServiceDeclarations):
             )
 
         def declare(function: Any) -> Workflow[..., Any]:
-            task: Task[..., Any] = Task(
-                name or getattr(function, "__name__", ""), function, version, **options
-            )
+            if not (called := name or getattr(function, "__name__", "")):
+                raise InvalidConfiguration(
+                    f"{function!r} has no name for a task",
+                    hint="pass name=...; @app.every and @app.cron belong above @app.task",
+                )
+            task: Task[..., Any] = Task(called, function, version, **options)
             if task.job is not None:
                 task.job.register(self.name, self.errors)
             return self._declare_workflow(task, function, allow, manage)

@@ -8,6 +8,7 @@ from typing import Generic, TypeVar
 from ...errors import InvalidArgument
 from ...kernel import checked_name
 from ...kernel.executions import recorded
+from ...kernel.synchronous import Synchronous
 from ...ports.codec import UNENCODABLE, Codec, codec_for
 from .steps import body_here, step_here
 
@@ -17,7 +18,7 @@ R = TypeVar("R")
 _MAX_BYTES = 32 * 1024
 
 
-class Query(Generic[R]):
+class Query(Synchronous, Generic[R]):
     """A value that runs publish, such as their progress. `await handle.query(progress)` reads it."""
 
     def __init__(self, name: str, tp: type[R]) -> None:

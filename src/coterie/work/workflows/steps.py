@@ -35,7 +35,16 @@ from ...errors import InvalidArgument, InvalidConfiguration, Outcome
 from ...kernel import SelfRecording
 from ...kernel.executions import Captures
 from ...ports.annotations import signature_of
-from ...ports.codec import ENCODER, UNENCODABLE, Codec, canonical, canonical_digest, result_codec, written_out
+from ...ports.codec import (
+    ENCODER,
+    UNENCODABLE,
+    Codec,
+    canonical,
+    canonical_digest,
+    codec_for,
+    result_codec,
+    written_out,
+)
 from ...ports.context import CURRENT
 from .records import FOREVER_S, UNDO, Cause, Head
 from .signals import Signal
@@ -625,7 +634,7 @@ def _check_fit(function: Any, count: int, keywords: tuple[str, ...]) -> frozense
     called: Any = function
     if isinstance(function, SelfRecording):
         called, count = called.__wrapped__, count + 1  # It gets its transaction as well.
-    elif hasattr(function, "continue_as_new"):  # A workflow.
+    elif hasattr(type(function), "continue_as_new"):  # A workflow.
         called = called.__wrapped__
     if not inspect.isroutine(called) and not issubclass(type(called), RecordedElsewhere):
         return frozenset()
@@ -647,6 +656,8 @@ def _described(
     function: Any, count: int, keywords: tuple[str, ...]
 ) -> tuple[str, Codec[Any], frozenset[str], tuple[object, ...]]:
     """Return a step's name, the codec of its result, what `_check_fit` returns, and its target."""
+    if type(function).__module__ == "unittest.mock":  # It has no name and no types, and any other attribute.
+        return "mock", codec_for(Any), frozenset(), ()
     unused = _check_fit(function, count, keywords)
     if (method := called_by(function)) is not None:
         return method.spec.target, method.spec.result, unused, method.leading
