@@ -47,6 +47,7 @@ def run(page: Path, blocks: list[Example]) -> None:
     """Run `blocks` as one module. A traceback leads to the line of the page."""
     sys.path.insert(0, "")  # A block can import what was saved before.
     module = ModuleType(f"examples_of_{page.stem.replace('-', '_')}")
+    module.__file__ = str(page)  # A task with `process=True` needs one.
     sys.modules[module.__name__] = module  # Where dataclasses and type hints look names up.
     try:
         for block in blocks:

@@ -9,7 +9,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -56,6 +57,32 @@ def port(folder: Path) -> Iterator[int]:
         up.send_signal(signal.SIGTERM)
         up.stdout.read()
         assert up.wait(20) == 0
+
+
+def test_the_first_task_survives_its_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    [program] = re.findall(r"```python\n(# jobs.py.*?)```", README, re.DOTALL)
+    [script] = re.findall(r"```sh\n(.*?)```", README, re.DOTALL)
+    start, first, _kill, second, result = script.splitlines()
+    (tmp_path / "jobs.py").write_text(program)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
+    monkeypatch.setenv("COTERIE_HTTP", "off")
+
+    @contextmanager
+    def working(command: str) -> Generator[None, None, None]:
+        words, _, printed = command.partition("&   # prints: ")
+        with subprocess.Popen(words.split(), cwd=tmp_path, stdout=subprocess.PIPE, text=True) as node:
+            try:
+                assert node.stdout is not None
+                assert f"{printed}\n" in node.stdout
+                yield
+            finally:
+                node.kill()
+
+    run(start, tmp_path)
+    with working(first):
+        pass
+    with working(second):
+        assert run(result.removesuffix("; kill $!"), tmp_path) == "the report for May\n"
 
 
 def test_the_first_page(folder: Path, port: int) -> None:
