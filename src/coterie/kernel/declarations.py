@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -16,7 +15,7 @@ from .operations import Observer
 from .rules import Action, Grant, Role, Rule, Who, allow
 from .secrets import Secret
 from .sessions.session import Session, open_session
-from .synchronous import Presence, Synchronous
+from .synchronous import Presence, Synchronous, is_async
 from .tenancy import Quota, Quotas
 
 __all__ = ["Declarations", "Startable", "Started", "checked_function", "checked_name"]
@@ -190,9 +189,7 @@ def checked_name(what: str, name: str) -> str:
 
 def checked_function(what: str, function: Any, first: str = "", *, allows: bool = False) -> None:
     """Raise `InvalidConfiguration` unless `function` is `async` and takes a first argument called `first`."""
-    # An object may be one as well: a scheduled transaction, for instance.
-    called = type(function).__call__ if callable(function) else None
-    if not (inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(called)):
+    if not is_async(function):
         raise InvalidConfiguration(f"{what} must be an `async def` function, not {function!r}")
     if hasattr(function, "__coterie_allow__") and not allows:
         raise InvalidConfiguration(f"@allow has no effect on {what}", hint="it is for methods and workflows")

@@ -11,10 +11,11 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from coterie import Actor, App, Transaction, as_tenant, deadline, wait_for
+from coterie import Actor, App, InvalidArgument, Transaction, as_tenant, deadline, wait_for
 from coterie.errors import NotRunning
 from coterie.testing import cluster_fixture
 
@@ -81,6 +82,16 @@ def test_runs(cluster: Any) -> None:
     cluster.run_until_idle()
     run.signal(approved, True)
     assert run.result() is True
+
+
+def test_a_task_is_not_lost_for_want_of_sync() -> None:
+    for call in (add, add.start, add.options(id="x").start):
+        with pytest.raises(InvalidArgument, match=r"write add\.sync"):
+            call(1, 2)
+    with pytest.raises(AttributeError, match=r"add\.sync\.start"):
+        add.delay(1, 2)
+    with patch.object(add, "start") as start:
+        assert isinstance(start, AsyncMock)
 
 
 def test_maps_and_topics(cluster: Any) -> None:

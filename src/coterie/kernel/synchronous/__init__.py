@@ -5,7 +5,7 @@ exactly what a coroutine would: the same journal, locks, deadlines and errors.
 """
 
 from .blocking import Blocking, BlockingApp, Synchronous, blocking, on_own_loop, unwrapped
-from .plain import as_async, in_thread, is_plain
+from .plain import as_async, counts_as_async, in_thread, is_async, is_plain
 from .portal import has_loop
 from .presence import Presence
 
@@ -16,8 +16,10 @@ __all__ = [
     "Synchronous",
     "as_async",
     "blocking",
+    "counts_as_async",
     "has_loop",
     "in_thread",
+    "is_async",
     "is_plain",
     "on_own_loop",
     "unwrapped",

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import re
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from contextvars import copy_context
@@ -15,12 +17,27 @@ from ...ports.threads import ProgramThreads
 from .portal import Portal
 from .presence import Presence
 
-__all__ = ["as_async", "in_thread", "is_plain"]
+__all__ = ["as_async", "counts_as_async", "in_thread", "is_async", "is_plain"]
 
+F = TypeVar("F", bound=Callable[..., Any])
 P = ParamSpec("P")
 T = TypeVar("T")
 
 _AWAITABLE = re.compile(r"(\w+\.)*(Awaitable|Coroutine|Coro|Future)\b")
+
+
+def counts_as_async(function: F) -> F:
+    """Let mocks and frameworks take a `def` that returns a coroutine for an `async def`."""
+    if sys.version_info >= (3, 12):
+        return inspect.markcoroutinefunction(function)
+    vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    return function
+
+
+def is_async(function: object) -> bool:
+    """Return whether a function or a callable object is an `async def`, or counts as one."""
+    check = inspect.iscoroutinefunction if sys.version_info >= (3, 12) else asyncio.iscoroutinefunction
+    return check(function) or (callable(function) and check(type(function).__call__))
 
 
 def is_plain(function: object) -> bool:
@@ -28,11 +45,9 @@ def is_plain(function: object) -> bool:
 
     A lambda does not count: most of them only pass arguments to something that is to be awaited.
     """
-    while not inspect.iscoroutinefunction(function) and not inspect.isasyncgenfunction(function):
+    while not is_async(function) and not inspect.isasyncgenfunction(function):
         if isinstance(function, partial):
             function = function.func
-        elif callable(function) and inspect.iscoroutinefunction(type(function).__call__):
-            return False
         elif (code := getattr(function, "__code__", None)) is None:
             return callable(function)
         elif code.co_name == "<lambda>" or _is_ours(function):

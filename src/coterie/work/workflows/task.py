@@ -6,12 +6,12 @@ import inspect
 from collections.abc import Callable
 from datetime import datetime
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, NoReturn, ParamSpec, TypeVar
 
 from ...calls.resilience import Retry
 from ...calls.resilience.stepping import within
-from ...errors import InvalidConfiguration, TimedOut
-from ...kernel.synchronous import as_async, is_plain
+from ...errors import InvalidArgument, InvalidConfiguration, TimedOut
+from ...kernel.synchronous import as_async, has_loop, is_plain
 from ...ports.codec import EncryptionKeys
 from ...ports.context import current
 from ...ports.ranges import Range
@@ -54,8 +54,6 @@ class Task(Workflow[P, R]):
         queue: Queue | None = None,
     ) -> None:
         super().__init__(name, function, version, encrypt=encrypt, per_tenant=per_tenant, queue=queue)
-        self.function: Callable[P, Any] = function
-        """The function as it was written. Calling it involves no node, which suits unit tests."""
         self.expires = expires
         if not isinstance(retry, Retry | None):
             raise InvalidConfiguration(f"retry= takes a Retry, not {retry!r}", hint="write Retry(attempts=5)")
@@ -73,6 +71,27 @@ class Task(Workflow[P, R]):
         else:
             self.pool = WORKERS if process else THREADS if is_plain(function) else ""
         self._here: Callable[..., Any] = as_async(function) if self.job is None else self._in_worker
+
+    @property
+    def function(self) -> Callable[P, Any]:
+        """The function as it was written. Calling it involves no node, which suits unit tests."""
+        return self._function
+
+    @property
+    def delay(self) -> NoReturn:
+        """What Celery calls `start`. This raises an error that says so."""
+        raise AttributeError(
+            f"write {self.base}.sync.start(...), or in async code, await {self.base}.start(...)"
+        )
+
+    apply_async = delay
+
+    def check_awaited(self, call: str) -> None:
+        if not has_loop():
+            raise InvalidArgument(
+                f"{self.base}{call}(...) is for async code, and would do nothing here",
+                hint=f"write {self.base}.sync{call}(...)",
+            )
 
     def _check_function(self) -> None:
         function = self._function

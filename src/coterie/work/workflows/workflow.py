@@ -35,7 +35,7 @@ from ...kernel.executions import (
     recorded,
     recording,
 )
-from ...kernel.synchronous import Synchronous
+from ...kernel.synchronous import Synchronous, counts_as_async
 from ...kernel.tenancy import tenant_prefix
 from ...ports import Entropy
 from ...ports.context import CURRENT, acting, current, load_session
@@ -265,9 +265,11 @@ class Starter(Synchronous, Generic[P, R]):
             raise InvalidArgument("a start takes one signal", hint="a transaction can send several")
         return Starter(self.workflow, self.chosen, message_of(signal, value, id))
 
-    async def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    @counts_as_async
+    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coro[Handle[R]]:
         """Start a run, or find the one with this id, and return its handle."""
-        return await self._start(args, kwargs, awaited=False)
+        self.workflow.check_awaited(".start")
+        return self._start(args, kwargs, awaited=False)
 
     async def _start(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, awaited: bool) -> Handle[R]:
         workflow = self.workflow
@@ -321,12 +323,17 @@ class Starter(Synchronous, Generic[P, R]):
 class Workflow(WorkflowDefinition[P, R], Synchronous):
     """A function whose runs continue until they end, on another node if necessary."""
 
-    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+    @counts_as_async
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coro[R]:
         """Start a run and wait for its result. As a step of another workflow, it is a child of that one."""
+        self.check_awaited("")
         chosen: dict[str, Any] = {
             name: kwargs.pop(name) for name in OPTIONS & kwargs.keys() - self._defaults.keys()
         }
-        return await self.options(**chosen).run(*args, **kwargs)
+        return self.options(**chosen).run(*args, **kwargs)
+
+    def check_awaited(self, call: str) -> None:
+        """Let a task refuse a `call` from synchronous code, where the job would be lost."""
 
     def options(
         self,
@@ -414,13 +421,14 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         debounce_s: float = 0.0,
         longest_s: float = math.inf,
     ) -> Coro[Handle[A]]: ...
-    async def start(self: Any, *args: Any, **options: Any) -> Any:  # type: ignore[misc] # as well
+    @counts_as_async
+    def start(self: Any, *args: Any, **options: Any) -> Any:  # type: ignore[misc] # as well
         """Start a run, and return its handle.
 
         This also takes what `options` describes, except for `timeout_s` and `expires`. Then pass the
         workflow's arguments by position.
         """
-        return await self._with_options_in(options).start(*args, **options)
+        return self._with_options_in(options).start(*args, **options)
 
     def staged(self, draft: Draft, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Implement `Transaction.start`."""
