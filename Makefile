@@ -106,6 +106,9 @@ $(VENV)/.installed-python-%: pyproject.toml constraints.txt
 	  micromamba create -q -y -p $(abspath $(VENV))/pythons/$* --override-channels -c conda-forge python=$* pip
 	@$(VENV)/pythons/$*/bin/pip install --quiet --disable-pip-version-check --root-user-action=ignore \
 	  -c constraints.txt -e '.[fast]' httpx hypothesis pytest pytest-asyncio pytest-timeout
+	@# django.tasks needs Django 6, which Python 3.11 cannot run. So it is newer than constraints.txt allows.
+	@test $* != 3.13 || $(VENV)/pythons/$*/bin/pip install --quiet --disable-pip-version-check \
+	  --root-user-action=ignore django==6.1.4 pytest-django==4.14.0 'psycopg[binary]==3.3.11'
 	@touch $@
 
 pythons: $(PYTHONS) ## Install Python 3.11 to 3.15 with Coterie, for tests/pythons

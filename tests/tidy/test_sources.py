@@ -28,6 +28,7 @@ MAY_ASK_THE_MACHINE += ("kernel/telemetry/log_output.py",)  # Its thread serves 
 EXTRAS = ["aiormq", "asyncpg", "confluent_kafka", "grpc", "nats", "redis", "sqlite3"]
 EXTRAS += ["click", "cryptography", "httpx", "opentelemetry", "pydantic", "rich", "uvloop"]
 EXTRAS += ["django", "sqlalchemy"]
+NEED_A_PROJECT = {f"coterie.django.{name}" for name in ("backend", "models", "setup")}
 
 
 @functools.cache
@@ -175,7 +176,7 @@ def test_a_decision_does_no_io() -> None:
 
 def test_every_exported_name_exists_once() -> None:
     for module_info in walk_packages(coterie.__path__, "coterie."):
-        if module_info.name.endswith("__main__"):
+        if module_info.name.endswith("__main__") or module_info.name in NEED_A_PROJECT:
             continue
         module = import_module(module_info.name)
         exported = list(getattr(module, "__all__", ()))

@@ -11,7 +11,7 @@ import click
 
 from ..errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome
 from ..node.settings import refuse_removed
-from .options import Group
+from .options import Group, ListGroup
 from .output import fail, tolerate_console, usage_error
 from .program import ProgramError, program_error
 
@@ -103,9 +103,24 @@ def _cli() -> None:
     """
 
 
-def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the command line and exit with one of `EXIT_CODES`."""
+def _with_target(words: list[str], target: str) -> list[str]:
+    """Return `words` with `target` after the name of their command, if that takes one."""
+    command: click.Command | None = _cli
+    context, at = click.Context(_cli), 0
+    while isinstance(command, click.Group):
+        below = command.get_command(context, words[at]) if at < len(words) else None
+        if below is None and isinstance(command, ListGroup) and words[at:] not in (["-h"], ["--help"]):
+            command = command.get_command(context, "list")
+        else:
+            command, at = below, at + 1
+    takes_it = command is not None and any(each.name == "target" for each in command.params)
+    return [*words[:at], target, *words[at:]] if takes_it else words
+
+
+def main(arguments: Sequence[str] | None = None, *, target: str = "") -> None:
+    """Run the command line and exit with one of `EXIT_CODES`. With a `target`, the arguments lack theirs."""
     words = list(sys.argv[1:] if arguments is None else arguments)
+    words = _with_target(words, target) if target else words
     as_json = "--json" in words
     tolerate_console()
     try:

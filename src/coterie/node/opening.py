@@ -48,6 +48,8 @@ async def open_runtime(
     """
     if Presence.barred is not None:
         raise Presence.barred()
+    if ports is None:
+        app.presence.check_engine()
     async with AsyncExitStack() as stack:
         ports = await _open_ports(app, config, ports, stack, node=node)
         blocks = tuple(blocks_of_process(app, config, ports, blocks, node=node))

@@ -10,9 +10,15 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, wait
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    nullcontext,
+    suppress,
+)
 from contextvars import copy_context
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from ...errors import Cancelled, InvalidArgument, NotRunning, Outcome
 from ...ports.context import CURRENT, Call
@@ -55,6 +61,9 @@ class _Request(NamedTuple):
 
 class Portal:
     """The way from one thread to `loop`. `threads` are those of the node that runs there, if any."""
+
+    waiting: ClassVar[Callable[[], AbstractContextManager[None]]] = nullcontext
+    """What a thread is within while it waits for an answer. In Django's tests, others then have a turn."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, threads: ProgramThreads | None = None) -> None:
         self.loop = loop
@@ -126,8 +135,9 @@ class Portal:
         with suppress(RuntimeError):  # The loop is closed.
             self.loop.call_soon_threadsafe(self._accept, request, context=copy_context())
         try:
-            while not self.loop.is_closed() and not wait((request.reply,), _LOOK_S).done:
-                pass
+            with Portal.waiting():
+                while not self.loop.is_closed() and not wait((request.reply,), _LOOK_S).done:
+                    pass
         except BaseException:  # Ctrl-C, for one.
             self.loop.call_soon_threadsafe(self._interrupt, request)
             raise

@@ -61,6 +61,8 @@ class Presence:
         """What each plain function runs within, on its thread or in its worker process."""
         self.imports: dict[str, str] = {}
         """The files of the modules that a worker process imports before those of its tasks, by name."""
+        self.check_engine: Callable[[], None] = lambda: None
+        """Raises while this app must not reach a configured engine, as in the tests of a Django project."""
         self._lock = threading.Lock()
         self._connection = ExitStack()
         self._users = 0
@@ -72,6 +74,8 @@ class Presence:
         with self._lock:
             if Presence.barred is not None:
                 raise Presence.barred()
+            if not self.tested:
+                self.check_engine()
             if not (self.tested or self.running):
                 if self._connect is None:
                     raise NotRunning("this handle belongs to no app", hint="get it from a method of the App")

@@ -22,7 +22,7 @@ from ..workflows import Handle, Queue, Starter, Workflow
 from ..workflows.options import Options
 from ..workflows.signals import Message
 
-__all__ = ["Row", "lane_of", "of_event", "of_signal", "of_start", "stage"]
+__all__ = ["Row", "arguments_in", "lane_of", "of_event", "of_signal", "of_start", "stage"]
 
 D = TypeVar("D")
 
@@ -138,6 +138,11 @@ def _row(target: Workflow[..., Any] | Topic[Any], content: object, ordered_by: s
         encoded = target.encrypt.encrypt(encoded, _SCOPE, token, entropy.secret, tenant)
     letter = _Letter(isinstance(target, Topic), target.name, encoded, metadata, save_session())
     return Row(token, lane_of(ordered_by or token), subject, _encode(letter))
+
+
+def arguments_in(body: bytes) -> bytes:
+    """Return the encoded arguments in a row that starts a run, and is not encrypted."""
+    return msgspec.msgpack.decode(_read_letter(body).content, type=_Start).arguments
 
 
 def stage(runtime: Runtime, draft: Draft, token: str, body: bytes) -> str:

@@ -1,0 +1,126 @@
+"""Django gives each thread its own connections, and closes them after a request. A node has no requests."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+import weakref
+from collections.abc import AsyncIterator, Callable, Generator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from typing import ClassVar, NoReturn
+
+from asgiref.sync import sync_to_async
+from django.db import DatabaseError, close_old_connections, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from ..errors import InvalidConfiguration
+from ..ports.background import Background
+from ..ports.system import SystemEntropy
+
+__all__ = [
+    "Shared",
+    "close_if_lost",
+    "close_with_thread",
+    "in_test_case",
+    "in_transaction",
+    "is_testing",
+    "keep_async_connections",
+    "managed",
+]
+
+_CHECK_S = 0.5
+
+
+class Shared:
+    """While a test has a cluster, all threads use the connections of that test."""
+
+    turn: ClassVar[Callable[[], AbstractContextManager[None]] | None] = None
+    """Within what it returns, the running thread has them to itself."""
+
+
+def is_testing() -> bool:
+    """Return whether Django is set up for tests, as `manage.py test` and pytest-django do."""
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+
+
+def in_test_case(connection: BaseDatabaseWrapper) -> int:
+    """Return how many of the open `atomic` blocks are those of a `TestCase`, which never commit."""
+    return sum(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
+
+
+def in_transaction(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the program has a transaction open."""
+    if connection.in_atomic_block:
+        return len(connection.atomic_blocks) > in_test_case(connection)
+    return connection.connection is not None and not connection.autocommit
+
+
+@contextmanager
+def managed() -> Generator[None, None, None]:
+    """Treat the connections of the running thread as Django does around a request."""
+    if Shared.turn is not None:
+        with Shared.turn():
+            yield
+        return
+    close_old_connections()
+    try:
+        yield
+    finally:
+        close_old_connections()
+        for connection in connections.all(initialized_only=True):
+            close_with_thread(connection)
+
+
+class _Kept:
+    """What only one thread refers to, so that it goes when that thread ends."""
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        weakref.finalize(self, _close, connection).atexit = False
+
+
+_kept = threading.local()
+
+
+def close_with_thread(connection: BaseDatabaseWrapper) -> None:
+    """Close a connection of the running thread when that ends. Django would leave it open."""
+    if connection.alias not in vars(_kept):
+        vars(_kept)[connection.alias] = _Kept(connection)
+
+
+def _close(connection: BaseDatabaseWrapper) -> None:
+    with suppress(DatabaseError):  # Also in the child of a fork, which must leave it to the parent.
+        connection.close()
+
+
+def close_if_lost(connection: BaseDatabaseWrapper) -> None:
+    """Let the next statement connect again, if an error has left the connection unusable."""
+    if connection.errors_occurred and connection.connection is not None and not connection.in_atomic_block:
+        connection.errors_occurred = False
+        if not connection.is_usable():
+            _close(connection)
+
+
+async def keep_async_connections() -> AsyncIterator[None]:
+    """While a node runs, replace the lost connections of the one thread that serves the async ORM."""
+    if is_testing() and Shared.turn is None:
+        raise InvalidConfiguration(
+            "this node would not see the test's database, and its worker processes would use the real one",
+            hint="in place of Cluster or cluster_fixture, use coterie.django.testing.running_cluster()",
+        )
+
+    def check() -> None:
+        for connection in connections.all(initialized_only=True):
+            close_if_lost(connection)
+
+    async def keep_checking() -> NoReturn:
+        while True:
+            await asyncio.sleep(_CHECK_S)
+            await sync_to_async(check)()
+
+    background = Background(SystemEntropy().random, longest_pause_s=5.0)
+    background.run("checking the connections of the async ORM", keep_checking)
+    try:
+        yield
+    finally:
+        await background.stop()

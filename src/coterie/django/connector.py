@@ -1,0 +1,155 @@
+"""The team's own tables through Django's connections."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import cached_property, partial
+from typing import Any
+
+from django.db import connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from ..errors import InvalidArgument, InvalidConfiguration
+from ..work.tables.connector import Connector, Dialect, Isolation, OwnSql, Result, Sql
+from .connections import Shared, close_if_lost, close_with_thread, in_test_case, in_transaction
+
+__all__ = ["DjangoConnector"]
+
+_PARAMETER = re.compile(r"(?<![:\w]):(\w+)")
+_WRITE = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE)\b", re.IGNORECASE)
+_IN_ERROR = 3
+"""The status that libpq gives a transaction in which a statement has failed."""
+
+
+class _Connection:
+    """A connection of Django, as `OwnSql`. `after_commit` follows the commit of each statement."""
+
+    def __init__(
+        self, connection: BaseDatabaseWrapper, after_commit: Callable[[], None] | None = None
+    ) -> None:
+        self._connection = connection
+        self._dialect = Dialect.called(connection.vendor)
+        self._after_commit = after_commit
+
+    def execute(self, statement: str, **parameters: object) -> Result:
+        values: list[Any] = [parameters[name] for name in _PARAMETER.findall(statement)]
+        with self._connection.cursor() as cursor:
+            cursor.execute(_PARAMETER.sub("%s", statement), values)
+            columns = [each[0] for each in cursor.description or ()]
+            result = Result(cursor.fetchall(), 0, columns) if columns else Result((), cursor.rowcount, ())
+        if self._after_commit is not None:
+            self._connection.on_commit(self._after_commit)
+        return result
+
+    @contextmanager
+    def atomic(self, isolation: Isolation | None = None) -> Generator[None, None, None]:
+        is_nested = self._connection.in_atomic_block
+        choose = f"SET TRANSACTION ISOLATION LEVEL {isolation}"
+        if isolation and not is_nested and self._dialect is Dialect.MYSQL:
+            self.execute(choose)
+        with transaction.atomic(self._connection.alias, durable=True):
+            if isolation and not is_nested and self._dialect is Dialect.POSTGRESQL:
+                self.execute(choose)
+            yield
+            if is_nested and self._dialect is Dialect.POSTGRESQL:  # The step's limit would end the test.
+                self.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
+
+    def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        connection = self._connection
+        with ExitStack() as stack:
+            for other in connections.all():
+                if other is not connection:
+                    stack.enter_context(other.execute_wrapper(partial(self._only_read, other.alias)))
+            result = function(*args, **kwargs)
+        if connection.needs_rollback or (
+            self._dialect is Dialect.POSTGRESQL and connection.connection.info.transaction_status == _IN_ERROR
+        ):
+            raise InvalidArgument(
+                f"{function.__name__} has returned, but its transaction can only roll back",
+                hint="let the error end the function, or catch it outside of an inner `with atomic():`",
+            )
+        return result
+
+    def _only_read(self, alias: str, execute: Callable[..., Any], statement: Any, *rest: Any) -> Any:
+        if _WRITE.match(str(statement)):
+            raise InvalidArgument(
+                f"a transaction of the database {self._connection.alias!r} cannot change {alias!r}",
+                hint=f"no commit spans two databases: use a step of DjangoTables(app, using={alias!r})",
+            )
+        return execute(statement, *rest)
+
+
+class DjangoConnector(Connector):
+    """The database that Django's settings call `using`."""
+
+    takes_session = False
+
+    def __init__(self, using: str) -> None:
+        self._using = using
+
+    def __repr__(self) -> str:
+        return f"the database {self._using!r}"
+
+    @cached_property
+    def dialect(self) -> Dialect:  # type: ignore[override] # the settings may not be there yet
+        return Dialect.called(self._of_thread().vendor)
+
+    @property
+    def remedy(self) -> str:
+        return f'add "coterie.django" to INSTALLED_APPS, and run manage.py migrate --database {self._using}'
+
+    def _of_thread(self) -> BaseDatabaseWrapper:
+        if self._using not in connections:
+            raise InvalidConfiguration(f"the setting DATABASES has no {self._using!r}")
+        return connections[self._using]
+
+    @contextmanager
+    def connect(self) -> Generator[OwnSql, None, None]:
+        if Shared.turn is not None:
+            with Shared.turn():
+                yield _Connection(self._of_thread())
+            return
+        connection = self._of_thread()
+        if not connection.settings_dict["AUTOCOMMIT"]:
+            raise InvalidConfiguration(f"Coterie cannot commit in {self!r}", hint="leave AUTOCOMMIT on")
+        is_borrowed = connection.connection is None and connection.settings_dict["OPTIONS"].get("pool")
+        close_with_thread(connection)
+        connection.health_check_done = connection.in_atomic_block  # As for a new request, if it is asked for.
+        connection.ensure_connection()
+        try:
+            yield _Connection(connection)
+        finally:
+            close_if_lost(connection)
+            if is_borrowed:
+                connection.close()
+
+    def joined(self, session: None, after_commit: Callable[[], None]) -> Sql:
+        connection = self._of_thread()
+        others = [each.alias for each in connections.all(initialized_only=True) if in_transaction(each)]
+        if others and not in_transaction(connection):
+            raise InvalidArgument(
+                f"the open transaction belongs to the database {others[0]!r}, and not to {self._using!r}",
+                hint=f"no commit spans two databases: use DjangoTables(app, using={others[0]!r})",
+            )
+        tells = not in_test_case(connection) if connection.in_atomic_block else connection.get_autocommit()
+        return _Connection(connection, after_commit if tells else None)
+
+    def listener(self, statement: str) -> tuple[Any, Callable[[], None]]:
+        connection = self._of_thread().copy()
+        connection.settings_dict["OPTIONS"].pop("pool", None)
+        connection.inc_thread_sharing()
+        try:
+            _Connection(connection).execute(statement)
+        except BaseException:
+            connection.close()
+            raise
+        return connection.connection, connection.close
+
+    def check_outside(self) -> None:
+        if in_transaction(self._of_thread()):
+            raise InvalidArgument(
+                "a transaction of Coterie commits by itself, so it cannot run within an open one",
+                hint="call it outside of atomic(); or make it a task, and start that with db.start",
+            )

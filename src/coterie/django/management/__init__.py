@@ -1,0 +1,1 @@
+"""What Coterie adds to `manage.py`."""

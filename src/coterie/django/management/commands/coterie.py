@@ -1,0 +1,31 @@
+"""`manage.py coterie`: the command line, for the project's app."""
+
+from __future__ import annotations
+
+import os
+import sys
+from argparse import REMAINDER
+from typing import Any
+
+from django.core.management import BaseCommand, CommandError, CommandParser
+
+from ....cli import main
+from ...project import TARGET
+
+__all__ = ["Command"]
+
+
+class Command(BaseCommand):
+    """Passes its arguments on, with the target filled in."""
+
+    help = "Runs a command of Coterie, such as `run`, `up` or `status`, for this project. Leave out TARGET."
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument("words", nargs=REMAINDER, help="the command and its arguments")
+
+    def handle(self, *_: Any, **options: Any) -> None:
+        if options["words"][:1] == ["sim"]:
+            raise CommandError("the simulator cannot run a Django project: it would change the real database")
+        # The nodes that `up` starts must find the project where manage.py has found it.
+        os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
+        main(options["words"], target=TARGET)

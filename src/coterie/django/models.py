@@ -1,0 +1,37 @@
+"""Coterie's tables, which `work/tables/schema.py` describes. They are models so that tests empty them."""
+
+from __future__ import annotations
+
+from django.db import models
+
+__all__ = ["Outbox", "Step"]
+
+
+class Step(models.Model):
+    """The record of a transaction that has committed, or was given up."""
+
+    step_key = models.CharField(max_length=150, primary_key=True)
+    source = models.CharField(max_length=150)
+    owner = models.TextField(null=True)
+    result = models.BinaryField(null=True)
+    failure = models.BinaryField(null=True)
+    check_at = models.BigIntegerField(db_index=True)
+
+    class Meta:
+        default_permissions = ()
+
+
+class Outbox(models.Model):
+    """A start, an event or a signal on its way to the engine."""
+
+    id = models.BigAutoField(primary_key=True)
+    source = models.CharField(max_length=150)
+    token = models.CharField(max_length=150)
+    lane = models.CharField(max_length=150)
+    subject = models.TextField(null=True)
+    body = models.BinaryField(null=True)
+    error = models.TextField(null=True)
+    retry_at = models.BigIntegerField(db_index=True)
+
+    class Meta:
+        default_permissions = ()

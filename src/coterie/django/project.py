@@ -1,0 +1,42 @@
+"""The app of the Django project in this process."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from django.conf import ENVIRONMENT_VARIABLE, settings
+
+from ..errors import NotRunning
+from ..node import App
+from .connections import is_testing, keep_async_connections, managed
+from .tables import DjangoTables
+
+__all__ = ["TARGET", "app", "app_name", "db"]
+
+TARGET = f"{__package__}.setup"
+"""The module that nodes and worker processes load the project by."""
+
+
+def app_name() -> str:
+    """Return the setting `COTERIE_APP`. Projects that share an engine need different ones."""
+    has_settings = settings.configured or ENVIRONMENT_VARIABLE in os.environ
+    name: str = getattr(settings if has_settings else None, "COTERIE_APP", "django")
+    return name
+
+
+def _refuse_in_tests() -> None:
+    if is_testing():
+        raise NotRunning(
+            "a test must not reach the configured engine",
+            hint="give it a cluster with coterie.django.testing.running_cluster(), and use .sync or db.start",
+        )
+
+
+app: App = App(app_name())
+db: DjangoTables = DjangoTables(app)
+
+app.lifespan(keep_async_connections)
+app.presence.around.append(managed)
+app.presence.imports[TARGET] = str(Path(__file__).with_name("setup.py"))
+app.presence.check_engine = _refuse_in_tests

@@ -1,0 +1,146 @@
+"""A cluster for Django's tests.
+
+A `TestCase` never commits, and SQLite in memory cannot serve two connections. So all threads use the
+connections of the test, and take turns: a thread gives them up only while it waits for Coterie, as in
+`run_until_idle()`, and has no transaction of its own open.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Generator
+from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager
+from contextvars import Context
+from functools import partial
+from typing import Any, ParamSpec, TypeVar
+from unittest.mock import patch
+
+from asgiref.sync import SyncToAsync
+from django.db import connections
+
+from ..errors import InvalidConfiguration, NotRunning
+from ..kernel.synchronous.portal import Portal
+from ..ports.threads import Threads
+from ..testing import Cluster
+from .connections import Shared, in_transaction
+from .project import app
+
+__all__ = ["running_cluster"]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_LOOK_S = 0.05
+_STALLED_S = 3.0
+"""How long a thread waits for another, which waits for Coterie within a transaction."""
+_BUSY_S = 30.0
+"""How long it waits for a function that is running."""
+
+
+@contextmanager
+def running_cluster(*, nodes: int = 1, lease_s: float = 30.0) -> Generator[Any, None, None]:
+    """Run a new, empty `Cluster` of the project's app on the database of the test. Its methods block.
+
+        def setUp(self):
+            self.cluster = self.enterContext(running_cluster())
+
+    Plain functions run one at a time, and only while the test waits for Coterie. Tasks with `process=True`
+    run on threads, where mocks reach them. The lease is long, so that a slow machine repeats no task; a test
+    that kills nodes wants a shorter one.
+    """
+    if Shared.turn is not None:
+        raise InvalidConfiguration("this test has a cluster already")
+    with ExitStack() as stack:
+        turns = stack.enter_context(_Turns().shared())
+        stack.callback((orm := _OrmThread(turns)).close)
+        stack.enter_context(patch.object(SyncToAsync, "single_thread_executor", orm))
+        stack.enter_context(patch.object(Shared, "turn", turns.turn))
+        stack.enter_context(patch.object(Portal, "waiting", turns.waiting))
+        # In a context of its own: as in production, the test and its views are no part of a node.
+        context, cluster = Context(), Cluster(app, nodes=nodes, lease_s=lease_s, workers=0).sync
+        running = context.run(cluster.__enter__)
+        stack.callback(context.run, cluster.__exit__, None, None, None)
+        yield running
+
+
+class _Turns:
+    """Lets one thread at a time use the connections of the thread that has made this."""
+
+    def __init__(self) -> None:
+        self._connections = connections.all()
+        self._lock = threading.Lock()
+        self._test = threading.current_thread()
+        self._holder: threading.Thread | None = None
+        self._is_stalled = False
+        self._is_over = False
+
+    @contextmanager
+    def shared(self) -> Generator[_Turns, None, None]:
+        """Let the test have the first turn. Afterwards, nobody gets one."""
+        self._take()
+        with ExitStack() as stack:
+            for connection in self._connections:
+                connection.inc_thread_sharing()
+                stack.callback(connection.dec_thread_sharing)
+            stack.callback(setattr, self, "_is_over", True)
+            yield self
+
+    @contextmanager
+    def turn(self) -> Generator[None, None, None]:
+        """Within the `with`, the running thread has the connections."""
+        if threading.current_thread() in {self._holder, self._test}:
+            yield
+            return
+        self._take()
+        with ExitStack() as stack:
+            stack.callback(self._give_up)
+            for connection in self._connections:
+                stack.callback(connections.__setitem__, connection.alias, connections[connection.alias])
+                connections[connection.alias] = connection
+            yield
+
+    @contextmanager
+    def waiting(self) -> Generator[None, None, None]:
+        """Within the `with`, others may have a turn, unless they would end up within a transaction."""
+        with ExitStack() as stack:
+            if self._holder is threading.current_thread():
+                if any(map(in_transaction, self._connections)):
+                    self._is_stalled = True
+                    stack.callback(setattr, self, "_is_stalled", False)
+                else:
+                    self._give_up()
+                    stack.callback(self._take)
+            yield
+
+    def _give_up(self) -> None:
+        if self._holder is threading.current_thread():
+            self._holder = None
+            self._lock.release()
+
+    def _take(self) -> None:
+        stalled_s = busy_s = 0.0
+        while not self._lock.acquire(timeout=_LOOK_S):
+            stalled_s = stalled_s + _LOOK_S if self._is_stalled else 0.0
+            busy_s = 0.0 if self._holder is self._test else busy_s + _LOOK_S
+            if self._is_over:
+                raise NotRunning("the test has ended")
+            if stalled_s > _STALLED_S:
+                raise InvalidConfiguration(
+                    "in a test, nothing else can use the database while a transaction is open",
+                    hint="wait for runs, and call run_until_idle(), outside of atomic()",
+                )
+            if busy_s > _BUSY_S:
+                raise InvalidConfiguration(f"a function has kept the test's database for {_BUSY_S:g} s")
+        self._holder = threading.current_thread()
+
+
+class _OrmThread(Threads):
+    """Stands in for the thread on which `sync_to_async` runs the async ORM."""
+
+    def __init__(self, turns: _Turns) -> None:
+        super().__init__(1, "coterie-orm")
+        self._turns = turns
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        return super().submit(self._turns.turn()(partial(fn, *args, **kwargs)))
