@@ -149,6 +149,7 @@ class Runtime:
 
     async def open(self) -> None:
         """Make the app's handles work. `close` what was opened, even when this raises."""
+        separate_threads()
         for block in self.blocks:
             self._stack.push_async_callback(block.close)
             await block.open()
@@ -158,7 +159,6 @@ class Runtime:
     async def prepare(self) -> None:
         """Make ready what answers others, and return before anybody is told of it."""
         follow_branches()
-        separate_threads()
         for block in self.blocks:
             await block.prepare()
 

@@ -12,7 +12,7 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable, Generator
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -130,7 +130,10 @@ class ProgramThreads(Threads):
         """Called when a thread has given up its place."""
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        future = super().submit(fn, *args, **kwargs)
+        return self.noted(super().submit(fn, *args, **kwargs))
+
+    def noted(self, future: Future[T]) -> Future[T]:
+        """Let the attempt that the running code belongs to, if any, last until `future` is done."""
         if (started := STARTED.get()) is not None:
             started.add(self, future)
             self.attempts.add(future)
@@ -209,21 +212,38 @@ def aside(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asy
     return asyncio.get_running_loop().run_in_executor(_own_threads(), partial(function, *args, **kwargs))
 
 
-class _DefaultExecutor(ThreadPoolExecutor):
-    """Sends `asyncio.to_thread` to the threads of the running node, and look-ups of names to Coterie's."""
+class _Noted(Executor):
+    """An executor of the program, whose functions count as threads of the attempt that submits them."""
+
+    def __init__(self, executor: Executor, pool: ProgramThreads) -> None:
+        self._executor, self._pool = executor, pool
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        if "getaddrinfo" in getattr(fn, "__name__", ""):
-            return _own_threads().submit(fn, *args, **kwargs)
-        pool = None if (here := CURRENT.get(None)) is None else here.bindings.get(ProgramThreads)
-        return super().submit(fn, *args, **kwargs) if pool is None else pool.submit(fn, *args, **kwargs)
+        return self._pool.noted(self._executor.submit(fn, *args, **kwargs))
+
+
+def _executor_for(given: Executor | None, function: Callable[..., object]) -> Executor | None:
+    """Send `asyncio.to_thread` to the threads of the running node, and look-ups of names to Coterie's."""
+    if given is None and "getaddrinfo" in getattr(function, "__name__", ""):
+        return _own_threads()
+    pool = None if (here := CURRENT.get(None)) is None else here.bindings.get(ProgramThreads)
+    is_ours = isinstance(given, Threads) or str(getattr(function, "__module__", "")).startswith("coterie.")
+    if pool is None or (given is not None and is_ours):
+        return given
+    return pool if given is None else _Noted(given, pool)
 
 
 _separated: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 
 
 def separate_threads() -> None:
-    """Give the running loop a default executor that keeps the program's threads apart from Coterie's."""
-    if (loop := asyncio.get_running_loop()) not in _separated:
-        _separated.add(loop)
-        loop.set_default_executor(_DefaultExecutor(thread_name_prefix="asyncio"))
+    """Let the running loop keep the program's threads apart from Coterie's, and note those of attempts."""
+    if (loop := asyncio.get_running_loop()) in _separated:
+        return
+    _separated.add(loop)
+    run = loop.run_in_executor
+
+    def run_in_executor(executor: Executor | None, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+        return run(_executor_for(executor, func), func, *args)
+
+    vars(loop)["run_in_executor"] = run_in_executor  # A default executor would not see the program's own.

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
@@ -160,7 +161,10 @@ async def attempts_never_overlap(kind: str) -> None:
     async def by_hand(_number: int = 0) -> None:
         await asyncio.to_thread(slow)
 
-    function = by_hand if kind == "to_thread" else slow
+    async def in_a_pool(_number: int = 0) -> None:
+        await asyncio.get_running_loop().run_in_executor(pool, slow)
+
+    pool, function = ThreadPoolExecutor(3), {"to_thread": by_hand, "own pool": in_a_pool}.get(kind, slow)
     task = app.task(name="slow", timeout_s=0.05, retry=QUICK)(function)
     events.subscribe(group="all", timeout_s=0.05, retry=QUICK)(function)
     async with Cluster(app, nodes=2):
@@ -169,7 +173,7 @@ async def attempts_never_overlap(kind: str) -> None:
     assert max(most) == 1
 
 
-@pytest.mark.parametrize("kind", ["task", "to_thread", "handler"])
+@pytest.mark.parametrize("kind", ["task", "to_thread", "own pool", "handler"])
 async def test_a_retry_waits_for_the_thread_of_the_attempt_before(kind: str) -> None:
     await attempts_never_overlap(kind)
 
@@ -177,6 +181,16 @@ async def test_a_retry_waits_for_the_thread_of_the_attempt_before(kind: str) -> 
 async def test_without_the_wait_attempts_overlap() -> None:
     with fails_without("an attempt outlasts its threads"):
         await attempts_never_overlap("task")
+
+
+async def test_a_caller_finds_its_engine_although_all_threads_are_busy() -> None:
+    loop, may_end = asyncio.get_running_loop(), threading.Event()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+    busy = loop.run_in_executor(None, may_end.wait, 20)
+    async with App("jobs").connect("memory:"):
+        await loop.getaddrinfo("localhost", 5432)
+    assert not busy.done()
+    may_end.set()
 
 
 async def undo_follows_the_thread() -> None:
