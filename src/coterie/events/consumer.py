@@ -10,7 +10,7 @@ import asyncio
 import logging
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
@@ -28,7 +28,7 @@ from ..ports.background import Background
 from ..ports.store import Commit
 from ..ports.threads import STARTED, Started
 from .checkpoints import PARENT_POLL_S, Checkpoint, EventExecution, done_step, owed_keys
-from .delegation import AssistantDied, delegate
+from .delegation import AssistantDied, delegate, is_on_a_thread
 from .events import journal_of
 from .fetching import Fetcher
 from .handling import Handler, Shorter, Undecodable
@@ -48,6 +48,8 @@ _TURN_S = 0.005
 """After so long, workers give the event loop a turn: it has to renew the node's lease, too."""
 _CANCEL_S = 0.25
 """How long a cancelled handler is waited for. One that lives longer cannot commit any more."""
+_THREADS_S = 600.0
+"""How long the thread of a handler may hold up a retry on another node, or the move of its partition."""
 _HOLD_S = 300.0
 """How long an event waits that has diverged or killed its nodes, if it cannot become a dead letter."""
 _STEADY = 16
@@ -118,6 +120,14 @@ class _Worker(msgspec.Struct, eq=False):
     began: float = 0.0
     interrupted: Exception | None = None
     """Why the handler was cancelled."""
+    threads: Started = msgspec.field(default_factory=Started)
+    """Those of first attempts, which have no `Execution` yet."""
+
+    @property
+    def has_threads(self) -> bool:
+        """Whether a thread of its handler is running on this node."""
+        built = None if self.scope is None else self.scope.built
+        return self.threads.are_running or (built is not None and built.threads.are_running)
 
 
 class _Refused(Exception):
@@ -199,6 +209,7 @@ class _Dispatcher:
                 self._shared.end_operations(asyncio.CancelledError())
             # A second cancellation must not stop these before they have begun.
             await asyncio.shield(asyncio.gather(self._cancel_workers(), self._background.stop()))
+            await self._outlast([each for each in self._workers if not each.address])
 
     async def finish(self, within_s: float) -> None:
         self.finishing = True
@@ -208,9 +219,24 @@ class _Dispatcher:
                     await asyncio.wait(self._workers.values())
                 if self._shared is not None:
                     await self._shared.flushed()
+        await self._outlast(self._workers)
         await self._cancel_workers()
         if not self._ended.done():
             await self._checkpoint.save(self.progress, last=True)
+
+    async def _outlast(self, workers: Collection[_Worker]) -> None:
+        """Wait for the threads of handlers. Nothing can stop them, and the next attempt would run beside."""
+        until = self._loop.time() + _THREADS_S
+        while self._loop.time() < until and await self._have_threads(workers):
+            await asyncio.sleep(_CANCEL_S)
+
+    async def _have_threads(self, workers: Collection[_Worker]) -> bool:
+        asking = [
+            is_on_a_thread(self._channels[each.address], self._owner, each.scope.events)
+            for each in workers
+            if each.address and each.scope is not None
+        ]
+        return (bool(asking) and any(await asyncio.gather(*asking))) or any(w.has_threads for w in workers)
 
     async def _cancel_workers(self) -> None:
         tasks = tuple(self._workers.values())
@@ -301,7 +327,7 @@ class _Dispatcher:
         return None
 
     async def _handle(self, worker: _Worker) -> None:
-        STARTED.set(threads := Started())  # A first attempt has no `Execution` yet that would do this.
+        STARTED.set(threads := worker.threads)
         try:
             if self._subscription.batches or worker.address:
                 await self._handle_once(worker)
@@ -446,6 +472,8 @@ class _Dispatcher:
             raise error
         if scope.built is not None:
             scope.built.has_left = True
+        if worker.address and isinstance(worker.interrupted, TimeoutError):
+            await self._outlast((worker,))
         lanes, events, rerun = worker.batch or {lane: 1}, scope.events, isinstance(error, Rerun)
         if self._shared is not None and not rerun:
             await self._shared.flushed()

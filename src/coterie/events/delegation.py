@@ -14,9 +14,9 @@ from functools import partial
 
 import msgspec
 
-from ..errors import Diverged, Outcome, Unavailable
+from ..errors import CoterieError, Diverged, Outcome, Unavailable
 from ..kernel import Runtime
-from ..kernel.executions import is_cancelled, is_outage
+from ..kernel.executions import Execution, is_cancelled, is_outage
 from ..kernel.members import members_of
 from ..kernel.partitions.groups import Ownership
 from ..kernel.questions import Question
@@ -27,11 +27,12 @@ from ..ports.wire import Channel
 from .checkpoints import Checkpoint, EventExecution, open_journal
 from .handling import Handler, Undecodable
 
-__all__ = ["AssistantDied", "assist", "delegate"]
+__all__ = ["AssistantDied", "assist", "delegate", "is_on_a_thread"]
 
 _log = logging.getLogger("coterie.topics")
 _MAX_TIMEOUT_S = 86400.0
 _LOOKS = 20
+_ANSWER_S = 1.0
 
 
 class AssistantError(Exception):
@@ -66,12 +67,18 @@ class _Result(msgspec.Struct, frozen=True):
 
 
 _HANDLE = Question[_Assignment, _Result]("handle")
+_HAS_THREADS = Question[tuple[int, int], bool]("has threads")
+"""Of a partition and an offset."""
 _ERRORS = {"outage": Unavailable, "diverged": Diverged, "undecodable": Undecodable, "failed": AssistantError}
 
 
 def assist(runtime: Runtime, handler: Handler) -> None:
     """Run the handler on this node whenever the owner of a partition asks for it."""
     subscription = handler.subscription
+    running: dict[Execution, tuple[int, int]] = {}
+
+    def has_threads(event: tuple[int, int]) -> bool:
+        return any(each.threads.are_running for each, handled in running.items() if handled == event)
 
     async def handle(assignment: _Assignment) -> _Result:
         doubt = asyncio.Event()
@@ -80,6 +87,7 @@ def assist(runtime: Runtime, handler: Handler) -> None:
             journal, assignment.events, subscription.transaction is not None, subscription.repeatable
         )
         execution = scope.open(new=assignment.new)
+        running[execution] = assignment.partition, assignment.events[-1].offset
         try:
             await execution.run(partial(handler.call, assignment.partition, scope, assignment.attempt))
         except BaseException as raised:  # The owner decides what becomes of the event.
@@ -94,9 +102,21 @@ def assist(runtime: Runtime, handler: Handler) -> None:
                 _log.warning("%s failed: %s", subscription.name, text, exc_info=error)
             trace = redact(traceback.format_exc())
             return _Result(journal.keys, outcome, redact(text), trace, doubt.is_set())
+        finally:
+            del running[execution]
         return _Result(journal.keys)
 
     _HANDLE.about(subscription.name).answer(runtime, handle)
+    _HAS_THREADS.about(subscription.name).answer(runtime, has_threads)
+
+
+async def is_on_a_thread(channel: Channel, owner: Ownership, events: Sequence[Stored]) -> bool:
+    """Return whether the node at the end of `channel` says that a thread of its handler works on events."""
+    try:
+        event = owner.partition, events[-1].offset
+        return await _HAS_THREADS.about(owner.unit).ask(channel, event, timeout_s=_ANSWER_S)
+    except CoterieError:
+        return False
 
 
 async def delegate(

@@ -193,6 +193,46 @@ async def test_a_caller_finds_its_engine_although_all_threads_are_busy() -> None
     may_end.set()
 
 
+async def test_a_retry_waits_for_the_thread_on_an_assistant() -> None:
+    app, running, most = App("jobs"), Counter[int](), list[int]()
+    events, nodes = app.topic("events", int, partitions=1), set[str]()
+
+    @events.subscribe(group="all", ordered=False, concurrency=2, timeout_s=0.1, retry=QUICK)
+    def slow(number: int) -> None:
+        nodes.add(current().node)
+        running[number] += 1
+        most.append(running[number])
+        threading.Event().wait(0.5)
+        running[number] -= 1
+
+    async with Cluster(app, nodes=2):
+        await asyncio.gather(*map(events.publish, range(4)))
+        await until(lambda: len(most) == 12 and not running.total())
+    assert (max(most), len(nodes)) == (1, 2)
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+async def test_a_partition_moves_only_when_its_threads_have_ended(failures: int) -> None:
+    app, may_end, attempts = App("jobs"), threading.Event(), Counter[int]()
+    events = app.topic("events", int, partitions=2)
+
+    @events.subscribe(group="all", concurrency=8, handover_s=0, retry=QUICK)
+    def slow(number: int) -> None:
+        attempts[number] += 1
+        if attempts[number] <= failures:
+            raise OSError("not yet")
+        may_end.wait(20)
+
+    async with Cluster(app, nodes=1) as cluster:
+        await asyncio.gather(*(events.publish(number, key=str(number)) for number in range(8)))
+        await until(lambda: attempts.total() == 8 * (1 + failures))
+        await cluster.add()
+        await asyncio.sleep(1)
+        may_end.set()
+        await cluster.run_until_idle()
+    assert set(attempts.values()) == {1 + failures}
+
+
 async def undo_follows_the_thread() -> None:
     app, seen, may_end = App("jobs"), list[str](), threading.Event()
 

@@ -112,6 +112,8 @@ class Execution:
         """Whether the Store may have pages that it does not know of."""
         self.is_loaded: bool = new
         """Whether it knows what earlier attempts have left."""
+        self.threads: Started = Started()
+        """Those that its code has started."""
         self._before_effect = before_effect
         self.branches: Branches = Branches()
         self._replay: Replay | None = None
@@ -164,7 +166,7 @@ class Execution:
         if self.pages.records and not self.repeatable:
             self._replay = Replay(self.pages.records, self.branches, self.pages.changed)
             self._replaying = asyncio.create_task(self._replay.run(self.stop), context=Context())
-        threads, outer = Started(), STARTED.get()
+        threads, outer = self.threads, STARTED.get()
         STARTED.set(threads)
         try:
             result = await work()
