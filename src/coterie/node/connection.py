@@ -48,15 +48,15 @@ async def connect(
     The engine is `engine`, else that of `config`, else what `coterie run` would use here. `timeout_s`
     is a deadline for all that is done inside. `blocks` and `observers` are as for `Node`.
     """
-    if app.presence.tested and not (engine or config or ports):
-        raise NotRunning(
-            "a test has a cluster of this app, so nothing may connect to the configured engine",
-            hint="leave out app.connect(): handles lead to the cluster, in synchronous code through .sync",
-        )
     if config is None:
         config, _ = resolve({"engine": engine}, os.environ)
     elif engine is not None:
         config = dataclasses.replace(config, engine=engine)
+    if app.presence.tested and ports is None and _is_configured(app, config):
+        raise NotRunning(
+            "a test has a cluster of this app, so nothing may connect to the configured engine",
+            hint="leave out app.connect(): handles lead to the cluster, in synchronous code through .sync",
+        )
     async with open_runtime(
         app, config, ports, blocks, name="caller", node=False, observers=observers, timeout_s=timeout_s
     ) as runtime:
@@ -69,3 +69,8 @@ async def connect(
         finally:
             CURRENT.reset(token)
             await runtime.leave()
+
+
+def _is_configured(app: Declarations, config: NodeConfig) -> bool:
+    """Return whether `config` leads to the engine that `coterie run` would use here."""
+    return config.engine_url(app.name) == resolve({}, os.environ)[0].engine_url(app.name)
