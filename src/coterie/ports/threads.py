@@ -122,6 +122,7 @@ class ProgramThreads(Threads):
     def __init__(self, size: int) -> None:
         super().__init__(size, "coterie-program")
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
+        self.pid: int = os.getpid()
         self.serving: set[asyncio.Task[Any] | None] = set()
         """The tasks that one of the threads is waiting for."""
         self.attempts: set[Future[Any]] = set()

@@ -39,6 +39,10 @@ def misbehave(how: str) -> bytes:
     match how:
         case "segfault":
             ctypes.string_at(0)
+        case "orphan":
+            if not os.fork():
+                time.sleep(100)
+            os._exit(5)
         case "exit":
             sys.exit(3)
         case "_exit":

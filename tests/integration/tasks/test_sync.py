@@ -151,7 +151,7 @@ def test_a_web_app_under_a_test_client_uses_the_cluster(
     def plain() -> None:
         sold.sync.publish("tea")
 
-    with TestClient(api) as client:
+    with TestClient(api, "http://localhost") as client:
         client.post("/awaited", json=[3]).raise_for_status()
         client.post("/plain").raise_for_status()
         client.get("/services/openapi.json").raise_for_status()
@@ -200,3 +200,27 @@ def test_it_connects_at_first_use_also_after_a_fork(tmp_path: Path) -> None:
     command = [sys.executable, "-W", "error", "-c", textwrap.dedent(program)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
     assert (done.stdout, done.stderr) == ("63\n", "")
+
+
+def test_a_fork_shares_no_connection_with_its_parent(tmp_path: Path) -> None:
+    program = """
+        import os
+        import sqlalchemy as sa
+        from coterie import App
+        from coterie.errors import NotRunning
+
+        app, engine = App("forks"), sa.create_engine("sqlite:///own.db")
+        counts, db = app.map("counts", int), app.sqlalchemy(engine, metadata := sa.MetaData())
+        metadata.create_all(engine)
+
+        with app.sync.connect("memory:"):
+            if not os.fork():
+                try:
+                    counts.sync.get("n")
+                except NotRunning:
+                    os._exit(engine.pool.checkedin())
+            print(engine.pool.checkedin(), os.wait()[1])
+    """
+    command = [sys.executable, "-c", textwrap.dedent(program)]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert done.stdout == "1 0\n", done.stderr

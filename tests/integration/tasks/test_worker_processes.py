@@ -42,6 +42,7 @@ async def test_a_bad_call_fails_alone(tmp_path: Path) -> None:
             "segfault": "Segmentation fault",
             "exit": "SystemExit",
             "_exit": "exit code 4",
+            "orphan": "exit code 5",
             "memory": "memory_mb of 300",
             "handle": "cannot use handles",
             "large": "more than 16 MiB",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import os
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -152,6 +153,11 @@ def _reached(presence: Presence) -> Generator[tuple[Portal, Call], None, None]:
     is_on_a_node = here is not None and here.bindings.get(Presence) is presence
     with nullcontext(here) if here is not None and is_on_a_node else presence.use() as call:
         threads = call.bindings[ProgramThreads]
+        if threads.pid != os.getpid():
+            raise NotRunning(
+                "this process was forked within a task, a node or a connection, and cannot use that",
+                hint="let it return its result, and use handles in its parent",
+            )
         if not threads.loop.is_running() and not threads.owns_this_thread():
             raise NotRunning(
                 "the app runs on an event loop that is standing still, so nothing would answer",

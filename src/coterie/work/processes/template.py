@@ -96,6 +96,9 @@ def _fork(control: socket.socket, descriptor: int) -> int:
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         if (random := sys.modules.get("numpy.random")) is not None:
             random.seed()  # Or all workers would draw the same numbers.
+        # Or a child that outlives it would hide its death from the node.
+        null = os.open(os.devnull, os.O_RDONLY)
+        os.register_at_fork(after_in_child=partial(os.dup2, null, descriptor, inheritable=False))
         link = socket.socket(fileno=descriptor)
         _work(link, link.makefile("rb"))
     finally:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from importlib import import_module
 from typing import Any, NoReturn, TypeVar
+from weakref import WeakSet
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
@@ -30,6 +32,16 @@ _TYPES: dict[str, sa.types.TypeEngine[Any]] = {
 }
 _AFTER_COMMIT = "coterie_after_commit"
 _text = lru_cache(maxsize=64)(sa.text)
+_ENGINES: WeakSet[sa.Engine] = WeakSet()
+
+
+def _forget_connections() -> None:
+    """Worker processes and those of gunicorn would all talk on a connection that an import has opened."""
+    for engine in _ENGINES:
+        engine.dispose(close=False)
+
+
+os.register_at_fork(after_in_child=_forget_connections)
 
 
 def add_tables(metadata: sa.MetaData) -> list[sa.Table]:
@@ -133,6 +145,7 @@ class Alchemy(Connector):
                 hint="pass what create_engine or create_async_engine has returned",
             )
         self._engine = found
+        _ENGINES.add(found)
         self.dialect = Dialect.called(found.dialect.name)
 
     def __repr__(self) -> str:
