@@ -14,7 +14,7 @@ from coterie.work.workflows.predecessors import Predecessors
 from .switches import safeguard
 
 
-async def _no(*_: Any) -> bool:
+async def _no(*_: Any, **_options: Any) -> bool:
     return False
 
 

@@ -50,6 +50,8 @@ _KEYS_PER_RUN = 6
 """To take a run from a queue: its head and its place, a check of each, and its old and its new index."""
 _HEAD_START_S = 0.05
 """How long this node leaves the places in a queue to the one that it has told of them."""
+_LOOK_S = 0.5
+"""How long a node that is asked about a run waits for the Store."""
 _LEND_S = 1.0
 """How often a run tries to lend its place, while something prevents that."""
 _MAX_TAKEOVERS = 20
@@ -442,7 +444,9 @@ class Runner(Runs):
 
     async def _is_still_working(self, path: str) -> bool:
         """Return whether this node works on a run, even after it has had a moment to stop."""
-        await self._stop_if_replaced(path)
+        with suppress(TimeoutError, CoterieError):  # It has to answer even without its engine.
+            async with asyncio.timeout(_LOOK_S):
+                await self._stop_if_replaced(path)
         if (run := self.runs.get(path)) is not None and run.task.cancelling():
             await wait_at_most(run.over, _HEAD_START_S)
         return path in self.runs
@@ -484,7 +488,7 @@ class Runner(Runs):
         takeovers = head.takeovers + (head.status is Status.RUNNING)
         if not (self.workload.serves(head.queue) or (head.cause is not None and head.idle)):
             return
-        if await self._predecessors.is_at_work(head):
+        if await self._predecessors.is_at_work(head, is_pooled=head.workflow in self.workload.pools):
             return
         if not self.workload.fits(head):
             if not head.ready:  # From now on it waits for a node with room, ahead of later runs.

@@ -1,0 +1,50 @@
+"""A node that has lost its lease, and is still at work, gets some time to finish."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+from virtual import FaultyCluster, until, virtual
+
+from coterie import App
+from coterie.ports.context import current
+
+
+def cut_off(cluster: FaultyCluster, node: str, seconds: float) -> None:
+    cluster.frozen[node] = asyncio.get_running_loop().time() + seconds
+
+
+@virtual
+async def test_the_second_silent_node_is_waited_for_in_each_run() -> None:
+    app, attempts = App("jobs"), list[int]()
+
+    @app.task
+    async def stall(number: int) -> None:
+        attempts.append(number)
+        cut_off(cluster, current().node, 20)
+        await asyncio.sleep(20)
+
+    async with FaultyCluster(app, nodes=3) as cluster:
+        for number in range(6):
+            await stall(number)
+            await asyncio.sleep(60)
+    assert max(map(attempts.count, attempts)) == 2
+
+
+async def test_a_thread_is_not_repeated_while_its_node_comes_back_from_an_outage() -> None:
+    app, nodes, may_end = App("jobs"), list[str](), threading.Event()
+
+    @app.task
+    def export() -> None:
+        nodes.append(current().node)
+        may_end.wait(20)
+
+    async with FaultyCluster(app, nodes=2) as cluster:
+        run = await export.start()
+        await until(lambda: nodes)
+        cut_off(cluster, nodes[0], 2.5)
+        await asyncio.sleep(3)
+        may_end.set()
+        await run.result()
+    assert len(nodes) == 1
