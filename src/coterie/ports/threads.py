@@ -11,7 +11,7 @@ import logging
 import os
 import threading
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import Executor, Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -24,7 +24,7 @@ from ..errors import Outcome, Overloaded
 from .background import backoff_s
 from .context import CURRENT
 
-__all__ = ["STARTED", "ProgramThreads", "Started", "Threads", "aside", "separate_threads"]
+__all__ = ["STARTED", "ProgramThreads", "Started", "Threads", "aside", "outlasting", "separate_threads"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -36,6 +36,7 @@ _log = logging.getLogger("coterie.threads")
 _IDLE_S = 60.0
 _OWN_THREADS = 32
 _MAX_WAITING = 100_000
+_OUTLAST_S = 600.0
 _OVERDUE_S = 5.0
 """After this time, a thread that its attempt has to wait for is worth a warning."""
 
@@ -199,6 +200,20 @@ class Started:
 
 STARTED: ContextVar[Started | None] = ContextVar("coterie_threads", default=None)
 """The threads of the attempt that the running code belongs to."""
+
+
+async def outlasting(work: Awaitable[T]) -> T:
+    """Return what `work` returns. If it fails or is cancelled, first wait for its threads."""
+    threads, outer = Started(), STARTED.get()
+    STARTED.set(threads)
+    try:
+        return await work
+    except (Exception, asyncio.CancelledError):
+        await threads.outlast(_OUTLAST_S)
+        raise
+    finally:
+        STARTED.set(outer)
+
 
 _own: dict[int, Threads] = {}
 """By process, since a fork has none of the threads."""

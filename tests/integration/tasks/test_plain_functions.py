@@ -14,6 +14,7 @@ import pytest
 from safeguards import fails_without
 
 from coterie import (
+    Actor,
     App,
     Cancelled,
     CoterieError,
@@ -23,6 +24,7 @@ from coterie import (
     Retry,
     TimedOut,
     Transaction,
+    deadline,
     idempotency_key,
     idempotent,
     step,
@@ -231,6 +233,31 @@ async def test_a_partition_moves_only_when_its_threads_have_ended(failures: int)
         may_end.set()
         await cluster.run_until_idle()
     assert set(attempts.values()) == {1 + failures}
+
+
+async def test_the_turn_of_an_actor_lasts_as_long_as_its_thread() -> None:
+    app, ended = App("jobs"), threading.Event()
+
+    @app.actor
+    class Account(Actor[dict[str, int]]):
+        async def book(self) -> None:
+            def slow() -> None:
+                threading.Event().wait(0.8)
+                self.state["late"] = 1
+                ended.set()
+
+            await asyncio.to_thread(slow)
+
+        async def read(self) -> dict[str, int]:
+            return self.state
+
+    account = app.client(Account).for_key("a")
+    async with Cluster(app, nodes=1):
+        await account.read()
+        with pytest.raises(CoterieError), deadline(0.3):
+            await account.book()
+        await until(ended.is_set)
+        assert await account.read() == {}
 
 
 async def undo_follows_the_thread() -> None:

@@ -27,6 +27,7 @@ from ...kernel.executions import EFFECT, StepRecord, is_cancelled, is_outage, is
 from ...kernel.sessions.session import Sessions
 from ...ports.context import CURRENT, Call, Metadata, Principal, load_session, save_session
 from ...ports.store import ABSENT, Entry, Put, version_of
+from ...ports.threads import outlasting
 from ...ports.wire import Failure
 from .detector import DeadlockDetector
 from .effects import Timer
@@ -111,7 +112,8 @@ class Activation:
             _join_chain(turn, here)
             turn.prepare_intent(here)
         try:
-            reply = method.spec.result.encode(await method.call(instance, *turn.arguments))
+            calling = method.call(instance, *turn.arguments)
+            reply = method.spec.result.encode(await (outlasting(calling) if method.awaits else calling))
             if turn.execution is not None:
                 await turn.execution.end()
             state = codec.encode(instance.state)
