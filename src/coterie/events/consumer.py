@@ -227,7 +227,7 @@ class _Dispatcher:
     async def _outlast(self, workers: Collection[_Worker]) -> None:
         """Wait for the threads of handlers. Nothing can stop them, and the next attempt would run beside."""
         until = self._loop.time() + _THREADS_S
-        while self._loop.time() < until and await self._have_threads(workers):
+        while self._loop.time() < until and await self._have_threads(workers):  # noqa: ASYNC110
             await asyncio.sleep(_CANCEL_S)
 
     async def _have_threads(self, workers: Collection[_Worker]) -> bool:

@@ -141,7 +141,8 @@ class Supervisor:
             yield None
         elif (deaths := max(tries.deaths + 1, min(deaths, SUSPECT))) >= _MAX_DEATHS:
             await self._store(execution, Tries())
-            error = Parked(f"{deaths} nodes in a row have died while they ran it", hint=_KILLS_ITS_NODE)
+            why = f"{deaths} nodes in a row have died or were blocked while they ran it"
+            error = Parked(why, hint=_KILLS_ITS_NODE)
             yield Failed(msgspec.structs.replace(tries, deaths=deaths), error)
         else:
             async with self._apart(deaths):
