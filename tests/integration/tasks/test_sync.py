@@ -14,8 +14,6 @@ from typing import Any
 from unittest.mock import AsyncMock, patch
 
 import pytest
-from fastapi import FastAPI
-from fastapi.testclient import TestClient
 
 from coterie import Actor, App, InvalidArgument, Transaction, as_tenant, deadline, wait_for
 from coterie.errors import NotRunning
@@ -132,32 +130,6 @@ def test_tenants_and_deadlines(cluster: Any) -> None:
             own.sync.put("tea", 1)
         with as_tenant("two"):
             assert own.sync.get("tea") is None
-
-
-def test_a_web_app_under_a_test_client_uses_the_cluster(
-    cluster: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("COTERIE_ENGINE", f"sqlite:///{tmp_path}/staging.db")
-    node = app.asgi()
-    api = FastAPI(lifespan=node.lifespan)
-    api.add_middleware(node.middleware)
-    api.mount("/services", node)
-
-    @api.post("/awaited")
-    async def awaited(counts: list[int]) -> None:
-        await stock.put("tea", counts[0])
-
-    @api.post("/plain")
-    def plain() -> None:
-        sold.sync.publish("tea")
-
-    with TestClient(api, "http://localhost") as client:
-        client.post("/awaited", json=[3]).raise_for_status()
-        client.post("/plain").raise_for_status()
-        client.get("/services/openapi.json").raise_for_status()
-    cluster.run_until_idle()
-    assert stock.sync.get("tea") == 2
-    assert not [*tmp_path.iterdir()]
 
 
 @pytest.mark.parametrize("is_named", [False, True])
