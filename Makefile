@@ -52,6 +52,9 @@ $(ENGINES): $(DEV)
 	@# Partitions by network namespaces need these, and root; the tests that do say so where they are missing.
 	@{ command -v nft && command -v ip; } >/dev/null || [ "$$(id -u)" != 0 ] || \
 	  { apt-get update -qq && apt-get install -qq -y nftables iproute2; } || true
+	@# Own tables are tested on MariaDB. This package has only the program, and starts no service.
+	@test -x /usr/sbin/mariadbd || [ "$$(id -u)" != 0 ] || \
+	  { apt-get update -qq && apt-get install -qq -y --no-install-recommends mariadb-server-core; }
 	@# The console is tested in a real browser.
 	@command -v chromium >/dev/null || if [ "$$(id -u)" = 0 ]; \
 	  then apt-get update -qq && apt-get install -qq -y --no-install-recommends chromium fonts-liberation; \

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import shutil
+import subprocess
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from pathlib import Path
 from uuid import uuid4
 
 import pytest
 import pytest_asyncio
 import sqlalchemy as sa
+from free_ports import free_ports
 
 from coterie.testing import lab
 
@@ -17,6 +22,7 @@ DRIVERS = [
     "sqlite+pysqlite",
     "sqlite+aiosqlite",
     *(pytest.param(f"postgresql+{each}", marks=POSTGRES) for each in ("psycopg", "psycopg2", "asyncpg")),
+    *(pytest.param(f"mysql+{each}", marks=pytest.mark.engines) for each in ("pymysql", "aiomysql")),
 ]
 
 
@@ -24,6 +30,36 @@ DRIVERS = [
 async def postgresql() -> AsyncIterator[sa.URL]:
     async with lab.start("postgres") as server:
         yield sa.make_url(server.url).set(drivername="postgresql+psycopg", query={})
+
+
+@pytest.fixture(scope="module")
+def mysql(tmp_path_factory: pytest.TempPathFactory) -> Iterator[sa.URL]:
+    """MariaDB as it comes, with Latin-1. Without accounts, it starts in an empty folder."""
+    program = shutil.which("mariadbd") or shutil.which("mariadbd", path="/usr/sbin")
+    assert program, "MariaDB is missing: apt-get install --no-install-recommends mariadb-server-core"
+    folder, port = tmp_path_factory.mktemp("mariadb"), free_ports(1)
+    command = [program, "--no-defaults", f"--datadir={folder}", "--socket=socket", "--user=root"]
+    command += [
+        "--bind-address=127.0.0.1",
+        f"--port={port}",
+        "--skip-grant-tables",
+        "--innodb-log-file-size=8M",
+    ]
+    url = sa.make_url(f"mysql+pymysql://root@127.0.0.1:{port}")
+    with subprocess.Popen(command) as server:
+        try:
+            while not _answers(url):
+                assert server.poll() is None, "MariaDB has ended"
+                time.sleep(0.05)
+            yield url
+        finally:
+            server.kill()
+
+
+def _answers(url: sa.URL) -> bool:
+    with suppress(sa.exc.OperationalError), sa.create_engine(url, poolclass=sa.NullPool).connect():
+        return True
+    return False
 
 
 @pytest.fixture(params=DRIVERS)
