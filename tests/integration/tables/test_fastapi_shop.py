@@ -19,6 +19,7 @@ from commit_faults import FAULTS, Fault, Nodes
 from coterie.testing import Cluster
 
 EXAMPLE = str(Path(__file__).parents[3] / "examples" / "fastapi_shop.py")
+ENDINGS = ("shipped", "cancelled", "sold out")
 Urls = tuple[sa.URL, sa.URL]
 
 
@@ -79,9 +80,6 @@ async def customers_of(shop: dict[str, Any]) -> AsyncIterator[Customers]:
             yield Customers(http, shop["engine"].url)
     finally:
         shop["engine"].dispose()
-
-
-ENDINGS = ("shipped", "cancelled", "sold out")
 
 
 @pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import NamedTuple, TypeVar
+from typing import Literal, NamedTuple, TypeVar
 
 from ...calls.services import ErrorRegistry, ServiceBlock
 from ...errors import Unavailable
 from ...kernel import Runtime
 from ...ports.threads import Threads
-from .connector import Connector, Result
+from .connector import Connector, Dialect, Result
 from .letters import lane_of
 from .schema import listed
 
@@ -19,6 +19,7 @@ __all__ = ["StuckRow", "TablesBinding"]
 T = TypeVar("T")
 
 _ANSWER_S = 60.0
+_LOOKS = 10
 _KEPT_S = 86_400
 """A record stays at least this long, for the attempt of a node that was frozen before its transaction."""
 
@@ -71,6 +72,15 @@ class TablesBinding:
         """Return the query for the lanes that have a row which has failed, and meets a condition."""
         return f"SELECT lane FROM coterie_outbox WHERE retry_at > 0 AND {condition}"
 
+    def by_key(self, verb: Literal["DELETE", "UPDATE"], table: str) -> str:
+        """Return how a statement begins that changes rows with given primary keys.
+
+        MySQL would rather scan a small table, and then waits for each row of an open transaction.
+        """
+        is_mysql = self.connector.dialect is Dialect.MYSQL
+        target, hint = (f" {table}", " FORCE INDEX (PRIMARY)") if is_mysql else ("", "")
+        return f"DELETE{target} FROM {table}{hint}" if verb == "DELETE" else f"UPDATE {table}{hint}"
+
     async def stuck(self, limit: int = 100) -> list[StuckRow]:
         """Return the first rows of the outbox that could not be applied."""
         found = await self.execute(
@@ -78,6 +88,19 @@ class TablesBinding:
             f"ORDER BY id LIMIT {limit:d}"
         )
         return [StuckRow(*row) for row in found.rows]
+
+    async def stalled(self, wait_s: float) -> str | None:
+        """Return the subject of the first row that is not held up, if it is still there after `wait_s`."""
+        first = (
+            "SELECT token, subject FROM coterie_outbox WHERE source = :source "
+            f"AND lane NOT IN ({self.held_lanes('error IS NOT NULL')}) ORDER BY id LIMIT 1"
+        )
+        rows = (await self.execute(first)).rows
+        for _ in range(_LOOKS if rows else 0):
+            await asyncio.sleep(wait_s / _LOOKS)
+            if (await self.execute(first)).rows != rows:
+                return None
+        return str(rows[0][1]) if rows else None
 
     def next_check(self, needed_s: float = 0.0) -> int:
         """Return when to look whether a record is still needed, if it is for at least `needed_s`."""
@@ -87,11 +110,12 @@ class TablesBinding:
         """Delete the records of steps whose work is gone. Age is no reason: a parked run may resume."""
         store, now = self.runtime.ports.store, int(self.runtime.ports.clock.time())
         due = "SELECT step_key, owner FROM coterie_step WHERE check_at < :now AND source = :source LIMIT 500"
+        delete, update = self.by_key("DELETE", "coterie_step"), self.by_key("UPDATE", "coterie_step")
         while rows := (await self.execute(due, now=now)).rows:
             gone = [key for key, owner in rows if not (await store.scan(owner, limit=1)).entries]
             await self.execute(
-                f"DELETE FROM coterie_step WHERE step_key IN {listed(gone)}",
-                f"UPDATE coterie_step SET check_at = :at WHERE step_key IN {listed([k for k, _ in rows])}",
+                f"{delete} WHERE step_key IN {listed(gone)}",
+                f"{update} SET check_at = :at WHERE step_key IN {listed([k for k, _ in rows])}",
                 at=self.next_check(),
             )
 

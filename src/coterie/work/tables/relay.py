@@ -44,6 +44,7 @@ _FIRST_POLL_S, _POLL_S = 0.01, 0.25
 _RETRY_S = 10
 _CLEAN_S = 3600.0
 _CLOSE_S = 2.0
+_RECONNECT_S = 0.25
 _LISTEN_S = 300.0
 """After this time it listens on a new connection: nothing tells it if the old one has been cut off."""
 
@@ -110,9 +111,8 @@ class Relay:
             f"WHERE source = :source AND lane NOT IN ({held}) ORDER BY id LIMIT {most}"
         )
         ids, tokens = ", ".join(str(id_) for id_, _ in self._applied), [token for _, token in self._applied]
-        delete = (
-            [f"DELETE FROM coterie_outbox WHERE id IN ({ids}) AND token IN {listed(tokens)}"] if ids else []
-        )
+        begin = self._tables.by_key("DELETE", "coterie_outbox")
+        delete = [f"{begin} WHERE id IN ({ids}) AND token IN {listed(tokens)}"] if ids else []
         rows = (await self._tables.execute(*delete, select, now=int(self._runtime.ports.clock.time()))).rows
         self._applied = []
         while rows and (error := await self._apply(rows)) is not None:
@@ -162,7 +162,7 @@ class Relay:
             is_lost = asyncio.Event()
             async with self._listening(is_lost):
                 await wait_at_most(is_lost, _LISTEN_S)
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_RECONNECT_S)
 
     @asynccontextmanager
     async def _listening(self, is_lost: asyncio.Event) -> AsyncGenerator[None, None]:

@@ -30,6 +30,14 @@ _TYPES: dict[str, sa.types.TypeEngine[Any]] = {
     "text": sa.Text(),
     "bytes": sa.LargeBinary().with_variant(mysql.LONGBLOB(), "mysql", "mariadb"),
 }
+_OPTIONS: dict[str, Any] = {
+    f"{dialect}_{option}": value
+    for dialect in ("mysql", "mariadb")
+    for option, value in {"engine": "InnoDB", "charset": "utf8mb4", "collate": "utf8mb4_bin"}.items()
+}
+"""By default, MySQL may know only Latin-1, and ignores case."""
+_ALONE = ("DELETE", "UPDATE")
+"""These go without `BEGIN`: a node that freezes before its `COMMIT` would keep their locks."""
 _AFTER_COMMIT = "coterie_after_commit"
 _text = lru_cache(maxsize=64)(sa.text)
 _ENGINES: WeakSet[sa.Engine] = WeakSet()
@@ -58,6 +66,7 @@ def add_tables(metadata: sa.MetaData) -> list[sa.Table]:
             ),
             schema=sa.BLANK_SCHEMA,
             keep_existing=True,
+            **_OPTIONS,
         )
         for table, columns in TABLES.items()
     ]
@@ -87,10 +96,20 @@ class _Connection:
         self._is_async = is_async
 
     def execute(self, statement: str, **parameters: object) -> Result:
-        if not self._connection.in_transaction():
-            with self._connection.begin():
+        connection, dialect = self._connection, self._connection.dialect
+        if not connection.in_transaction():
+            if statement.startswith(_ALONE) and Dialect.called(dialect.name) is not Dialect.SQLITE:
+                connection.execution_options(isolation_level="AUTOCOMMIT")
+            with connection.begin():
                 return self.execute(statement, **parameters)
-        result = self._connection.execute(_text(statement), parameters)
+        if dialect.driver == "aiomysql":  # With PyMySQL 1.2, its version 0.3 cannot send bytes.
+            for name, value in parameters.items():
+                if isinstance(value, bytes):
+                    statement, parameters[name] = (
+                        statement.replace(f":{name}", f"UNHEX(:{name})"),
+                        value.hex(),
+                    )
+        result = connection.execute(_text(statement), parameters)
         if result.returns_rows:
             return Result(columns=[*result.keys()], rows=result.all(), changed=0)
         return Result((), result.rowcount, ())
@@ -129,6 +148,16 @@ def _is_autocommit(dialect: sa.Dialect, driver: Any) -> bool:
         return False
 
 
+def _note_closed_socket(context: sa.engine.ExceptionContext) -> None:
+    """On uvloop, aiomysql raises `RuntimeError` if the server has hung up. Make that a lost connection."""
+    error, connection = context.original_exception, context.connection
+    if isinstance(error, RuntimeError) and "the handler is closed" in str(error) and connection is not None:
+        driver: Any = connection.connection.driver_connection
+        driver.close()
+        context.is_disconnect = True
+        raise sa.exc.OperationalError(None, None, error, connection_invalidated=True)
+
+
 def _asyncio() -> Any:
     return import_module("sqlalchemy.ext.asyncio")  # It needs greenlet, which a synchronous program may lack.
 
@@ -147,6 +176,8 @@ class Alchemy(Connector):
         self._engine = found
         _ENGINES.add(found)
         self.dialect = Dialect.called(found.dialect.name)
+        if found.driver == "aiomysql":
+            sa.event.listen(found, "handle_error", _note_closed_socket)
 
     def __repr__(self) -> str:
         return f"the database {self._engine.url!r}"
@@ -186,7 +217,7 @@ class Alchemy(Connector):
         return _Connection(session.connection())
 
     def listener(self, statement: str) -> tuple[Any, Callable[[], None]]:
-        connection = self._engine.connect()
+        connection = self._engine.connect().execution_options(isolation_level="AUTOCOMMIT")
         driver = connection.connection.driver_connection
         connection.detach()
         try:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -49,9 +50,9 @@ R = TypeVar("R")
 _ROW = (
     "coterie_step (step_key, source, owner, failure, check_at) VALUES (:key, :source, :owner, :failure, :at)"
 )
+_LIMIT_IDLING = "set_config('idle_in_transaction_session_timeout', :idle_ms, true)"
 _INSERT = {
-    Dialect.POSTGRESQL: f"INSERT INTO {_ROW} ON CONFLICT DO NOTHING "
-    "RETURNING set_config('idle_in_transaction_session_timeout', :idle_ms, true)",
+    Dialect.POSTGRESQL: f"INSERT INTO {_ROW} ON CONFLICT DO NOTHING RETURNING {_LIMIT_IDLING}",
     Dialect.MYSQL: f"INSERT IGNORE INTO {_ROW}",
     Dialect.SQLITE: f"INSERT OR IGNORE INTO {_ROW}",
 }
@@ -97,7 +98,7 @@ class SqlStep(RecordedElsewhere, Synchronous, Generic[P, R]):
             hint = "in place of an object of an ORM, pass or return its primary key"
             raise InvalidConfiguration(f"{self.__name__}: {error.message}", hint=hint) from error
         self._connector, self._function = connector, function
-        self._isolation, self._idle_s = isolation, idle_s
+        self._isolation, self._idle_s, self._idle_ms = isolation, idle_s, str(math.ceil(idle_s * 1000))
 
     def __repr__(self) -> str:
         return f"<transaction {self.__name__}>"
@@ -138,7 +139,7 @@ class SqlStep(RecordedElsewhere, Synchronous, Generic[P, R]):
         record = self._record_of(step)
 
         def give_up() -> bool:
-            with self._connector.connected() as sql, sql.atomic():
+            with self._connector.connected() as sql, self._idle_limit(sql), sql.atomic():
                 found = self._claim(sql, record, encode(cause))
                 return found is not None and found[1] is None
 
@@ -187,6 +188,8 @@ class SqlStep(RecordedElsewhere, Synchronous, Generic[P, R]):
                 if found == (None, None):
                     raise Diverged(f"{self.__name__} has committed by itself, and was then interrupted")
                 return _read_cause(found[1]) if found[0] is None else found[0]
+            if record is None and self._connector.dialect is Dialect.POSTGRESQL:
+                sql.execute(f"SELECT {_LIMIT_IDLING}", idle_ms=self._idle_ms)
             with self._too_slow(time):
                 encoded = self._encoded(sql.call(self._function, given.positional, given.keywords))
                 update = "UPDATE coterie_step SET result = :result WHERE step_key = :key AND failure IS NULL"
@@ -196,9 +199,9 @@ class SqlStep(RecordedElsewhere, Synchronous, Generic[P, R]):
 
     def _claim(self, sql: Sql, record: _Record, failure: bytes | None) -> tuple[Any, Any] | None:
         """Insert a record, and return None; or return the result and the failure in the one that exists."""
-        insert, idle_ms = _INSERT[self._connector.dialect], str(round(self._idle_s * 1000))
+        insert = _INSERT[self._connector.dialect]
         with self._connector.needing_tables():
-            inserted = sql.execute(insert, **record._asdict(), failure=failure, idle_ms=idle_ms)
+            inserted = sql.execute(insert, **record._asdict(), failure=failure, idle_ms=self._idle_ms)
         if inserted.changed == 1 or inserted.rows:
             return None
         found = sql.execute("SELECT result, failure FROM coterie_step WHERE step_key = :key", key=record.key)
@@ -207,11 +210,11 @@ class SqlStep(RecordedElsewhere, Synchronous, Generic[P, R]):
 
     @contextmanager
     def _idle_limit(self, sql: OwnSql) -> Generator[None, None, None]:
-        """Let MySQL end the transaction if this node freezes. PostgreSQL is told so by `_claim`."""
+        """Let MySQL end the transaction if this node freezes. PostgreSQL is told so within it."""
         if self._connector.dialect is not Dialect.MYSQL:
             yield
             return
-        sql.execute(f"SET @coterie_wait = @@wait_timeout, wait_timeout = {max(1, round(self._idle_s))}")
+        sql.execute(f"SET @coterie_wait = @@wait_timeout, wait_timeout = {math.ceil(self._idle_s)}")
         try:
             yield
         finally:
