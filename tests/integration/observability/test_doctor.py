@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import shlex
 import time
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -287,6 +288,39 @@ async def test_a_secret_that_cannot_be_read_any_more(tmp_path: Path) -> None:
         await clinic.finds("stale_secret", "cannot be read")
 
 
+async def test_runs_wait_in_a_queue_that_no_node_serves(tmp_path: Path) -> None:
+    app = App("a")
+    heavy, _ = app.queue("heavy"), app.queue("light")
+
+    @app.task
+    async def work() -> None: ...
+
+    @asynccontextmanager
+    async def running(config: NodeConfig) -> AsyncIterator[Node]:
+        await (node := Node(app, config)).start()
+        try:
+            yield node
+        finally:
+            await node.close()
+
+    async def unserved() -> list[tuple[str, tuple[str, ...]]]:
+        found = (await doctor(light.runtime)).findings
+        return [(each.command, each.subjects) for each in found if each.check == "queue_unserved"]
+
+    config = NodeConfig(engine=f"sqlite:///{tmp_path}/a.db", http="off", queues="light")
+    async with running(config) as light, connect(app, config=config):
+        await work.options(id="later", after_s=3600).start()
+        assert await unserved() == []
+        runs = [await work.options(id="1").start(), await work.options(id="2", queue=heavy).start()]
+        assert await unserved() == [
+            ("coterie run TARGET --queues=default", ("work/1",)),
+            ("coterie run TARGET --queues=heavy", ("work/2",)),
+        ]
+        async with running(NodeConfig(engine=config.engine, http="off")):
+            await asyncio.gather(*(run.result() for run in runs))
+            assert await unserved() == []
+
+
 def test_a_flood_of_findings_is_cut_short() -> None:
     found = diagnose(Facts(0, [], {}, dead_letters={f"t{n}": [("g", "e")] for n in range(50)}))
     assert [each.check for each in found] == ["no_nodes"] + ["dead_letters"] * 5
@@ -298,7 +332,7 @@ def test_a_flood_of_findings_is_cut_short() -> None:
 )
 def test_the_command_line_takes_each_command_with_a_hostile_name(check: str) -> None:
     name = "--all; rm 'x"
-    example = finding(check, "", name, "key", "reminder", kind="lock", token=1, tick=1, name=name)
+    example = finding(check, "", name, "key", "reminder", kind="lock", token=1, tick=1, name=name, queue=name)
     words = shlex.split(example.command)[1:]
     command: click.Command = _cli
     while isinstance(command, click.Group):

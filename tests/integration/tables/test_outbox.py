@@ -13,6 +13,9 @@ from sqlalchemy.orm import Session
 
 from coterie import EncryptionKeys, InvalidArgument, NotFound, Outcome, Unavailable, as_tenant, wait_for
 from coterie.errors import TooLarge
+from coterie.gateway.admin.diagnosis import Finding
+from coterie.gateway.admin.doctor import doctor
+from coterie.kernel.questions import TIMEOUT_S
 from coterie.ports.background import cancel_and_wait
 from coterie.work.tables import TablesBlock, relay
 
@@ -110,6 +113,43 @@ async def test_a_row_that_becomes_visible_late_is_not_skipped(urls: Urls) -> Non
         await slow("commit")
         await first.result()
     assert shop.seen == ["second", "first"]
+
+
+async def test_an_open_transaction_does_not_hold_up_the_relay(urls: Urls) -> None:
+    shop = Orders(urls)
+    if shop.outside.name == "sqlite":
+        return
+    async with shop.running(), shop.session() as slow, shop.session() as quick:
+        for size in (1, 2, 30, 5):
+            for number in range(size):
+                run = await quick("start", shop.note, str(number))
+                await slow("publish", shop.events, "never")
+            await quick("commit")
+            await run.result()
+            while shop.sql("SELECT id FROM coterie_outbox"):
+                await asyncio.sleep(0.02)
+
+
+async def test_the_doctor_reports_an_outbox_that_stands_still_and_a_bad_row(urls: Urls) -> None:
+    shop = Orders(urls)
+    async with shop.session() as call:
+        await call("signal", shop.order.handle("茶"), shop.paid, "a")
+        await call("commit")
+    before = TIMEOUT_S.set(0.2)
+    async with shop.app.connect("memory:") as connection:
+        found = {each.check: each.summary for each in (await doctor(connection.runtime)).findings}
+    TIMEOUT_S.reset(before)
+    assert "signal paid to order/" in found["outbox_stalled"]
+
+    async def findings() -> list[Finding]:
+        return [each for each in (await doctor(cluster.nodes[0].runtime)).findings if "outbox" in each.check]
+
+    async with shop.running() as cluster:
+        await cluster.run_until_idle()
+        [stuck] = await findings()
+        assert (stuck.check, "NotFound" in stuck.summary) == ("outbox_stuck", True)
+        shop.sql(stuck.command)
+        assert await findings() == []
 
 
 async def test_a_bad_row_holds_up_only_its_own_run(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:

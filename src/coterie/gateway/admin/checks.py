@@ -133,6 +133,20 @@ CHECKS: Mapping[str, Check] = {
         "warning", "workflows", "coterie workflows resume TARGET {0}",
         "A parked run neither continues nor undoes its steps until you resume it.",
     ),
+    "queue_unserved": Check(
+        "warning", "workflows", "coterie run TARGET --queues={queue}",
+        "They wait until a node serves their queue. Each running node was started with --queues for others.",
+    ),
+    "outbox_stalled": Check(
+        "warning", "workflows", "coterie errors TARGET",
+        "Starts, events and signals wait in your database, and none is lost. One node moves them: make sure "
+        "that nodes run and reach it, and that no open transaction has locked coterie_outbox.",
+    ),
+    "outbox_stuck": Check(
+        "warning", "workflows", "DELETE FROM coterie_outbox WHERE id = {0};",
+        "It holds up the later rows for the same run or key, and is tried again and again. Remove the cause, "
+        "or give the row up with this SQL in your database.",
+    ),
     "parked_ticks": Check(
         "warning", "jobs", "coterie jobs unpark TARGET {0} {tick}",
         "A parked tick has had some of its effects, and stays half done until you resume, restart or end it.",

@@ -23,6 +23,8 @@ from ...state.strong.two_phase import GlobalTransaction
 from ...work.actors.records import UNFINISHED
 from ...work.schedules.inspection import JobState
 from ...work.schedules.machine import MAX_PARKED
+from ...work.tables.binding import StuckRow
+from ...work.workflows.queues import DEFAULT
 from ...work.workflows.records import Head
 from .actors import ReminderSummary
 from .checks import CHECKS, Area, Urgency
@@ -76,6 +78,10 @@ class Facts:
     locks: list[Queue] = field(default_factory=list)
     jobs: list[JobState] = field(default_factory=list)
     parked: list[Head] = field(default_factory=list)
+    unserved: list[Head] = field(default_factory=list)
+    """Runs that are due, in a queue that no node serves."""
+    outboxes: dict[str, tuple[list[StuckRow], str | None]] = field(default_factory=dict)
+    """By database, the rows that cannot be applied, and the subject of one that nobody takes."""
     reminders: list[ReminderSummary] = field(default_factory=list)
     """Those that fail or are parked."""
     transactions: dict[str, GlobalTransaction] = field(default_factory=dict)
@@ -266,6 +272,21 @@ def _workflows(facts: Facts) -> Iterator[Finding]:
         many = f"{_at_least(count, 'run')} are parked, among them {first.path}"
         summary = f"{many if count > 1 else f'The run {first.path} is parked'}: {first.error}"
         yield finding("parked_workflows", summary, *(head.path for head in facts.parked))
+    for queue in sorted({head.queue or DEFAULT for head in facts.unserved}):
+        paths = [head.path for head in facts.unserved if (head.queue or DEFAULT) == queue]
+        summary = f"No node serves the queue {queue}, with {_at_least(len(paths), 'run')} such as {paths[0]}"
+        yield finding("queue_unserved", summary, *paths, queue=queue)
+
+
+def _outboxes(facts: Facts) -> Iterator[Finding]:
+    for source, (stuck, stalled) in facts.outboxes.items():
+        if stalled is not None:
+            yield finding(
+                "outbox_stalled", f"The outbox of {source} is not moving. Its next row is: {stalled}"
+            )
+        for row in stuck:
+            summary = f"Row {row.id} in the outbox of {source} cannot {row.subject}: {row.error}"
+            yield finding("outbox_stuck", summary, str(row.id))
 
 
 def _topics(facts: Facts) -> Iterator[Finding]:
@@ -376,7 +397,7 @@ def _logs(facts: Facts) -> Iterator[Finding]:
 
 _RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
     *(_engine, _nodes, _deaths, _clocks, _versions, _security, _policies, _replicas, _edges),
-    *(_locks, _jobs, _workflows, _topics, _actors, _transactions, _indexes, _logs),
+    *(_locks, _jobs, _workflows, _outboxes, _topics, _actors, _transactions, _indexes, _logs),
 )
 
 

@@ -23,8 +23,11 @@ from ...state.coordination.inspection import scan_queues
 from ...state.strong.two_phase import Coordinator
 from ...work.schedules import Job, Schedules
 from ...work.schedules.inspection import job_states
+from ...work.tables import BaseTables
+from ...work.tables.binding import TablesBinding
 from ...work.workflows import Runs, Status
 from ...work.workflows.history import Filter, find_runs
+from ...work.workflows.queues import DEFAULT
 from .actors import reminders
 from .diagnosis import LAG_S, MAX_COUNTED, Facts, Finding, diagnose
 from .edges import edges
@@ -76,12 +79,14 @@ async def gather(runtime: Runtime) -> Facts:
         await read("reminders", _reminders(runtime, facts))
 
     topics = {each.topic.name: each.topic for each in runtime.app.declared(Subscription).values()}
+    databases = runtime.app.declared(BaseTables).values()
     await asyncio.gather(
         *(_health(runtime, facts, member) for member in facts.members),
         nodes_and_reminders(),
         _replicas(runtime, facts),
         read("locks and jobs", _coordination(runtime, facts)),
         read("workflows", _workflows(runtime, facts)),
+        *(read(f"the outbox of {each.source}", _outbox(runtime, facts, each)) for each in databases),
         read("indexes", _indexes(runtime, facts)),
         read("transactions", _transactions(runtime, facts)),
         *(read(f"the topic {name}", _topic(runtime, facts, topic)) for name, topic in topics.items()),
@@ -125,6 +130,20 @@ async def _coordination(runtime: Runtime, facts: Facts) -> None:
 async def _workflows(runtime: Runtime, facts: Facts) -> None:
     if (runs := runtime.bindings.get(Runs)) is not None:
         facts.parked = await find_runs(runs, Filter(statuses=(Status.PARKED,)), limit=MAX_COUNTED)
+        queues = {DEFAULT, *runs.queues}
+        unserved = queues.difference(*(member.queues or queues for member in facts.members))
+        if unserved and facts.members:
+            facts.unserved = await find_runs(
+                runs,
+                Filter(statuses=(Status.DUE,)),
+                limit=MAX_COUNTED,
+                may=lambda head: (head.queue or DEFAULT) in unserved and head.due <= facts.now,
+            )
+
+
+async def _outbox(runtime: Runtime, facts: Facts, tables: BaseTables) -> None:
+    binding: TablesBinding = runtime.bindings[TablesBinding, tables.connector]
+    facts.outboxes[tables.source] = await binding.stuck(MAX_COUNTED), await binding.stalled(TIMEOUT_S.get())
 
 
 async def _transactions(runtime: Runtime, facts: Facts) -> None:
