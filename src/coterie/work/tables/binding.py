@@ -19,7 +19,8 @@ __all__ = ["StuckRow", "TablesBinding"]
 T = TypeVar("T")
 
 _ANSWER_S = 60.0
-_LOOKS = 10
+_CLOSE_S = 1.0
+_LOOKS = 20
 _KEPT_S = 86_400
 """A record stays at least this long, for the attempt of a node that was frozen before its transaction."""
 
@@ -119,6 +120,9 @@ class TablesBinding:
                 at=self.next_check(),
             )
 
-    def close(self) -> None:
-        """End its threads."""
+    async def close(self) -> None:
+        """End its threads. They get a moment to return their connections, before a lifespan ends the pool."""
         self._threads.close()
+        for _ in range(_LOOKS):
+            if self._threads.busy:
+                await asyncio.sleep(_CLOSE_S / _LOOKS)

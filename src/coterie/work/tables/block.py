@@ -41,4 +41,4 @@ class TablesBlock(Block):
 
     async def close(self) -> None:
         for binding in self.databases:
-            binding.close()
+            await binding.close()
