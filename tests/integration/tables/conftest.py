@@ -5,16 +5,16 @@ from __future__ import annotations
 import shutil
 import subprocess
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from uuid import uuid4
 
 import pytest
-import pytest_asyncio
 import sqlalchemy as sa
 from free_ports import free_ports
 
+from coterie.kernel.synchronous.presence import own_loop
 from coterie.testing import lab
 
 POSTGRES = pytest.mark.servers("postgres")
@@ -26,9 +26,10 @@ DRIVERS = [
 ]
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def postgresql() -> AsyncIterator[sa.URL]:
-    async with lab.start("postgres") as server:
+@pytest.fixture(scope="module")
+def postgresql() -> Iterator[sa.URL]:
+    """An `async` fixture would start a server for each test."""
+    with own_loop(lab.start("postgres")) as (server, _):
         yield sa.make_url(server.url).set(drivername="postgresql+psycopg", query={})
 
 
