@@ -21,7 +21,7 @@ from ..ports.external import ExternalTopic
 from ..ports.participant import Participant
 from ..ports.queue import Queue
 from ..ports.store import Entry
-from ..ports.threads import ProgramThreads, separate_threads
+from ..ports.threads import SPARE_THREADS, ProgramThreads, separate_threads
 from ..ports.tls import Credentials
 from ..ports.usage import Usage
 from .channels import Channels
@@ -110,7 +110,7 @@ class Runtime:
         self.schemas: dict[str, int] = {}
         """A fingerprint of the type of each topic."""
         self.fail = fail
-        self.threads: ProgramThreads = ProgramThreads(config.threads)
+        self.threads: ProgramThreads = ProgramThreads(config.threads + SPARE_THREADS)
         """What runs the program's plain functions."""
         self.bindings: Bindings = Bindings(
             {Entropy: ports.entropy, Presence: app.presence, ProgramThreads: self.threads}

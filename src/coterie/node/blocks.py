@@ -15,6 +15,7 @@ from ..kernel.detection.health import HealthBlock
 from ..kernel.logs import LogBlock
 from ..kernel.membership import MembershipBlock
 from ..kernel.sessions.block import SessionBlock
+from ..kernel.stalls import StallBlock
 from ..security.exports import ExportBlock
 from ..security.permission_block import PermissionBlock
 from ..security.secret_block import SecretBlock
@@ -75,7 +76,7 @@ def blocks_of_process(
     yield from extra
     yield from _access_control(app, config, node=node)
     if node:
-        yield from (LogBlock, HealthBlock)
+        yield from (LogBlock, HealthBlock, StallBlock)
 
 
 def _credentials(app: Declarations, config: NodeConfig, ports: Ports) -> Iterator[type[Block]]:

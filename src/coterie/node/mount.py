@@ -13,6 +13,7 @@ import msgspec
 
 from ..calls.services import ServiceDeclarations
 from ..calls.services.outcomes import correct_outcome
+from ..errors import NotRunning
 from ..gateway import Gateway, GatewayConfig, create_asgi
 from ..gateway.problems import PROBLEM_HEADERS, problem_of
 from ..gateway.sessions import resume_session
@@ -27,6 +28,8 @@ from .settings import resolve
 __all__ = ["MountedNode", "asgi"]
 
 T = TypeVar("T")
+
+_LOOP_S = 30.0
 
 Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
@@ -47,6 +50,11 @@ async def _on(node: Node, app: ASGIApp, scope: Scope, receive: Receive, send: Se
     if here is there:
         await app(scope, receive, send)
     else:
+        try:
+            await asyncio.wait_for(_call_on(there, asyncio.sleep, 0), _LOOP_S)
+        except TimeoutError:
+            hint = "in an `async` test, use httpx.AsyncClient with ASGITransport"
+            raise NotRunning("the test blocks the event loop of its cluster", hint=hint) from None
         await _call_on(there, app, scope, partial(_call_on, here, receive), partial(_call_on, here, send))
 
 

@@ -24,7 +24,16 @@ from ..errors import Outcome, Overloaded
 from .background import backoff_s
 from .context import CURRENT
 
-__all__ = ["STARTED", "ProgramThreads", "Started", "Threads", "aside", "outlasting", "separate_threads"]
+__all__ = [
+    "SPARE_THREADS",
+    "STARTED",
+    "ProgramThreads",
+    "Started",
+    "Threads",
+    "aside",
+    "outlasting",
+    "separate_threads",
+]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -33,6 +42,8 @@ _Job: TypeAlias = tuple[Future[Any], Callable[[], object]]
 
 _log = logging.getLogger("coterie.threads")
 
+SPARE_THREADS = 8
+"""How many threads a node has beyond those for tasks, so that those cannot starve its methods."""
 _IDLE_S = 60.0
 _OWN_THREADS = 32
 _MAX_WAITING = 100_000

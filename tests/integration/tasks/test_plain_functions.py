@@ -354,6 +354,28 @@ async def test_a_node_takes_only_what_it_has_room_for() -> None:
         assert [await run.result() for run in runs] == sorted(began) == list(range(100))
 
 
+async def test_long_tasks_leave_threads_for_methods() -> None:
+    app, may_end, began = App("jobs"), threading.Event(), list[None]()
+
+    @app.task
+    def wait() -> None:
+        began.append(None)
+        may_end.wait(20)
+
+    @app.service
+    class Desk:
+        def release(self) -> None:
+            may_end.set()
+
+    desk = app.client(Desk)
+    async with Cluster(app, nodes=1) as cluster:
+        for _ in range(50):
+            await wait.start()
+        await until(lambda: len(began) == 32)
+        await desk.release()
+        await cluster.run_until_idle()
+
+
 async def test_tasks_that_pause_between_attempts_leave_their_threads_to_others() -> None:
     app, attempts = App("jobs"), Counter[int]()
 

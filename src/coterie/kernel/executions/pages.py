@@ -48,6 +48,8 @@ class Tries(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc
     """How many attempts in a row have met an outage."""
     due: float = 0.0
     """When the next attempt may begin, in seconds since 1970."""
+    address: str = ""
+    """Of the node that has begun an attempt after the last death."""
 
 
 _encode = msgspec.msgpack.Encoder().encode

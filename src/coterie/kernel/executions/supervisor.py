@@ -4,6 +4,7 @@
     it raises anything else   again, until its attempts are used up
     it diverges               no further attempt
     its node dies             again; after two deaths alone, and after five no more
+    it holds the GIL          as if its node had died; after the second time no more
 
 Attempts and pauses are stored with the execution, so a restart does not reset them. What gives up keeps its
 journal: the block parks it, and it continues where it was when somebody resumes it.
@@ -13,8 +14,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
-from typing import Generic, TypeVar
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
+from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
@@ -77,10 +78,28 @@ class Failed(msgspec.Struct, frozen=True):
     error: BaseException
 
 
+class Witness(Protocol):
+    """Notices whether the GIL is held for longer than a lease, which looks like a death to other nodes."""
+
+    @property
+    def address(self) -> str:
+        """Where other nodes can ask this one."""
+        ...
+
+    def watching(self, execution: str) -> AbstractContextManager[None]:
+        """Look out for that during an attempt at the execution with this prefix."""
+        ...
+
+    async def has_stalled(self, address: str, execution: str) -> bool:
+        """Return whether the node at `address` has noticed it. If that is silent, wait for it a while."""
+        ...
+
+
 class Supervisor:
     """Makes the attempts at the executions of one node."""
 
     def __init__(self, store: Store, clock: Clock, entropy: Entropy) -> None:
+        self.witness: Witness | None = None
         self._retention = Retention(store, _TRIES_S)
         self._clock = clock
         self._random = entropy.random
@@ -139,17 +158,26 @@ class Supervisor:
             yield Again(left_s, tries)
         elif not deaths or (after is not None and after.error is not None):
             yield None
-        elif (deaths := max(tries.deaths + 1, min(deaths, SUSPECT))) >= _MAX_DEATHS:
+        elif why := await self._why_not(execution, deaths := max(tries.deaths + 1, min(deaths, SUSPECT))):
             await self._store(execution, Tries())
-            why = f"{deaths} nodes in a row have died or were blocked while they ran it"
-            error = Parked(why, hint=_KILLS_ITS_NODE)
-            yield Failed(msgspec.structs.replace(tries, deaths=deaths), error)
+            yield Failed(msgspec.structs.replace(tries, deaths=deaths), Parked(why, hint=_KILLS_ITS_NODE))
         else:
+            witness, prefix = self.witness, execution.pages.prefix
+            tries = msgspec.structs.replace(tries, deaths=deaths, address=witness.address if witness else "")
             async with self._apart(deaths):
-                # The death is counted first: the code may be what kills its node.
-                await self._store(execution, msgspec.structs.replace(tries, deaths=deaths))
+                await self._store(execution, tries)  # The death is counted first: the code may be its cause.
                 await patiently(execution.reload, self._random)
-                yield None
+                with witness.watching(prefix) if witness else nullcontext():
+                    yield None
+
+    async def _why_not(self, execution: Execution, deaths: int) -> str:
+        """Return why code in which so many nodes have died must not run again, if it must not."""
+        address, prefix = execution.pages.tries.address, execution.pages.prefix
+        if address and self.witness is not None and await self.witness.has_stalled(address, prefix):
+            return "it has held the GIL for longer than a lease, which blocks its node"
+        if deaths >= _MAX_DEATHS:
+            return f"{deaths} nodes in a row have died or were blocked while they ran it"
+        return ""
 
     @asynccontextmanager
     async def _apart(self, deaths: int) -> AsyncGenerator[None, None]:

@@ -146,7 +146,9 @@ class NodeConfig:
         "NAMES",
         repeated=True,
     )
-    threads: Annotated[int, Range(1, 10_000)] = _setting(32, "How many plain functions it runs at a time.")
+    threads: Annotated[int, Range(1, 10_000)] = _setting(
+        32, "How many plain tasks it runs at a time. Other functions may use 8 more threads."
+    )
     workers: Annotated[int, Range(0, 10_000)] | None = _setting(
         None, "How many tasks it runs in processes at a time; by default one a core. With 0 they use threads."
     )

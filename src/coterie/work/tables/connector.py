@@ -146,7 +146,7 @@ class Trouble(enum.Enum):
 _BY_CODE: dict[object, Trouble] = {
     **dict.fromkeys(("40001", "40P01", 1205, 1213, 1020, "SQLITE_BUSY"), Trouble.CONTENTION),
     **dict.fromkeys(("25006", "25P03", "53300", "57P01", "57P02", "57P03"), Trouble.AWAY),
-    **dict.fromkeys((1053, 1927, 2002, 2003, 2006, 2013, 2055, 4031), Trouble.AWAY),
+    **dict.fromkeys((1053, 1290, 1836, 1927, 2002, 2003, 2006, 2013, 2055, 4031), Trouble.AWAY),
     **dict.fromkeys(("42P01", 1146), Trouble.NO_TABLE),
 }
 """The SQLSTATEs of PostgreSQL, the numbers of MySQL and the names of SQLite."""

@@ -12,10 +12,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 
-from ...errors import CoterieError
 from ...kernel import Runtime
 from ...kernel.members import members_of
 from ...kernel.questions import Question
+from ...kernel.stalls import ask_unless_silent
 from .records import Head, Status
 
 __all__ = ["Predecessors"]
@@ -23,7 +23,6 @@ __all__ = ["Predecessors"]
 _log = logging.getLogger("coterie.workflows")
 
 _WORKS_ON = Question[str, bool]("works on")
-_ANSWER_S = 1.0
 _PATIENCE_S = 60.0
 """How long the second node that has fallen silent in a run may take to wake."""
 _REJOIN_S = 10.0
@@ -70,11 +69,4 @@ class Predecessors:
         return True
 
     async def _ask(self, head: Head) -> bool | None:
-        """Return the answer of the run's last node: False if that has ended, and None if it is silent."""
-        began = self._time()
-        try:
-            return await _WORKS_ON.ask_at(
-                self._runtime.ports.wire, head.address, head.path, timeout_s=_ANSWER_S
-            )
-        except CoterieError:
-            return None if self._time() - began > _ANSWER_S / 2 else False
+        return await ask_unless_silent(self._runtime, _WORKS_ON, head.address, head.path)

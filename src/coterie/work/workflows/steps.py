@@ -636,6 +636,10 @@ def _check_fit(function: Any, count: int, keywords: tuple[str, ...]) -> frozense
         called, count = called.__wrapped__, count + 1  # It gets its transaction as well.
     elif hasattr(type(function), "continue_as_new"):  # A workflow.
         called = called.__wrapped__
+    if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
+        raise InvalidArgument(
+            f"{_name_of(function)} yields, so calling it would do nothing", hint="return a list"
+        )
     if not inspect.isroutine(called) and not issubclass(type(called), RecordedElsewhere):
         return frozenset()
     try:

@@ -10,7 +10,7 @@ from functools import partial
 
 from ...errors import InvalidConfiguration
 from ...kernel import Runtime
-from ...ports.threads import ProgramThreads
+from ...ports.threads import SPARE_THREADS, ProgramThreads
 from ...ports.usage import Usage
 from .queues import DEFAULT, Queue
 from .records import Head
@@ -63,7 +63,7 @@ class Workload:
     def free(self, name: str) -> float:
         """Return for how many more runs the node has room in a pool or a queue."""
         if name == THREADS or (name == WORKERS and self._config.workers == 0):
-            return self._threads.size - self._used[name]
+            return self._threads.size - SPARE_THREADS - self._used[name]
         if name == WORKERS:
             return self._config.worker_count - self._used[name]
         return (((queue := self._queues.get(name)) and queue.per_node) or math.inf) - self._used[name]
