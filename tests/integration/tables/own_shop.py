@@ -65,7 +65,7 @@ class Shop:
     @asynccontextmanager
     async def running(self, nodes: int = 1) -> AsyncIterator[Cluster]:
         try:
-            async with Cluster(self.app, nodes=nodes, lease_s=2) as cluster:
+            async with Cluster(self.app, nodes=nodes, lease_s=30) as cluster:
                 yield cluster
         finally:
             await (self.engine.dispose() if self.is_async else asyncio.to_thread(self.engine.dispose))

@@ -64,7 +64,7 @@ async def test_a_task_can_be_started_awaited_used_as_a_step_and_run_here() -> No
     async def both(number: int) -> int:
         return await step(negate.local, await step(double.local, await step(double, number=number)))
 
-    async with Cluster(app, nodes=2):
+    async with Cluster(app, nodes=2, lease_s=30):
         assert await double(1, name="x") == 2
         assert await (await double.start(2, id="two")).result() == 4
         assert await both(3) == -12
@@ -108,7 +108,7 @@ async def test_what_a_plain_function_does_through_handles_happens_once() -> None
             count("method")
 
     desk = app.client(Desk)
-    async with Cluster(app, nodes=2) as cluster:
+    async with Cluster(app, nodes=2, lease_s=30) as cluster:
         await asyncio.gather(job(), flow())
         for _ in range(4):
             with idempotency_key("one"), suppress(RemoteError):
@@ -143,7 +143,7 @@ async def test_undos_and_schedules_may_be_plain() -> None:
     def tick() -> None:
         done.append(("tick", off_the_loop()))
 
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, lease_s=30):
         with pytest.raises(RemoteError, match="no"):
             await trip()
         await until(lambda: len(set(done)) == 2)
@@ -169,7 +169,7 @@ async def attempts_never_overlap(kind: str) -> None:
     pool, function = ThreadPoolExecutor(3), {"to_thread": by_hand, "own pool": in_a_pool}.get(kind, slow)
     task = app.task(name="slow", timeout_s=0.05, retry=QUICK)(function)
     events.subscribe(group="all", timeout_s=0.05, retry=QUICK)(function)
-    async with Cluster(app, nodes=2):
+    async with Cluster(app, nodes=2, lease_s=30):
         await (events.publish(1) if kind == "handler" else task.start())
         await until(lambda: len(most) == 3 and not running)
     assert max(most) == 1
@@ -207,7 +207,7 @@ async def test_a_retry_waits_for_the_thread_on_an_assistant() -> None:
         threading.Event().wait(0.5)
         running[number] -= 1
 
-    async with Cluster(app, nodes=2):
+    async with Cluster(app, nodes=2, lease_s=30):
         await asyncio.gather(*map(events.publish, range(4)))
         await until(lambda: len(most) == 12 and not running.total())
     assert (max(most), len(nodes)) == (1, 2)
@@ -225,7 +225,7 @@ async def test_a_partition_moves_only_when_its_threads_have_ended(failures: int)
             raise OSError("not yet")
         may_end.wait(20)
 
-    async with Cluster(app, nodes=1) as cluster:
+    async with Cluster(app, nodes=1, lease_s=30) as cluster:
         await asyncio.gather(*(events.publish(number, key=str(number)) for number in range(8)))
         await until(lambda: attempts.total() == 8 * (1 + failures))
         await cluster.add()
@@ -252,7 +252,7 @@ async def test_the_turn_of_an_actor_lasts_as_long_as_its_thread() -> None:
             return self.state
 
     account = app.client(Account).for_key("a")
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, lease_s=30):
         await account.read()
         with pytest.raises(CoterieError), deadline(0.3):
             await account.book()
@@ -275,7 +275,7 @@ async def undo_follows_the_thread() -> None:
     async def pay() -> None:
         await step(charge, undo=refund)
 
-    async with Cluster(app, nodes=3) as cluster:
+    async with Cluster(app, nodes=3, lease_s=30) as cluster:
         run = await pay.start()
         await until(lambda: seen)
         with cluster.on(cluster.nodes[1]):
@@ -305,7 +305,7 @@ async def test_a_thread_that_never_ends_parks_its_run(monkeypatch: pytest.Monkey
     def hang() -> None:
         may_end.wait(20)
 
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, lease_s=30):
         with pytest.raises(Parked, match="thread of it is still running"):
             await hang()
         may_end.set()
@@ -324,7 +324,7 @@ async def test_a_lock_stays_with_a_thread_that_has_timed_out() -> None:
                 stock.sync.put("tea", 1)
             seen.append("left")
 
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, lease_s=30):
         run = await restock.start()
         await until(lambda: seen)
         asyncio.get_running_loop().call_later(0.6, may_end.set)
@@ -344,7 +344,7 @@ async def test_a_node_takes_only_what_it_has_room_for() -> None:
         may_end.wait(20)
         return number
 
-    async with Cluster(app, nodes=2) as cluster:
+    async with Cluster(app, nodes=2, lease_s=30) as cluster:
         runs = [await wait.start(number) for number in range(100)]
         await until(lambda: len(began) == 64)
         assert (len(await wait.find("running")), len(await wait.find("due"))) == (64, 36)
@@ -368,7 +368,7 @@ async def test_long_tasks_leave_threads_for_methods() -> None:
             may_end.set()
 
     desk = app.client(Desk)
-    async with Cluster(app, nodes=1) as cluster:
+    async with Cluster(app, nodes=1, lease_s=30) as cluster:
         for _ in range(50):
             await wait.start()
         await until(lambda: len(began) == 32)
@@ -384,7 +384,7 @@ async def test_tasks_that_pause_between_attempts_leave_their_threads_to_others()
         attempts[number] += 1
         raise OSError("the mail server is away")
 
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, lease_s=30):
         for number in range(40):
             await mail.start(number)
         await until(lambda: len(attempts) == 40)
@@ -403,7 +403,7 @@ async def test_tasks_that_wait_for_tasks_do_not_use_up_the_threads() -> None:
         everybody.wait(20)
         return child.sync(number) + child.sync.local(number)
 
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, lease_s=30):
         assert await asyncio.gather(*map(parent, range(32))) == list(range(0, 64, 2))
 
 
@@ -419,11 +419,11 @@ async def test_a_queue_has_a_limit_for_each_node_also_when_one_dies() -> None:
         finally:
             running[node] -= 1
 
-    async with Cluster(app, nodes=3) as cluster:
+    async with Cluster(app, nodes=3, lease_s=3) as cluster:
         runs = [await crunch.start() for _ in range(10)]
         await until(lambda: running.total() == 6)
         await cluster.kill(2)
-        await asyncio.sleep(2)
+        await asyncio.sleep(4)
         may_end.set()
         await asyncio.gather(*(run.result() for run in runs))
     assert list(most.values()) == [2, 2, 2]
@@ -441,7 +441,7 @@ async def test_a_child_borrows_the_room_of_its_parent() -> None:
     async def parent() -> int:
         return await step(child)
 
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, lease_s=30):
         assert await parent() == 1
 
 
@@ -452,7 +452,7 @@ async def test_a_node_for_some_queues_takes_no_other_runs() -> None:
         return current().node
 
     light, heavy = app.task(name="light")(where), app.task(name="heavy", queue=app.queue("heavy"))(where)
-    async with Cluster(app, nodes=1) as cluster:
+    async with Cluster(app, nodes=1, lease_s=30) as cluster:
         web, worker = await cluster.add(queues="default"), await cluster.add(queues="heavy")
         await cluster.stop(0)
         for node in (web, worker):
@@ -470,7 +470,7 @@ async def test_a_run_expires_only_before_it_has_begun() -> None:
         began.append(number)
         await may_end.wait()
 
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, lease_s=30):
         first = await report.start(1)
         await until(lambda: began)
         for late in (report, report.options(expires=datetime.now(UTC) - timedelta(hours=1))):
@@ -501,7 +501,7 @@ async def test_lifespans_open_in_order_and_close_after_the_work() -> None:
         seen.append("work")
         return step_key()
 
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, lease_s=30):
         assert await work()
     assert seen == ["pool", "model True", "work", "model closed", "pool closed"]
 
@@ -541,7 +541,7 @@ def test_what_cannot_work_is_refused_at_the_declaration() -> None:
 async def test_sync_refuses_to_block_a_loop() -> None:
     app = App("jobs")
     stock = app.map("stock", int)
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, lease_s=30):
         with pytest.raises(InvalidArgument, match="await it"):
             stock.sync.get("tea")
 
@@ -554,6 +554,6 @@ async def test_no_error_of_a_thread_harms_its_node(error: BaseException) -> None
     def fail() -> None:
         raise error
 
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, lease_s=30):
         with pytest.raises(CoterieError, match=type(error).__name__):
             await fail()

@@ -23,7 +23,7 @@ app = App("shop")
 stock, own = app.map("stock", int), app.map("own", int, per_tenant=True)
 by_count = stock.index("count", lambda count: count)
 sold, approved = app.topic("sold", str), app.signal("approved", bool)
-cluster = cluster_fixture(app, nodes=2)
+cluster = cluster_fixture(app, nodes=2, lease_s=30)
 
 
 @app.task
