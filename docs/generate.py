@@ -1,4 +1,4 @@
-"""Writes the tables of the docs whose content comes from the code.
+"""Writes the tables of the docs whose content comes from the code, and the types of `.sync`.
 
 python docs/generate.py           bring them up to date
 python docs/generate.py --check   exit with 1 if one is out of date; a test does this
@@ -13,6 +13,8 @@ import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TypeGuard
+
+from generate_stub import STUB, stub
 
 from coterie import errors
 from coterie.engines import all_engines, configurations
@@ -185,17 +187,18 @@ def up_to_date(text: str) -> str:
     return _PLACE.sub(lambda found: f"{found[1]}\n{TABLES[found[2]]()}\n{found[3]}", text)
 
 
-def out_of_date() -> list[Path]:
-    """Return the pages whose tables are not what the code says."""
-    return [page for page in sorted(FOLDER.glob("*.md")) if up_to_date(page.read_text()) != page.read_text()]
+def out_of_date() -> dict[Path, str]:
+    """Return the files that are not what the code says, with what they should contain."""
+    wanted = {page: up_to_date(page.read_text()) for page in sorted(FOLDER.glob("*.md"))} | {STUB: stub()}
+    return {file: text for file, text in wanted.items() if text != file.read_text()}
 
 
 def main() -> None:
-    pages = out_of_date()
+    files = out_of_date()
     if "--check" in sys.argv:
-        sys.exit(f"out of date, run python docs/generate.py: {pages}" if pages else 0)
-    for page in pages:
-        page.write_text(up_to_date(page.read_text()))
+        sys.exit(f"out of date, run python docs/generate.py: {[*files]}" if files else 0)
+    for file, text in files.items():
+        file.write_text(text)
 
 
 if __name__ == "__main__":

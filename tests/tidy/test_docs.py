@@ -23,7 +23,7 @@ def test_links_lead_somewhere() -> None:
     ]
 
 
-def test_the_tables_are_what_the_code_says() -> None:
+def test_the_tables_and_the_types_of_sync_are_what_the_code_says() -> None:
     ran = subprocess.run(
         [sys.executable, "docs/generate.py", "--check"], cwd=ROOT, capture_output=True, text=True, check=False
     )

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
+from zipfile import ZipFile
+
+import pytest
+from hatchling.builders.wheel import WheelBuilder
+
+PROGRAM = Path(__file__).with_name("typed_program.py").read_text()
 
 FOR_DJANGO = ("coterie.django.models.", "coterie.django.migrations.")
 """Only Django uses these, and dictates their names and their form."""
@@ -26,3 +33,21 @@ def test_each_public_name_has_a_type() -> None:
     assert len(public) > 4000, ran.stdout[:1000] + ran.stderr[:1000]
     unclear = [symbol["name"] for symbol in public if not symbol["isTypeKnown"] or symbol["isTypeAmbiguous"]]
     assert not unclear, "\n".join(unclear)
+
+
+@pytest.mark.parametrize("checker", [["mypy", "--strict"], ["basedpyright", "--pythonpath", sys.executable]])
+def test_synchronous_code_has_exact_types(checker: list[str], tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(PROGRAM)
+    (tmp_path / "pyrightconfig.json").write_text('{"typeCheckingMode": "strict"}')
+    command = [sys.executable, "-m", *checker, "shop.py"]
+    output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
+    reported = {int(line) for line in re.findall(r"shop\.py:(\d+):.* error:", output)}
+    assert reported == {n for n, line in enumerate(PROGRAM.splitlines(), 1) if "# wrong" in line}, output
+
+
+def test_the_wheel_has_the_types(tmp_path: Path) -> None:
+    [built] = WheelBuilder(str(Path(__file__).parents[2])).build(
+        directory=str(tmp_path), versions=["standard"]
+    )
+    with ZipFile(built) as wheel:
+        assert {"coterie/py.typed", "coterie/kernel/synchronous/forms.pyi"} <= {*wheel.namelist()}

@@ -331,7 +331,7 @@ class Subscribing(Protocol[E_co]):
     def __call__(self, handler: Callable[[E_co, Transaction], Awaitable[None]], /) -> Subscription[Any]: ...
 
 
-class Subscription(Generic[E]):
+class Subscription(Synchronous, Generic[E]):
     """The handler of a group for a topic."""
 
     def __init__(

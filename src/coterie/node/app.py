@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager
-from typing import Any
+from typing import cast
 
 from ..calls.resilience.declarations import LimitDeclarations
 from ..calls.services.declarations import ServiceDeclarations
 from ..events.declarations import TopicDeclarations
 from ..kernel import NodeConfig
-from ..kernel.synchronous import BlockingApp
+from ..kernel.synchronous import BlockingApp, forms
 from ..state.coordination.declarations import CoordinationDeclarations
 from ..state.declarations import StateDeclarations
 from ..work.actors.declarations import ActorDeclarations
@@ -45,13 +45,13 @@ class App(
     """
 
     @property
-    def sync(self) -> Any:
+    def sync(self) -> forms.BlockingApp:
         """The app for code that is not `async`: `with app.sync.lock("stock"):`.
 
         `app.sync(function)` makes any `async def` block. `with app.sync.connect(url):` chooses an engine.
         Within `with app.sync:`, a thread can use `as_tenant`, `idempotency_key` and `deadline`.
         """
-        return BlockingApp(self, self.presence)
+        return cast("forms.BlockingApp", BlockingApp(self, self.presence))
 
     def connect(
         self, engine: str | None = None, *, config: NodeConfig | None = None

@@ -8,12 +8,12 @@ from contextlib import AbstractContextManager, AsyncExitStack, contextmanager
 from dataclasses import replace
 from tempfile import TemporaryDirectory
 from types import TracebackType
-from typing import Any, Self
+from typing import Self
 
 from ..engines.memory.network import MemoryNetwork
 from ..errors import DeadlineExceeded, InvalidConfiguration
 from ..kernel.settings.config import DEFAULT_URL
-from ..kernel.synchronous import on_own_loop
+from ..kernel.synchronous import forms, on_own_loop
 from ..node import App, Node, NodeConfig, Ports
 from ..node.blocks import blocks_of
 from ..node.engines import open_engine
@@ -98,7 +98,7 @@ class Cluster:
         await self._close()
 
     @property
-    def sync(self) -> AbstractContextManager[Any]:
+    def sync(self) -> AbstractContextManager[forms.BlockingCluster]:
         """The cluster for code that is not `async`: `with Cluster(app).sync as cluster:`.
 
         The nodes run in the background, and the methods of `cluster` block.

@@ -15,8 +15,9 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from coterie import Actor, App, InvalidArgument, Transaction, as_tenant, deadline, wait_for
-from coterie.errors import NotRunning
+from coterie import Actor, App, Counter, InvalidArgument, Transaction, as_tenant, deadline, wait_for
+from coterie.errors import NotRunning, RateLimited
+from coterie.kernel.synchronous.forms import BlockingCluster, BlockingHandle
 from coterie.testing import cluster_fixture
 
 app = App("shop")
@@ -71,7 +72,27 @@ class Door(Actor[Visits]):
         return self.state.count
 
 
+@dataclass
+class Limits:
+    most: int = 1
+
+
+@app.workflow
+async def quote() -> int:
+    price.set(1)
+    await wait_for(approved)
+    return 2
+
+
+@app.every(3600)
+def sweep() -> None:
+    swept.sync.add("floors")
+
+
 till, door = app.client(Till), app.client(Door)
+price, swept, limits = app.query("price", int), app.counter("swept"), app.config(Limits)
+cached, likes = stock.cache(max_staleness_s=60), app.map("likes", Counter, consistency="causal")
+sums, api = app.schedules(add), app.rate_limit("api", rate=1, per=3600)
 
 
 def test_runs(cluster: Any) -> None:
@@ -107,6 +128,66 @@ def test_clients(cluster: Any) -> None:
     assert till.sync.total(1) == app.sync(till.total)(1) == till.plain(1) == till.sync.plain(1) == 1
     assert list(till.sync.lines()) == [0, 1, 2]
     assert door.for_key("a").sync.enter() + door.sync.for_key("a").enter() == 3
+
+
+def test_following_a_run(cluster: BlockingCluster) -> None:
+    run: BlockingHandle[int] = quote.sync.options(id="x").start()
+    prices = run.follow(price)
+    assert next(prices) == run.query(price) == 1
+    run.signal(approved, True)
+    assert (list(prices), quote.sync.handle("x").result(), run.path) == ([], 2, "quote/x")
+    assert add.sync.local(1, 2) == 3
+    assert len(quote.sync.find("done")) == 1
+
+
+def test_watches_and_caches(cluster: BlockingCluster) -> None:
+    stock.sync.put("tea", 1)
+    changes = stock.sync.watch()
+    assert next(changes).value == cached.sync.get("tea") == 1
+    stock.sync.update("tea", lambda count: count + 1, default=0)
+    assert next(changes).value == 2
+    changes.close()
+    by_count.sync.wait_ready()
+    assert [item.key for item in by_count.sync.range(2)] == ["tea"]
+
+
+def test_merged_maps_in_a_session(cluster: BlockingCluster) -> None:
+    with app.sync.session("") as session:
+        likes.sync.update("tea", lambda likes: likes.add(2))
+    with cluster.on(cluster.nodes[1]), app.sync.session(session.seen, wait_s=30):
+        assert likes.sync.get("tea").value == 2
+        assert next(likes.sync.watch()).key == next(likes.sync.scan()).key == "tea"
+
+
+def test_schedules_and_subscriptions(cluster: BlockingCluster) -> None:
+    sweep.sync.pause()
+    sweep.sync.trigger()
+    sums.sync.add("one", 1, 2, every_s=3600).pause()
+    [stored] = sums.sync.list()
+    assert (stored.id, stored.arguments, stored.history()) == ("one", {"a": 1, "b": 2}, [])
+    assert count.sync.lag() == 0
+
+
+def test_coordination(cluster: BlockingCluster) -> None:
+    with ThreadPoolExecutor(2) as threads:
+        assert len(list(threads.map(lambda _: app.sync.barrier("both", 2).wait(), range(2)))) == 2
+    with app.sync.read_write_lock("prices").read, app.sync.semaphore("tills", 2):
+        assert app.sync.sequence("orders").next() not in app.sync.sequence("orders").reserve(2)
+    with (election := app.sync.election("boss")):
+        assert next(election.watch()) == election.leader() is not None
+    lock = app.sync.lock("tea", wait_s=0)
+    lock.release(lock.acquire())
+    lock.release(lock.acquire())
+    api.sync.acquire()
+    with pytest.raises(RateLimited):
+        api.sync.acquire()
+
+
+def test_a_thread_that_belongs_to_no_node_reads_a_configuration(cluster: BlockingCluster) -> None:
+    limits.sync.set(Limits(2))
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(lambda: limits.sync.current).result() in (Limits(1), Limits(2))
+    assert any(version.value == Limits(2) for version in limits.sync.watch())
 
 
 def test_a_lock_excludes_other_threads(cluster: Any) -> None:

@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 from ...errors import InvalidArgument, NotRunning
 from ...ports.context import CURRENT, Call
 from ...ports.threads import ProgramThreads
+from .forms import blocking_form
 from .portal import Portal, check_may_block
 from .presence import Presence, own_loop
 
@@ -39,8 +40,8 @@ class Synchronous:
     presence: Presence = Presence()
     """That of the app which has declared it."""
 
-    @property
-    def sync(self) -> Any:
+    @blocking_form
+    def sync(self) -> Blocking:
         """The same handle for code that is not `async`: `stock.sync.get("tea")`.
 
         Calls block, `async for` becomes `for`, and `async with` becomes `with`. It works in any thread. If no
@@ -67,7 +68,10 @@ class Blocking:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
-        value = getattr(self.__wrapped__, name)
+        try:
+            value = getattr(self.__wrapped__, name)
+        except NotRunning:  # A property that asks the node, such as `Settings.current`.
+            return blocking(self._presence, getattr, self.__wrapped__, name)
         if inspect.ismethod(value):
             return partial(blocking, self._presence, value)
         return Blocking(value, self._presence) if isinstance(value, Synchronous) else value

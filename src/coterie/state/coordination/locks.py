@@ -87,7 +87,7 @@ class Lock(Lockable):
         super().__init__(QueueSpec("lock", checked_name("a lock", name)), wait_s, per_tenant=per_tenant)
 
 
-class ReadWriteLock:
+class ReadWriteLock(Synchronous):
     """A lock that many hold for reading, or one for writing.
 
     A reader waits for the writers that asked before it, a writer for everybody who did. So a steady stream of

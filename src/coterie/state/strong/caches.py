@@ -7,12 +7,13 @@ the bound does not depend on it: a read from the Store is used only for `max_sta
 from __future__ import annotations
 
 from collections import OrderedDict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Annotated, Any, Generic, TypeVar, overload
 
 from ...kernel.executions import recorded
 from ...kernel.reading import follow
+from ...kernel.synchronous import Presence, Synchronous
 from ...ports.context import current
 from ...ports.ranges import Count, Range, check_fields
 from ...ports.store import Batch, Entry
@@ -27,7 +28,7 @@ D = TypeVar("D")
 
 
 @dataclass(frozen=True)
-class MapCache(Generic[V]):
+class MapCache(Synchronous, Generic[V]):
     """Answers reads of a map from the memory of each process. Declared with `StrongMap.cache`.
 
     Caches with the same settings share their contents.
@@ -40,6 +41,7 @@ class MapCache(Generic[V]):
     max_entries: Count
     max_bytes: Count
     watch: bool
+    presence: Presence = field(default=Synchronous.presence, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         check_fields(self)

@@ -258,7 +258,7 @@ class StrongMap(MapValues[V], Synchronous):
         A watch usually refreshes it much sooner. The watch begins by reading the whole map, so use
         `watch=False` for a map that does not fit in memory.
         """
-        return MapCache(self, max_staleness_s, max_entries, max_bytes, watch=watch)
+        return MapCache(self, max_staleness_s, max_entries, max_bytes, watch=watch, presence=self.presence)
 
     def _declare(self, index: Index[K, V]) -> Index[K, V]:
         if self.indexes.setdefault(index.name, index) is not index:

@@ -17,6 +17,7 @@ from ...kernel.clock import ClusterClock
 from ...kernel.declarations import Started
 from ...kernel.executions import Step, begin_step, is_outage, recorded
 from ...kernel.names import quoted
+from ...kernel.synchronous import Synchronous
 from ...kernel.table import Table
 from ...ports.annotations import signature_of
 from ...ports.context import acting, current
@@ -45,7 +46,7 @@ class Tick(Lease):
         """Greater than 1 if a node has died or stopped while it ran this tick, or if it was parked."""
 
 
-class Job:
+class Job(Synchronous):
     """A function or a workflow with a schedule, from `app.every` or `app.cron`. Calling it runs the function.
 
     Of a workflow, each tick starts a run whose id is the time of the tick, and waits for its result. So there

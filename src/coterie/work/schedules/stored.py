@@ -89,6 +89,7 @@ class StoredJob(Job):
         self.id: str = path.partition("/")[2] if workflow.per_tenant else path
         self.owner: Principal | None = stored.owner
         """Who has added it, and whom its runs act for. None for the app itself."""
+        self.presence = workflow.presence
         self._workflow = workflow
         self._path = path
         self._arguments = stored.arguments

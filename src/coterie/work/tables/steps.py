@@ -32,7 +32,7 @@ from ...kernel.executions import (
     revive,
     within_scope,
 )
-from ...kernel.synchronous import Synchronous, in_thread, is_plain
+from ...kernel.synchronous import Synchronous, forms, in_thread, is_plain
 from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, codec_for, result_codec
 from ...ports.context import acting, bound
@@ -103,8 +103,8 @@ class SqlStep(RecordedElsewhere, Synchronous, Generic[P, R]):
     def __repr__(self) -> str:
         return f"<transaction {self.__name__}>"
 
-    @property
-    def sync(self) -> Any:
+    @forms.blocking_form
+    def sync(self) -> object:
         """The same for code that is not `async`, and has no open transaction."""
         self._connector.check_outside()
         return super().sync

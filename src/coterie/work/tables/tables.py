@@ -7,12 +7,23 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Protocol, TypeVar, get_args, overload
+from typing import (
+    Any,
+    Concatenate,
+    Generic,
+    NoReturn,
+    ParamSpec,
+    Protocol,
+    TypeAlias,
+    TypeVar,
+    get_args,
+    overload,
+)
 
 from ...errors import InvalidArgument, InvalidConfiguration
 from ...events.topic import Topic
 from ...kernel import Declarations, checked_name
-from ...kernel.synchronous import unwrapped
+from ...kernel.synchronous import forms, unwrapped
 from ...ports.context import bound
 from ...ports.ranges import Range
 from ...ports.system import SystemClock
@@ -32,6 +43,12 @@ P = ParamSpec("P")
 R = TypeVar("R")
 S = TypeVar("S")
 S_co = TypeVar("S_co", covariant=True)
+
+Startable: TypeAlias = (
+    "Workflow[P, R] | Starter[P, R] | forms.BlockingWorkflow[P, R] | forms.BlockingStarter[P, R]"
+)
+AnyTopic: TypeAlias = "Topic[A] | forms.BlockingTopic[A]"
+AnyHandle: TypeAlias = "Handle[Any] | forms.BlockingHandle[Any]"
 
 _log = logging.getLogger("coterie.tables")
 
@@ -85,14 +102,16 @@ class BaseTables:
         self._add(session, row, starter.workflow)
         return handle
 
-    def _publish(self, session: Any, topic: Topic[A], event: A, key: str | None) -> None:
-        self._add(session, of_event(topic, event, key), topic)
+    def _publish(self, session: Any, topic: AnyTopic[A], event: A, key: str | None) -> None:
+        target: Topic[A] = unwrapped(topic)
+        self._add(session, of_event(target, event, key), target)
 
-    def _signal(self, session: Any, run: Handle[Any], signal: Signal[A], value: A, id_: str) -> None:
-        self._add(session, of_signal(unwrapped(run), message_of(signal, value, id_)), run.workflow)
+    def _signal(self, session: Any, run: AnyHandle, signal: Signal[A], value: A, id_: str) -> None:
+        handle: Handle[Any] = unwrapped(run)
+        self._add(session, of_signal(handle, message_of(signal, value, id_)), handle.workflow)
 
     def _add(self, session: Any, row: Row, target: Workflow[..., Any] | Topic[Any]) -> None:
-        if unwrapped(target).presence is not self._app.presence:
+        if target.presence is not self._app.presence:
             raise InvalidArgument(f"{target!r} is not declared by the app {self._app.name!r}")
         with self.connector.needing_tables():
             self.connector.joined(session, self._tell_relay).execute(
@@ -145,9 +164,7 @@ class Tables(BaseTables, Generic[S]):
         """
         return self._transaction(function, isolation, idle_s)
 
-    def start(
-        self, session: S, run: Workflow[P, R] | Starter[P, R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> Handle[R]:
+    def start(self, session: S, run: Startable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Start a task or a workflow if the session's transaction commits, and only then.
 
         This inserts a row, and does not contact the engine. Options come from `run.options(...)`. The handle
@@ -156,14 +173,14 @@ class Tables(BaseTables, Generic[S]):
         """
         return self._start(session, run, args, kwargs)
 
-    def publish(self, session: S, topic: Topic[A], event: A, *, key: str | None = None) -> None:
+    def publish(self, session: S, topic: AnyTopic[A], event: A, *, key: str | None = None) -> None:
         """Publish an event once if the session's transaction commits, and only then.
 
         Events with the same key keep their order, within a transaction and from one to the next.
         """
         self._publish(session, topic, event, key)
 
-    def signal(self, session: S, run: Handle[Any], signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
+    def signal(self, session: S, run: AnyHandle, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
         """Send a run a signal once if the session's transaction commits, and only then.
 
         If the run has ended by then, the row stays in the outbox, and `coterie doctor` reports it.
@@ -187,19 +204,19 @@ class AsyncTables(BaseTables, Generic[S]):
         return self._transaction(function, isolation, idle_s)
 
     async def start(
-        self, session: S, run: Workflow[P, R] | Starter[P, R], /, *args: P.args, **kwargs: P.kwargs
+        self, session: S, run: Startable[P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> Handle[R]:
         """Start a task or a workflow if the session's transaction commits, and only then."""
         return await self.connector.bridged(partial(self._start, session, run, args, kwargs))
 
-    async def publish(self, session: S, topic: Topic[A], event: A, *, key: str | None = None) -> None:
+    async def publish(self, session: S, topic: AnyTopic[A], event: A, *, key: str | None = None) -> None:
         """Publish an event once if the session's transaction commits, and only then."""
         await self.connector.bridged(partial(self._publish, session, topic, event, key))
 
     async def signal(
         self,
         session: S,
-        run: Handle[Any],
+        run: AnyHandle,
         signal: Signal[A],
         value: A,
         *,

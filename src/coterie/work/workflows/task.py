@@ -6,12 +6,12 @@ import inspect
 from collections.abc import Callable
 from datetime import datetime
 from functools import partial
-from typing import Any, NoReturn, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
 from ...calls.resilience import Retry
 from ...calls.resilience.stepping import within
 from ...errors import InvalidArgument, InvalidConfiguration, TimedOut
-from ...kernel.synchronous import as_async, has_loop, is_plain
+from ...kernel.synchronous import as_async, forms, has_loop, is_plain
 from ...ports.codec import EncryptionKeys
 from ...ports.context import current
 from ...ports.ranges import Range
@@ -92,6 +92,11 @@ class Task(Workflow[P, R]):
                 f"{self.base}{call}(...) is for async code, and would do nothing here",
                 hint=f"write {self.base}.sync{call}(...)",
             )
+
+    if TYPE_CHECKING:  # If `P` or `R` contains `Any`, mypy could not choose between this and a workflow's.
+
+        @property
+        def sync(self) -> forms.BlockingTask[P, R]: ...
 
     def _check_function(self) -> None:
         function = self._function

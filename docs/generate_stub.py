@@ -1,0 +1,259 @@
+"""Writes `kernel/synchronous/forms.pyi`, the types of `.sync`, from the signatures of the real classes.
+
+`python docs/generate.py` calls it. The rules are those that `blocking.py` follows at run time.
+"""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import collections.abc
+import inspect
+import subprocess
+import sys
+from collections.abc import Iterator
+from functools import cache
+from importlib import import_module
+from importlib.util import resolve_name
+from pathlib import Path
+from typing import ParamSpec, TypeVar, TypeVarTuple
+
+from coterie import App
+from coterie.kernel.synchronous import Synchronous, forms
+from coterie.node import Connection
+from coterie.testing import Cluster
+
+__all__ = ["STUB", "stub"]
+
+STUB = Path(forms.__file__).with_suffix(".pyi")
+
+LEFT_OUT = {
+    "Cluster": "__aenter__ __aexit__",
+    "Handle": "staged",
+    "Job": "label run starts_runs is_repeatable is_final prefix first_record",
+    "Schedules": "definition_of records failing key_ids rekey prefix_for",
+    "Settings": "feed read",
+    "SqlStep": "attempt settle",
+    "Starter": "staged check_staged",
+    "StoredJob": "label run prefix first_record",
+    "StrongCounter": "draft_add",
+    "StrongMap": "index multi_index cache",
+    "Topic": "make_internal is_like with_dead_letters staged outgoing key_for binding "
+    "subscribe subscribe_events subscribe_many",
+    "Workflow": "staged to_start result_of id_prefix on_schedule continue_as_new runs",
+}
+"""Methods that declare something, or that only Coterie calls."""
+OF_APP = {"lock", "read_write_lock", "semaphore", "barrier", "election", "sequence", "session", "connect"}
+"""The methods of an app that declare nothing."""
+ATTRIBUTES = {
+    "Cluster": {"nodes": "list[Node]"},
+    "Handle": {"id": "str"},
+    "ReadWriteLock": {"read": "Lockable", "write": "Lockable"},
+    "StoredJob": {"id": "str"},
+    **{name: {"name": "str"} for name in ("Job", "MergedMap", "StrongMap", "Topic", "Workflow")},
+}
+SPECIAL = {"__call__": "__call__", "__aenter__": "__enter__", "__aexit__": "__exit__"}
+PLAIN = {
+    "AsyncIterator": "Iterator[{}]",
+    "AsyncGenerator": "Generator[{}]",
+    "AbstractAsyncContextManager": "AbstractContextManager[{}]",
+    "Awaitable": "{}",
+    "Coro": "{}",
+}
+
+HEAD = '''"""The types of `.sync`. Do not edit: `python docs/generate.py` writes this file."""
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
+'''
+CALLS = {
+    "Coroutine[Any, Any, Handle[_R]]": "BlockingHandle[_R]",
+    "Coroutine[Any, Any, _R]": "_R",
+    "Awaitable[_R]": "_R",
+    "AsyncIterator[_R]": "Iterator[_R]",
+    "AbstractAsyncContextManager[_R]": "AbstractContextManager[_R]",
+    "_R": "_R",
+}
+"""What a function returns, and what it returns after `app.sync(function)`."""
+
+Function = ast.FunctionDef | ast.AsyncFunctionDef
+
+
+def descendants(cls: type) -> Iterator[type]:
+    """Yield the public subclasses that Coterie has, each before its base."""
+    subclasses: list[type] = cls.__subclasses__()
+    for each in sorted(subclasses, key=lambda each: each.__name__):
+        if each.__module__.startswith("coterie.") and not each.__name__.startswith("_"):
+            yield from descendants(each)
+            yield each
+
+
+HANDLES = [*descendants(Synchronous)]
+CLASSES = [*HANDLES, App, Cluster, Connection]
+
+
+@cache
+def source_of(module: str) -> ast.Module:
+    """Return the syntax tree of a module."""
+    return ast.parse(inspect.getsource(import_module(module)))
+
+
+def origin(module: str, name: str) -> str:
+    """Return the module from which `module` has imported `name`, or else `module`."""
+    for node in ast.walk(source_of(module)):
+        if isinstance(node, ast.ImportFrom) and name in {each.name for each in node.names}:
+            return resolve_name("." * node.level + (node.module or ""), module.rpartition(".")[0])
+    return module
+
+
+def methods(cls: type) -> Iterator[Function]:
+    """Yield the methods in the body of a class that users call."""
+    classes = (each for each in source_of(cls.__module__).body if isinstance(each, ast.ClassDef))
+    body = next(each.body for each in classes if each.name == cls.__name__)
+    left_out = {"sync", *LEFT_OUT.get(cls.__name__, "").split()}
+    for node in body:
+        if not isinstance(node, Function) or node.name in left_out:
+            continue
+        if node.name in SPECIAL or not node.name.startswith("_"):
+            yield node
+
+
+class Writer:
+    """Turns classes into their blocking forms, and notes the imports and type variables that those need."""
+
+    def __init__(self) -> None:
+        self.imports: set[str] = set()
+        self.variables: set[str] = set()
+
+    def name(self, module: str, name: str) -> str:
+        """Return what the stub calls that which `module` calls `name`."""
+        value = vars(import_module(module)).get(name)
+        if value is None and hasattr(builtins, name):
+            return name
+        if isinstance(value, TypeVar | ParamSpec | TypeVarTuple):
+            bound = getattr(value, "__bound__", None)
+            limit = f", bound={self.name(module, bound.__name__)}" if isinstance(bound, type) else ""
+            own = f"_{bound.__name__ if isinstance(bound, type) else name}"
+            self.variables.add(f'{own} = {type(value).__name__}("{own}"{limit})')
+            return own
+        is_our_class = inspect.isclass(value) and value.__module__.startswith("coterie.")
+        source = value.__module__ if is_our_class else origin(module, name)
+        is_taken = source.startswith("coterie") and hasattr(collections.abc, name)
+        self.imports.add(f"from {source} import {name}" + f" as Coterie{name}" * is_taken)
+        return f"Coterie{name}" if is_taken else name
+
+    def text(self, module: str, node: ast.expr, *, blocks: bool = False) -> str:
+        """Return an annotation of `module`. With `blocks`, return what `.sync` makes of such a result."""
+        match node:
+            case ast.Name(name):
+                value = vars(import_module(module)).get(name)
+                has_form = blocks and value in CLASSES
+                return f"Blocking{name}" if has_form else self.name(module, name)
+            case ast.Subscript(ast.Name(name), inner) if blocks and name in PLAIN:
+                first = inner.elts[0] if isinstance(inner, ast.Tuple) else inner
+                return PLAIN[name].format(
+                    self.text(module, first, blocks="Async" not in name or "Manager" in name)
+                )
+            case ast.Subscript(ast.Name("Callable"), ast.Tuple([parameters, result])) if blocks:
+                return f"Callable[{self.text(module, parameters)}, {self.text(module, result, blocks=True)}]"
+            case ast.Subscript(outer, inner):
+                is_list = blocks and ast.unparse(outer) in {"list", "Sequence"}
+                return (
+                    f"{self.text(module, outer, blocks=blocks)}[{self.text(module, inner, blocks=is_list)}]"
+                )
+            case ast.BinOp(left, _, right):
+                return " | ".join(self.text(module, each, blocks=blocks) for each in (left, right))
+            case ast.Tuple(items):
+                return ", ".join(self.text(module, each) for each in items)
+            case ast.List(items):
+                return f"[{self.text(module, ast.Tuple(items))}]"
+            case ast.Starred(inner):
+                return f"*{self.text(module, inner)}"
+            case ast.Attribute(outer, name):
+                return f"{self.text(module, outer)}.{name}"
+        return ast.unparse(node)
+
+    def method(self, module: str, node: Function) -> Iterator[str]:
+        """Yield the lines of the blocking form of a method."""
+        decorators = {ast.unparse(each).rpartition("cached_")[2] for each in node.decorator_list}
+        yield from (f"@{each}" for each in sorted(decorators - {"contextmanager"}))
+        arguments = ast.parse(f"def _({ast.unparse(node.args)}): ...").body[0].args  # type: ignore[attr-defined]
+        for each in ast.walk(arguments):
+            if isinstance(each, ast.arg) and each.annotation:
+                each.annotation = ast.Name(self.text(module, each.annotation, blocks=each.arg == "self"))
+        for defaults in (arguments.defaults, arguments.kw_defaults):
+            defaults[:] = [
+                each if isinstance(each, ast.Constant | None) else ast.Constant(...) for each in defaults
+            ]
+        assert node.returns is not None  # noqa: S101 - mypy sees to that
+        result = self.text(module, node.returns, blocks=True)
+        if "contextmanager" in decorators:
+            result = f"AbstractContextManager[{result.partition('[')[2].partition(',')[0]}]"
+        yield f"def {SPECIAL.get(node.name, node.name)}({ast.unparse(arguments)}) -> {result}:"
+        summary = (ast.get_docstring(node) or "").partition("\n")[0]
+        yield f'    """{summary}"""' if summary else "    ..."
+
+    def parameters(self, cls: type) -> str:
+        """Return the type parameters of a class in brackets, if it has any."""
+        variables = getattr(cls, "__parameters__", ())
+        names = [
+            "*" * isinstance(each, TypeVarTuple) + self.name(cls.__module__, each.__name__)
+            for each in variables
+        ]
+        return f"[{', '.join(names)}]" if names else ""
+
+    def members(self, cls: type) -> Iterator[str]:
+        """Yield the lines of the body of a blocking form."""
+        for name, annotation in ATTRIBUTES.get(cls.__name__, {}).items():
+            result = self.text(cls.__module__, ast.parse(annotation, mode="eval").body, blocks=True)
+            yield from ("@property", f"def {name}(self) -> {result}: ...")
+        for owner in cls.__mro__[:-1] if cls is App else [cls]:
+            found = [each for each in methods(owner) if cls is not App or each.name in OF_APP]
+            overloaded = {each.name for each in found if "overload" in map(ast.unparse, each.decorator_list)}
+            for node in found:
+                is_implementation = node.name in overloaded and not node.decorator_list
+                if not is_implementation and getattr(cls, node.name) is getattr(owner, node.name):
+                    yield from self.method(owner.__module__, node)
+        if cls is App:
+            for given, result in CALLS.items():
+                yield "@overload"
+                yield f"def __call__(self, function: Callable[_P, {given}], /) -> Callable[_P, {result}]: ..."
+            yield "def __enter__(self) -> None: ..."
+            yield "def __exit__(self, *details: object) -> None: ..."
+
+    def form(self, cls: type) -> str:
+        """Return the blocking form of a class."""
+        parameters = self.parameters(cls)
+        base = next((f"Blocking{each.__name__}{parameters}" for each in cls.__bases__ if each in HANDLES), "")
+        base = base or "_Form" + f", Generic{parameters}" * bool(parameters)
+        body = "\n    ".join(self.members(cls)) or "..."
+        return f"class Blocking{cls.__name__}({base}):\n    {body}"
+
+    def descriptor(self) -> str:
+        """Return the class of `Synchronous.sync`, which knows the form of each handle."""
+        lines = [
+            "class blocking_form:",
+            "def __init__(self, getter: Callable[[Any], object], /) -> None: ...",
+        ]
+        for cls in HANDLES:
+            parameters = self.parameters(cls)
+            handle = self.name(cls.__module__, cls.__name__) + parameters
+            form = f"Blocking{cls.__name__}{parameters}"
+            lines += [
+                "@overload",
+                f"def __get__(self, handle: {handle}, owner: object, /) -> {form}: ...",
+            ]
+        return "\n    ".join(lines)
+
+
+def stub() -> str:
+    """Return what the stub should contain."""
+    writer = Writer()
+    classes = ["class _Form:\n    @property\n    def sync(self) -> Self: ..."]
+    classes += [*map(writer.form, reversed(CLASSES)), writer.descriptor()]
+    text = "\n".join([HEAD, *sorted(writer.imports), *sorted(writer.variables), *classes])
+    for command in (["check", "--select=I,F401,F811", "--fix-only", "--quiet"], ["format"]):
+        ruff = [sys.executable, "-m", "ruff", *command, f"--stdin-filename={STUB}"]
+        text = subprocess.run(ruff, input=text, stdout=subprocess.PIPE, text=True, check=True).stdout
+    return text

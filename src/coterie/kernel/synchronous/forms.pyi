@@ -1,0 +1,539 @@
+"""The types of `.sync`. Do not edit: `python docs/generate.py` writes this file."""
+
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from datetime import datetime
+from types import TracebackType
+from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
+
+from coterie.calls.resilience.shared_rate import RateLimit
+from coterie.events.events import Event
+from coterie.events.positions import Start
+from coterie.events.topic import Subscription, Topic
+from coterie.gateway.admin.facts import NodeStatus
+from coterie.kernel.sessions.session import Session
+from coterie.kernel.settings.config import NodeConfig
+from coterie.node.node import Node
+from coterie.ports.external import GivenHeaders
+from coterie.state.coordination.barrier import Barrier
+from coterie.state.coordination.election import Election, Leader
+from coterie.state.coordination.lease import Lease
+from coterie.state.coordination.locks import Lock, Lockable, ReadWriteLock, Semaphore
+from coterie.state.coordination.sequence import Sequence as CoterieSequence
+from coterie.state.coordination.settings import Settings, SettingsVersion
+from coterie.state.crdt.kinds import Mergeable
+from coterie.state.merged.maps import MergedMap
+from coterie.state.strong.caches import MapCache
+from coterie.state.strong.counters import StrongCounter
+from coterie.state.strong.deadlines import Ttl
+from coterie.state.strong.fencing import Fencing
+from coterie.state.strong.indexes import Index
+from coterie.state.strong.maps import MapChange, StrongMap
+from coterie.state.strong.transactions import Transactional
+from coterie.state.strong.values import Item
+from coterie.work.schedules.job import Job
+from coterie.work.schedules.machine import JobPolicy, Run, Unparking
+from coterie.work.schedules.stored import Schedules, StoredJob
+from coterie.work.tables.steps import SqlStep
+from coterie.work.workflows.queries import Query
+from coterie.work.workflows.queues import Queue
+from coterie.work.workflows.records import Status
+from coterie.work.workflows.signals import Signal
+from coterie.work.workflows.status import RunStatus
+from coterie.work.workflows.task import Task
+from coterie.work.workflows.updates import Update
+from coterie.work.workflows.workflow import Handle, Starter, Workflow
+
+_A = TypeVar("_A")
+_B = TypeVar("_B")
+_D = TypeVar("_D")
+_E = TypeVar("_E")
+_K = TypeVar("_K")
+_M = TypeVar("_M")
+_Mergeable = TypeVar("_Mergeable", bound=Mergeable)
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+_Ts = TypeVarTuple("_Ts")
+_V = TypeVar("_V")
+
+class _Form:
+    @property
+    def sync(self) -> Self: ...
+
+class BlockingConnection(_Form):
+    def status(self, *, timeout_s: float = 1.0) -> list[NodeStatus]:
+        """Ask every member how it is; those that do not answer within `timeout_s` are listed as well."""
+
+class BlockingCluster(_Form):
+    @property
+    def nodes(self) -> list[Node]: ...
+    def run_until_idle(self, timeout_s: float = 30.0) -> None:
+        """Wait until no run is under way or due, and all events and rows of outboxes are dealt with."""
+    def add(self, *, zone: str = "", weight: float = 1.0, queues: str = "") -> Node:
+        """Start one more node and return it. The parameters are the settings of these names."""
+    def restart(self, node: Node) -> Node:
+        """Start a node that was killed or stopped again, with its name and its disk. Return the new node."""
+    def add_edge(self, name: str, sync: str) -> Node:
+        """Start an edge node that syncs `sync`, such as `"hours=hall-7/"`. Use its handles with `on`."""
+    @staticmethod
+    def on(node: Node) -> AbstractContextManager[None]:
+        """Let the app's handles lead to `node` within the `with`."""
+    def stop(self, index: int) -> Node:
+        """End a node as SIGTERM would: it drains, and leaves the cluster."""
+    def kill(self, index: int) -> Node:
+        """End a node as a crash would: its calls are lost, and its lease ends only in its own time."""
+
+class BlockingApp(_Form):
+    def connect(
+        self, engine: str | None = None, *, config: NodeConfig | None = None
+    ) -> AbstractContextManager[BlockingConnection]:
+        """Join as a caller that serves nothing: within the `async with`, the handles work."""
+    def lock(self, name: str, *, wait_s: float | None = 30.0, per_tenant: bool = False) -> BlockingLock:
+        """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`."""
+    def read_write_lock(
+        self, name: str, *, wait_s: float | None = 30.0, per_tenant: bool = False
+    ) -> BlockingReadWriteLock:
+        """Return the lock `name` that many hold for reading, or one for writing. See `ReadWriteLock`."""
+    def semaphore(
+        self, name: str, places: int, *, wait_s: float | None = 30.0, per_tenant: bool = False
+    ) -> BlockingSemaphore:
+        """Return the lock `name` that up to `places` hold at once. See `Semaphore`."""
+    def barrier(
+        self, name: str, parties: int, *, wait_s: float | None = 30.0, per_tenant: bool = False
+    ) -> BlockingBarrier:
+        """Return the point `name` that `parties` tasks pass together: `await barrier.wait()`."""
+    def election(
+        self, name: str, *, wait_s: float | None = None, per_tenant: bool = False
+    ) -> BlockingElection:
+        """Return the election `name`: `async with election as lease:` waits until this task leads."""
+    def sequence(self, name: str, *, block: int = 100, per_tenant: bool = False) -> BlockingSequence:
+        """Return the sequence `name` of unique numbers: `await sequence.next()`. See `Sequence`."""
+    def session(
+        self, seen: str | None = None, *, wait_s: float = 1.0, stale: bool = False
+    ) -> AbstractContextManager[Session]:
+        """Run an `async with` block, and all that it calls, in a causal session."""
+    @overload
+    def __call__(
+        self, function: Callable[_P, Coroutine[Any, Any, Handle[_R]]], /
+    ) -> Callable[_P, BlockingHandle[_R]]: ...
+    @overload
+    def __call__(self, function: Callable[_P, Coroutine[Any, Any, _R]], /) -> Callable[_P, _R]: ...
+    @overload
+    def __call__(self, function: Callable[_P, Awaitable[_R]], /) -> Callable[_P, _R]: ...
+    @overload
+    def __call__(self, function: Callable[_P, AsyncIterator[_R]], /) -> Callable[_P, Iterator[_R]]: ...
+    @overload
+    def __call__(
+        self, function: Callable[_P, AbstractAsyncContextManager[_R]], /
+    ) -> Callable[_P, AbstractContextManager[_R]]: ...
+    @overload
+    def __call__(self, function: Callable[_P, _R], /) -> Callable[_P, _R]: ...
+    def __enter__(self) -> None: ...
+    def __exit__(self, *details: object) -> None: ...
+
+class BlockingWorkflow(_Form, Generic[_P, _R]):
+    @property
+    def name(self) -> str: ...
+    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Start a run and wait for its result. As a step of another workflow, it is a child of that one."""
+    def options(
+        self,
+        *,
+        id: str | None = None,
+        after_s: float = 0.0,
+        at: datetime | None = None,
+        queue: Queue | None = None,
+        key: str = "",
+        priority: int = 0,
+        attributes: Mapping[str, str] = ...,
+        debounce_s: float = 0.0,
+        longest_s: float = ...,
+        timeout_s: float | None = None,
+        expires: float | datetime | None = None,
+    ) -> BlockingStarter[_P, _R]:
+        """Say how to start a run: `await checkout.options(id=order.id).start(order)`."""
+    @overload
+    def run(self, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
+    @overload
+    def run(self: Callable[[*_Ts], _A], *args: *_Ts, id: str) -> _A: ...
+    @overload
+    def start(self, *args: _P.args, **kwargs: _P.kwargs) -> BlockingHandle[_R]: ...
+    @overload
+    def start(
+        self: Callable[[*_Ts], _A],
+        *args: *_Ts,
+        id: str = "",
+        after_s: float = 0.0,
+        at: datetime | None = None,
+        queue: Queue | None = None,
+        key: str = "",
+        priority: int = 0,
+        attributes: Mapping[str, str] = ...,
+        debounce_s: float = 0.0,
+        longest_s: float = ...,
+    ) -> BlockingHandle[_A]: ...
+    def start_many(
+        self: Callable[[*_Ts], _A],
+        many: Iterable[tuple[*_Ts]],
+        *,
+        id: Callable[[*_Ts], str],
+        after_s: float = 0.0,
+        at: datetime | None = None,
+        queue: Queue | None = None,
+        key: Callable[[*_Ts], str] | None = None,
+        priority: int = 0,
+    ) -> list[BlockingHandle[_A]]:
+        """Start a run for each tuple of arguments, and return the handles."""
+    def handle(self, id: str) -> BlockingHandle[_R]:
+        """Return the handle of an existing run."""
+    def find(
+        self, *statuses: Status | str, attributes: Mapping[str, str] = ..., limit: int = 100
+    ) -> list[RunStatus]:
+        """Return up to `limit` runs (1 to 10,000) of all versions: `await checkout.find("parked", "failed")`."""
+
+class BlockingTask(BlockingWorkflow[_P, _R]):
+    def local(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Call the function once, here, and store nothing: on the loop, on a thread or in a worker process."""
+
+class BlockingTransactional(_Form, Generic[_P, _R]):
+    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
+
+class BlockingTopic(_Form, Generic[_E]):
+    @property
+    def name(self) -> str: ...
+    @property
+    def dead_letters(self) -> BlockingTopic[_E]:
+        """The events that no attempt could handle. Their `headers` say which group has failed, and why."""
+    def publish(
+        self,
+        event: _E,
+        *,
+        id: str = "",
+        after_s: float = 0.0,
+        key: str | bytes | None = None,
+        headers: GivenHeaders = ...,
+    ) -> None:
+        """Publish `event`. It is stored when this returns."""
+    def publish_many(self, events: Iterable[_E]) -> None:
+        """Publish `events`, as fast as the engine takes them. If this fails, some may be published."""
+    def read(self, *, start: Start = "latest") -> Iterator[Event[_E]]:
+        """Yield events as they are published, without a group: every reader gets all of them."""
+
+class BlockingSubscription(_Form, Generic[_E]):
+    def __call__(self, event: _E | Sequence[_E]) -> None:
+        """Call the handler, for tests: with a transaction, if it takes one."""
+    def lag(self) -> int:
+        """Return how many events the group has yet to handle, about."""
+
+class BlockingStrongMap(_Form, Generic[_V]):
+    @property
+    def name(self) -> str: ...
+    @overload
+    def get(self, key: str) -> _V | None: ...
+    @overload
+    def get(self, key: str, default: _V) -> _V: ...
+    @overload
+    def get(self, key: str, default: _D) -> _V | _D: ...
+    def get_many(self, keys: Iterable[str], *, atomic: bool = False) -> dict[str, _V]:
+        """Return the values of the `keys` that exist, in the given order. Each read is linearizable."""
+    def get_item(self, key: str) -> Item[_V] | None:
+        """Return the value of `key` with its version and when it expires, or None when it is absent."""
+    def put(
+        self,
+        key: str,
+        value: _V,
+        *,
+        expect: int | None = None,
+        fence: Fencing | None = None,
+        ttl_s: Ttl = None,
+    ) -> int:
+        """Write `value` under `key` and return its version."""
+    def put_many(
+        self, items: Mapping[str, _V], *, atomic: bool = True, fence: Fencing | None = None, ttl_s: Ttl = None
+    ) -> None:
+        """Write all `items` or none. Raises `TooLarge` if they do not fit one commit, otherwise as `put`."""
+    def delete(self, key: str, *, expect: int | None = None, fence: Fencing | None = None) -> None:
+        """Remove the entry of `key`, if there is one. With `expect` and `fence`, as `put`."""
+    @overload
+    def update(
+        self,
+        key: str,
+        fn: Callable[[_V | None], _V],
+        *,
+        fence: Fencing | None = None,
+        ttl_s: float | None = None,
+    ) -> _V: ...
+    @overload
+    def update(
+        self,
+        key: str,
+        fn: Callable[[_V], _V],
+        *,
+        default: _V,
+        fence: Fencing | None = None,
+        ttl_s: float | None = None,
+    ) -> _V: ...
+    def scan(self, prefix: str = "", *, limit: int | None = None) -> Generator[Item[_V]]:
+        """Iterate over the entries whose keys start with `prefix`, in the order of their keys."""
+    def watch(self, prefix: str = "", *, initial: bool = True) -> Generator[MapChange[_V]]:
+        """Yield each change of the keys that start with `prefix`, beginning with the entries that exist."""
+
+class BlockingStrongCounter(_Form):
+    def add(self, key: str, amount: int = 1, *, fence: Fencing | None = None) -> None:
+        """Add `amount`, which may be negative. Within an execution, such as an idempotent call, only once."""
+    def get(self, key: str) -> int:
+        """Return the sum of all additions, including every one that was acknowledged before this call."""
+    def scan(self, prefix: str = "") -> Generator[tuple[str, int]]:
+        """Iterate over the keys that start with `prefix` and their sums. Like `get` for each key."""
+    def delete(self, key: str, *, fence: Fencing | None = None) -> None:
+        """Reset a counter to 0 and free its space. Concurrent additions may count as later ones."""
+
+class BlockingStarter(_Form, Generic[_P, _R]):
+    def with_signal(self, signal: Signal[_A], value: _A, *, id: str = "") -> BlockingStarter[_P, _R]:
+        """Also send the run a signal, in the commit that starts it, or on its own if the run exists."""
+    def start(self, /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingHandle[_R]:
+        """Start a run, or find the one with this id, and return its handle."""
+    def run(self, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Start a run, or find the one with this id, and wait for its result."""
+
+class BlockingSqlStep(_Form, Generic[_P, _R]):
+    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Run the transaction. In a step, a handler or other code that is repeated, it commits once."""
+
+class BlockingSettings(_Form, Generic[_M]):
+    @property
+    def current(self) -> _M:
+        """The value that this node uses: that of the newest version that it knows and that is valid here."""
+    @property
+    def number(self) -> int:
+        """The version of `current`; 0 for the defaults."""
+    @property
+    def rejected(self) -> str:
+        """Why this node does not use the newest version in the Store; empty when it does."""
+    def get(self) -> SettingsVersion[_M]:
+        """Read the newest version from the Store; raise `InvalidArgument` when it is not valid here."""
+    def set(self, value: _M, *, note: str = "", expect: int | None = None) -> SettingsVersion[_M]:
+        """Make `value` the newest version; with `expect`, only if the newest one has that number."""
+    def update(self, change: Callable[[_M], _M], *, note: str = "") -> SettingsVersion[_M]:
+        """Make `change(newest)` the newest version. `change` may be called several times."""
+    def rollback(self, number: int, *, note: str = "") -> SettingsVersion[_M]:
+        """Set the value of version `number` again; 0 is the defaults. Raises `NotFound` if it is not kept."""
+    def history(self) -> list[SettingsVersion[_M]]:
+        """Return the versions that are kept and still valid, the newest first."""
+    def watch(self) -> Generator[SettingsVersion[_M]]:
+        """Yield the version that this node uses, then each change. Endless; it may skip versions."""
+
+class BlockingSequence(_Form):
+    def next(self) -> int:
+        """Return a number that nobody else gets."""
+    def reserve(self, count: int) -> range:
+        """Return `count` numbers in a row. Raises as `next` does."""
+
+class BlockingSchedules(_Form, Generic[*_Ts]):
+    def add(
+        self,
+        id: str,
+        *args: *_Ts,
+        cron: str | None = None,
+        tz: str = "UTC",
+        every_s: float | None = None,
+        policy: JobPolicy | None = None,
+    ) -> BlockingStoredJob:
+        """Start the workflow with `args` at the times of `cron` in the time zone `tz`, or `every_s` seconds."""
+    def get(self, id: str) -> BlockingStoredJob:
+        """Return a schedule, to pause it or to see its history. Raises `NotFound` if there is none."""
+    def list(self) -> Sequence[BlockingStoredJob]:
+        """Return all schedules that the caller may see."""
+    def remove(self, id: str) -> None:
+        """Remove a schedule, if there is one. The runs that it has started continue."""
+
+class BlockingReadWriteLock(_Form):
+    @property
+    def read(self) -> BlockingLockable: ...
+    @property
+    def write(self) -> BlockingLockable: ...
+
+class BlockingRateLimit(_Form):
+    def acquire(self, key: str = "", *, units: int = 1) -> None:
+        """Take `units` for `key`."""
+
+class BlockingMergedMap(_Form, Generic[_Mergeable]):
+    @property
+    def name(self) -> str: ...
+    def get(self, key: str, *, read: int = 1) -> _Mergeable:
+        """Return a snapshot of the value of `key`, merged from `read` replicas."""
+    def update(
+        self, key: str, fn: Callable[[_Mergeable], object], *, write: int = 1, once: bool = True
+    ) -> _Mergeable:
+        """Call `fn` with a draft of the value, store what it does as one change, and return the new value."""
+    def put(self, key: str, value: object, *, write: int = 1) -> None:
+        """Make `key` read as `value`: elements for a set, a number for a counter, a dict for a record."""
+    def delete(self, key: str, *, write: int = 1) -> None:
+        """Remove all that the replica has seen of `key`. Concurrent changes survive."""
+    def scan(self, prefix: str = "", *, limit: int | None = None) -> Generator[Item[_Mergeable]]:
+        """Yield the keys that start with `prefix` and have a value, in order. `version` is always 0."""
+    def watch(self, prefix: str = "", *, initial: bool = True) -> Generator[MapChange[_Mergeable]]:
+        """Yield each change of the keys that start with `prefix`, beginning with the values that exist."""
+
+class BlockingMapCache(_Form, Generic[_V]):
+    @overload
+    def get(self, key: str) -> _V | None: ...
+    @overload
+    def get(self, key: str, default: _V) -> _V: ...
+    @overload
+    def get(self, key: str, default: _D) -> _V | _D: ...
+
+class BlockingLockable(_Form):
+    @property
+    def name(self) -> str: ...
+    def __enter__(self) -> Lease: ...
+    def __exit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
+    ) -> None: ...
+    def acquire(self) -> Lease:
+        """Wait for the lock and return the lease, to be given back with `release(lease)`."""
+    def release(self, lease: Lease) -> None:
+        """Give back what `acquire` returned. Does nothing if the lease is over."""
+
+class BlockingSemaphore(BlockingLockable): ...
+class BlockingLock(BlockingLockable): ...
+
+class BlockingElection(BlockingLockable):
+    def leader(self) -> Leader | None:
+        """Return the present leader, or None."""
+    def candidates(self) -> list[str]:
+        """Return the names of all candidates, the leader first and then in their order."""
+    def watch(self) -> Generator[Leader | None]:
+        """Yield the present leader, then each change. Endless; raises `Unavailable` when the Store does."""
+
+class BlockingJob(_Form):
+    @property
+    def name(self) -> str: ...
+    def __call__(self, *args: Any) -> object: ...
+    def history(self) -> list[Run]:
+        """Return how the latest ticks ended, the newest last. Those that are parked are always among them."""
+    def pause(self) -> None:
+        """Begin no further tick, on any node, until `resume`. Runs under way continue."""
+    def resume(self) -> None:
+        """Go on with the next tick. Those that were due meanwhile are over; of workflows, see `backfill`."""
+    def trigger(self) -> None:
+        """Have a node begin one extra run now, even while the schedule is paused. Does not wait for it."""
+    def unpark(self, tick: float, how: Unparking = "resume") -> None:
+        """Settle a parked tick, given by its time in seconds since 1970. Does not wait for it."""
+    def backfill(self, since: datetime, until: datetime) -> int:
+        """Start the runs of a workflow for the ticks from `since` to before `until` that have none."""
+
+class BlockingStoredJob(BlockingJob):
+    @property
+    def id(self) -> str: ...
+    @property
+    def arguments(self) -> dict[str, Any]:
+        """Those of its runs, by name. Raises `InvalidArgument` if the workflow now takes others."""
+
+class BlockingIndex(_Form, Generic[_K, _V]):
+    def get(self, term: _K) -> Item[_V] | None:
+        """Return the entry that has `term`, or None. If several have it, return the first by key."""
+    def find(self, term: _K, *, limit: int | None = None) -> Generator[Item[_V]]:
+        """Iterate over the entries that have `term`, ordered by the first 256 bytes of their keys."""
+    def range(
+        self, start: _K | None = None, stop: _K | None = None, *, limit: int | None = None
+    ) -> Generator[Item[_V]]:
+        """Iterate over the entries with `start <= term < stop`, in the order of their terms."""
+    def wait_ready(self, timeout_s: float = 60.0) -> None:
+        """Return when the backfill is complete. Raises `Unavailable` after `timeout_s`."""
+
+class BlockingHandle(_Form, Generic[_R]):
+    @property
+    def id(self) -> str: ...
+    @property
+    def path(self) -> str:
+        """The run's name on the command line: `checkout/order-7`."""
+    def result(self) -> _R:
+        """Wait for the run to end, and return its result."""
+    def status(self) -> RunStatus:
+        """Return where the run is now, without waiting for it. Raises `NotFound` if there is none."""
+    def cancel(self) -> None:
+        """Cancel the run and undo its steps. Does nothing if it has ended or is already being undone."""
+    def terminate(self) -> None:
+        """End the run without undoing anything: the last resort if it can neither finish nor be cancelled."""
+    def resume(self) -> None:
+        """Continue a parked run from the step where it stopped. Does nothing to other runs."""
+    def signal(self, signal: Signal[_A], value: _A, *, id: str = "") -> None:
+        """Send the run a value of up to 32 KiB, which it receives with `wait_for`, now or later."""
+    def update(self, update: Update[_A, _B], value: _A, *, id: str = "") -> _B:
+        """Send the run a value as `signal` does, and wait for its answer."""
+    def query(self, query: Query[_A]) -> _A | None:
+        """Return the run's latest answer to `query`, or None. This also works after the run has ended."""
+    def follow(self, query: Query[_A]) -> Iterator[_A]:
+        """Yield the run's answer to `query` and each change, until the run ends or is parked."""
+    def retry(self) -> None:
+        """Restart a failed or cancelled run from the beginning. Does nothing to other runs."""
+    def fork(self, step: str, *, id: str = "") -> BlockingHandle[_R]:
+        """Start a new run that reuses this run's results before `step`, which is a name or a number."""
+
+class BlockingBarrier(_Form):
+    def wait(self) -> int:
+        """Wait until all parties have arrived, and return the number of the round, from 1 on."""
+
+class blocking_form:
+    def __init__(self, getter: Callable[[Any], object], /) -> None: ...
+    @overload
+    def __get__(self, handle: Barrier, owner: object, /) -> BlockingBarrier: ...
+    @overload
+    def __get__(self, handle: Handle[_R], owner: object, /) -> BlockingHandle[_R]: ...
+    @overload
+    def __get__(self, handle: Index[_K, _V], owner: object, /) -> BlockingIndex[_K, _V]: ...
+    @overload
+    def __get__(self, handle: StoredJob, owner: object, /) -> BlockingStoredJob: ...
+    @overload
+    def __get__(self, handle: Job, owner: object, /) -> BlockingJob: ...
+    @overload
+    def __get__(self, handle: Election, owner: object, /) -> BlockingElection: ...
+    @overload
+    def __get__(self, handle: Lock, owner: object, /) -> BlockingLock: ...
+    @overload
+    def __get__(self, handle: Semaphore, owner: object, /) -> BlockingSemaphore: ...
+    @overload
+    def __get__(self, handle: Lockable, owner: object, /) -> BlockingLockable: ...
+    @overload
+    def __get__(self, handle: MapCache[_V], owner: object, /) -> BlockingMapCache[_V]: ...
+    @overload
+    def __get__(self, handle: MergedMap[_Mergeable], owner: object, /) -> BlockingMergedMap[_Mergeable]: ...
+    @overload
+    def __get__(self, handle: RateLimit, owner: object, /) -> BlockingRateLimit: ...
+    @overload
+    def __get__(self, handle: ReadWriteLock, owner: object, /) -> BlockingReadWriteLock: ...
+    @overload
+    def __get__(self, handle: Schedules[*_Ts], owner: object, /) -> BlockingSchedules[*_Ts]: ...
+    @overload
+    def __get__(self, handle: CoterieSequence, owner: object, /) -> BlockingSequence: ...
+    @overload
+    def __get__(self, handle: Settings[_M], owner: object, /) -> BlockingSettings[_M]: ...
+    @overload
+    def __get__(self, handle: SqlStep[_P, _R], owner: object, /) -> BlockingSqlStep[_P, _R]: ...
+    @overload
+    def __get__(self, handle: Starter[_P, _R], owner: object, /) -> BlockingStarter[_P, _R]: ...
+    @overload
+    def __get__(self, handle: StrongCounter, owner: object, /) -> BlockingStrongCounter: ...
+    @overload
+    def __get__(self, handle: StrongMap[_V], owner: object, /) -> BlockingStrongMap[_V]: ...
+    @overload
+    def __get__(self, handle: Subscription[_E], owner: object, /) -> BlockingSubscription[_E]: ...
+    @overload
+    def __get__(self, handle: Topic[_E], owner: object, /) -> BlockingTopic[_E]: ...
+    @overload
+    def __get__(self, handle: Transactional[_P, _R], owner: object, /) -> BlockingTransactional[_P, _R]: ...
+    @overload
+    def __get__(self, handle: Task[_P, _R], owner: object, /) -> BlockingTask[_P, _R]: ...
+    @overload
+    def __get__(self, handle: Workflow[_P, _R], owner: object, /) -> BlockingWorkflow[_P, _R]: ...
