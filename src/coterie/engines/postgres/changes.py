@@ -22,6 +22,7 @@ from ..common.feed import Feed
 from ..common.prefixes import end_of
 from .config import PostgresConfig
 from .connection import PostgresConnection
+from .store_functions import BEYOND_ALL
 
 __all__ = ["Changes"]
 
@@ -40,11 +41,11 @@ FROM (SELECT) one LEFT JOIN LATERAL (
     WHERE xid >= pg_snapshot_xmax($1::text::pg_snapshot) AND {watched}
   UNION ALL SELECT false, version, key, value FROM @.changes
     WHERE xid = ANY (ARRAY(SELECT pg_snapshot_xip($1::text::pg_snapshot))) AND {watched}
-  UNION ALL SELECT true, version, key, value FROM @.kv WHERE key >= $3 AND ($4::text IS NULL OR key < $4)
+  UNION ALL SELECT true, version, key, value FROM @.kv WHERE key >= $3 AND key < coalesce($4, {beyond_all})
 ) n ON true ORDER BY n.entry, n.version
 """.replace(
     "{watched}", "EXISTS (SELECT FROM unnest($2::text[]) AS w (prefix) WHERE starts_with(key, prefix))"
-)
+).replace("{beyond_all}", BEYOND_ALL)
 _BEGIN_EPOCH = "INSERT INTO @.epoch DEFAULT VALUES ON CONFLICT DO NOTHING"
 _MARK = "INSERT INTO @.marks VALUES (clock_timestamp(), pg_current_snapshot()) ON CONFLICT DO NOTHING"
 _PRUNE = """

@@ -24,15 +24,16 @@ from .operations import Busy, Operation, commit_operation, grant, pack, pack_put
 from .participant import PostgresBranch
 from .poller import Poller
 from .pool import Pool
+from .store_functions import BEYOND_ALL
 
 __all__ = ["PostgresStore"]
 
 _GET = "SELECT value, version, lease FROM @.kv WHERE key = $1"
 _GET_MANY = "SELECT key, value, version, lease FROM @.kv WHERE key = ANY($1::text[])"
-_SCAN = """
+_SCAN = f"""
 SELECT key, value, version, lease FROM @.kv
-WHERE key >= $1 AND key > $3 AND ($2::text IS NULL OR key < $2) ORDER BY key LIMIT $4
-"""
+WHERE key >= $1 AND key > $3 AND key < coalesce($2, {BEYOND_ALL}) ORDER BY key LIMIT $4
+"""  # noqa: S608 - a constant
 # What is visible at one moment was true at that moment, so a commit that only checks needs no locks.
 _CHECK = """
 SELECT c.key, coalesce(k.version, 0) AS found, c.version, (SELECT last_value FROM @.version) AS last

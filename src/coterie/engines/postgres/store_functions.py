@@ -18,7 +18,10 @@ after a lock. Where the database has a stricter default they begin the transacti
 
 from __future__ import annotations
 
-__all__ = ["STORE", "STORE_TABLES"]
+__all__ = ["BEYOND_ALL", "STORE", "STORE_TABLES"]
+
+BEYOND_ALL = "repeat(chr(1114111), 1024)"
+"""A text after every key. With `$1 IS NULL OR key < $1`, a cached plan would read to the end of the table."""
 
 STORE_TABLES = """
 CREATE SEQUENCE @.version;
@@ -182,7 +185,7 @@ BEGIN
       END IF;
     ELSIF v_step.kind = 10 THEN
       SELECT count(*) INTO v_found FROM @.kv WHERE key >= v_step.name
-        AND (v_step.data IS NULL OR key < convert_from(v_step.data, 'UTF8'));
+        AND key < coalesce(convert_from(v_step.data, 'UTF8'), {beyond_all});
       IF v_found <> v_step.number THEN
         v_code := v_at;
         v_number := v_found;
@@ -208,7 +211,7 @@ BEGIN
   END IF;
   {record}
 END $body$;
-"""
+""".replace("{beyond_all}", BEYOND_ALL)
 
 # What most batches are: one put with at most a check of its own key. It does what `apply` does in the first
 # lane, in half the time: values come as they are and not in arrays, and there are few statements and
