@@ -9,9 +9,11 @@ from virtual import FaultyCluster, on_cluster, virtual
 
 from coterie import App, Parked, sleep, step, wait_for
 from coterie.testing import Cluster, run_workflow
+from coterie.work.workflows import Queue
 
 app = App("costs")
 added = app.signal("added", int)
+line = app.queue("line")
 calls: list[object] = []
 
 
@@ -60,6 +62,19 @@ async def test_a_run_takes_one_commit_more_than_it_has_steps(steps: int) -> None
     async with FaultyCluster(app) as cluster:
         assert await count(steps) == list(range(steps))
         assert sum("/workflow/" in write for write in cluster.writes) == steps + 1
+
+
+@pytest.mark.parametrize("queue", [None, line])
+@virtual
+async def test_nothing_is_recovered_of_a_run_that_a_caller_has_started(queue: Queue | None) -> None:
+    async with FaultyCluster(app) as cluster, cluster.caller():
+        before = cluster.calls["scan"]
+        runs = await count.start_many([(each,) for each in range(1, 41)], id=str, queue=queue)
+        await asyncio.sleep(3)
+        assert cluster.calls["scan"] - before < (3 if queue else 1) * len(
+            runs
+        )  # A queue has scans of its own.
+        assert {(await run.status()).status for run in runs} == {"done"}
 
 
 @pytest.mark.parametrize("how", ["raises", "returns text"])

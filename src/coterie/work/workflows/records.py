@@ -291,6 +291,11 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.status is Status.DUE and not self.began and self.cause is None
 
     @property
+    def is_new(self) -> bool:
+        """Whether it is as its start has left it: with no journal, no answers and no earlier arguments."""
+        return self.is_untouched and self.idle and not self.turn and self.due <= self.created
+
+    @property
     def needs_place(self) -> bool:
         """Whether it waits until its queue has a place for it. To be undone, it needs none."""
         return bool(self.queue) and not self.place and self.cause is None

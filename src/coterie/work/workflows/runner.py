@@ -229,11 +229,17 @@ class Runner(Runs):
         )
 
     async def _claim(
-        self, committing: Awaitable[int | None], heads: Sequence[Head], *, adopted: bool = True
+        self,
+        committing: Awaitable[int | None],
+        heads: Sequence[Head],
+        *,
+        adopted: bool = True,
+        new: Collection[str] = (),
     ) -> bool:
         """Await the commit of `heads`, which name this node as their owner, and start working on them.
 
-        Returns False if `committing` gives no revision.
+        `new` has the paths of those that have nothing to recover. Returns False if `committing` gives no
+        revision.
         """
         paths = [head.path for head in heads]
         needs = [name for head in heads for name in self.workload.needs(head)]
@@ -254,8 +260,8 @@ class Runner(Runs):
                     self.workload.count(self.workload.needs(head), -1)
                     continue
                 other.stop()
-            workflow = self.workflows[head.workflow]
-            run = self.runs[path] = Run(self, self.workload, workflow, head, version, adopted=adopted)
+            workflow, has_past = self.workflows[head.workflow], adopted and path not in new
+            run = self.runs[path] = Run(self, self.workload, workflow, head, version, adopted=has_past)
             run.task.add_done_callback(partial(self._over, run, self.workload.needs(head)))
             if adopted:
                 self.events.add((head.workflow, "adopted"))
@@ -369,8 +375,9 @@ class Runner(Runs):
                 continue
             if not taken:  # It is the turn of a task whose pool is full here.
                 break
+            new = {run[0].path for run in found if isinstance(run, tuple) and run[0].is_new}
             try:
-                await self._claim(self.store.commit(joined(places.commit(taken), *commits)), heads)
+                await self._claim(self.store.commit(joined(places.commit(taken), *commits)), heads, new=new)
             except Conflict:  # Another node was quicker, or one of them was cancelled.
                 self._due.set()
                 break
@@ -499,8 +506,8 @@ class Runner(Runs):
         owned = self._owned(head, takeovers=takeovers)
         if owned.takeovers > _MAX_TAKEOVERS:
             owned = await self._count_again(owned)
-        commit = self.keys.change(head, version, owned)
-        await self._claim(self.store.commit(commit), [owned] if owned.owner else [])
+        commit, new = self.keys.change(head, version, owned), [head.path] if head.is_new else []
+        await self._claim(self.store.commit(commit), [owned] if owned.owner else [], new=new)
 
     async def _find_free(self, index: str) -> tuple[Head, int] | None:
         """Return the run that an index entry stands for, with its version, if this node can take it."""
