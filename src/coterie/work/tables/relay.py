@@ -41,6 +41,8 @@ _BATCH = 200
 _KEYS_PER_ROW = 4
 _FIRST_POLL_S, _POLL_S = 0.01, 0.25
 """It looks again soon after any news, since senders leave out notifications that would follow closely."""
+_GATHER_S = 0.05
+"""While rows keep coming, it lets them gather for this long: a batch costs as much as ten of its rows."""
 _RETRY_S = 10
 _CLEAN_S = 3600.0
 _CLOSE_S = 2.0
@@ -114,12 +116,14 @@ class Relay:
         begin = self._tables.by_key("DELETE", "coterie_outbox")
         delete = [f"{begin} WHERE id IN ({ids}) AND token IN {listed(tokens)}"] if ids else []
         rows = (await self._tables.execute(*delete, select, now=int(self._runtime.ports.clock.time()))).rows
-        self._applied = []
+        found, keep_coming, self._applied = len(rows), bool(self._applied), []
         while rows and (error := await self._apply(rows)) is not None:
             if len(rows) == 1:
                 await self._put_aside(rows[0], error)
                 break
             rows = rows[: len(rows) // 2]
+        if keep_coming and 0 < len(self._applied) == found < most:
+            await asyncio.sleep(_GATHER_S)
         return bool(rows)
 
     async def _apply(self, rows: Sequence[Sequence[Any]]) -> Exception | None:
