@@ -1,0 +1,125 @@
+"""The same empty job on Coterie, Celery and DBOS, as processes for `tasks.py`.
+
+    python -m benchmarks._task_programs SYSTEM work URL FILE   runs jobs; each adds to FILE how long it waited
+    python -m benchmarks._task_programs SYSTEM send URL FILE   for each line `HOW COUNT`, starts so many jobs
+
+Each prints a line when it is ready, and the sender another when it has sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import threading
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from importlib import import_module
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.orm import Session
+
+from coterie import App
+from coterie.node import Node, NodeConfig
+
+from ._harness import loop_factory
+
+__all__ = ["IN_FLIGHT", "repeat"]
+
+IN_FLIGHT = 64
+
+Senders = dict[str, Callable[[int], object]]
+"""What starts a number of jobs, by how it does that."""
+
+
+def job(sent: float) -> None:
+    """Note how long ago the job was sent."""
+    os.write(waits, b"%f\n" % (time.time() - sent))
+
+
+def say(line: str) -> None:
+    """Tell the benchmark."""
+    os.write(1, f"{line}\n".encode())
+
+
+async def repeat(turn: Callable[[], Awaitable[object]], count: int) -> None:
+    """Await `turn` so often, with `IN_FLIGHT` at a time."""
+    left = iter(range(count))
+
+    async def one_after_the_other() -> None:
+        for _ in left:
+            await turn()
+
+    await asyncio.gather(*(one_after_the_other() for _ in range(min(count, IN_FLIGHT))))
+
+
+def one_by_one(send: Callable[[float], object]) -> Callable[[int], object]:
+    """Return what sends jobs as the views of a web server do."""
+    return lambda count: [send(time.time()) for _ in range(count)]
+
+
+def coterie(url: str, *, works: bool) -> Senders:
+    """Be a node, or return what starts tasks: directly, and in a transaction on the engine's database."""
+    app, metadata = App("bench"), sa.MetaData()
+    engine = sa.create_engine(sa.make_url(url.partition("?")[0]).set(drivername="postgresql+psycopg"))
+    db, task = app.sqlalchemy(engine, metadata), app.task(job)
+
+    async def work() -> None:
+        await Node(app, NodeConfig(engine=url, http="off")).start()
+        say("ready")
+        await asyncio.Event().wait()
+
+    def through_the_outbox(sent: float) -> None:
+        with Session(engine) as session, session.begin():
+            db.start(session, task, sent)
+
+    def directly(count: int) -> None:
+        app.sync(repeat)(lambda: task.start(time.time()), count)
+
+    if works:
+        metadata.create_all(engine)
+        asyncio.Runner(loop_factory=loop_factory).run(work())
+    held.enter_context(app.sync.connect(url))
+    return {"outbox": one_by_one(through_the_outbox), "direct": directly}
+
+
+def celery(url: str, *, works: bool) -> Senders:
+    """Be a worker, or return what sends to it. Like the others, it keeps results and outlives its worker."""
+    url = url.partition("?")[0]
+    app: Any = import_module("celery").Celery("bench", broker=url, backend=url)
+    app.conf.task_acks_late = True
+    task = app.task(name="job")(job)
+    if works:
+        say("ready")
+        quiet = ["--loglevel=error", "--without-mingle", "--without-gossip"]
+        app.worker_main(["--quiet", "worker", "--concurrency=4", *quiet])
+    return {"": one_by_one(task.delay)}
+
+
+def dbos(url: str, *, works: bool) -> Senders:
+    """Be a worker, or return what adds to its queue."""
+    module: Any = import_module("dbos")
+    url = url.partition("?")[0]
+    if works:
+        module.DBOS(config={"name": "bench", "system_database_url": url, "log_level": "ERROR"})
+        module.DBOS.workflow(name="job")(job)
+        module.DBOS.launch()
+        module.DBOS.register_queue("jobs")
+        say("ready")
+        threading.Event().wait()
+    client = module.DBOSClient(system_database_url=url)
+    return {"": one_by_one(lambda sent: client.enqueue({"queue_name": "jobs", "workflow_name": "job"}, sent))}
+
+
+if __name__ == "__main__":
+    system, role, place, file = sys.argv[1:]
+    waits = os.open(file, os.O_WRONLY | os.O_APPEND)
+    with ExitStack() as held:
+        senders = {"coterie": coterie, "celery": celery, "dbos": dbos}[system](place, works=role == "work")
+        say("ready")
+        for order in sys.stdin:
+            how, _, number = order.rpartition(" ")
+            senders[how](int(number))
+            say("sent")
