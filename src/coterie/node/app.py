@@ -48,7 +48,9 @@ class App(
     def sync(self) -> forms.BlockingApp:
         """The app for code that is not `async`: `with app.sync.lock("stock"):`.
 
-        `app.sync(function)` makes any `async def` block. `with app.sync.connect(url):` chooses an engine.
+        `app.sync(function)` makes any `async def` block, and keeps its types: use it for the methods of
+        clients and actors. `with app.sync.connect(url):` chooses an engine.
+
         Within `with app.sync:`, a thread can use `as_tenant`, `idempotency_key` and `deadline`.
         """
         return cast("forms.BlockingApp", BlockingApp(self, self.presence))

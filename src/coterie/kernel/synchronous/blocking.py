@@ -46,6 +46,8 @@ class Synchronous:
 
         Calls block, `async for` becomes `for`, and `async with` becomes `with`. It works in any thread. If no
         node of the app runs in this process, the first use connects to the configured engine.
+
+        For annotations, `coterie.kernel.synchronous.forms` has the types, such as `BlockingHandle[int]`.
         """
         return Blocking(self, self.presence)
 
