@@ -31,6 +31,7 @@ LEFT_OUT = {
     "Cluster": "__aenter__ __aexit__",
     "Handle": "staged",
     "Job": "label run starts_runs is_repeatable is_final prefix first_record",
+    "Query": "set",
     "Schedules": "definition_of records failing key_ids rekey prefix_for",
     "Settings": "feed read",
     "SqlStep": "attempt settle",
@@ -38,11 +39,12 @@ LEFT_OUT = {
     "StoredJob": "label run prefix first_record",
     "StrongCounter": "draft_add",
     "StrongMap": "index multi_index cache",
+    "Task": "check_awaited delay",
     "Topic": "make_internal is_like with_dead_letters staged outgoing key_for binding "
     "subscribe subscribe_events subscribe_many",
-    "Workflow": "staged to_start result_of id_prefix on_schedule continue_as_new runs",
+    "Workflow": "check_awaited staged to_start result_of id_prefix on_schedule continue_as_new runs",
 }
-"""Methods that declare something, or that only Coterie calls."""
+"""Methods that declare something, or that only Coterie or the body of a workflow calls."""
 OF_APP = {"lock", "read_write_lock", "semaphore", "barrier", "election", "sequence", "session", "connect"}
 """The methods of an app that declare nothing."""
 ATTRIBUTES = {
@@ -119,6 +121,11 @@ def methods(cls: type) -> Iterator[Function]:
             yield node
 
 
+def is_overload(node: Function) -> bool:
+    """Return whether it is one of several signatures."""
+    return "overload" in map(ast.unparse, node.decorator_list)
+
+
 class Writer:
     """Turns classes into their blocking forms, and notes the imports and type variables that those need."""
 
@@ -177,7 +184,7 @@ class Writer:
     def method(self, module: str, node: Function) -> Iterator[str]:
         """Yield the lines of the blocking form of a method."""
         decorators = {ast.unparse(each).rpartition("cached_")[2] for each in node.decorator_list}
-        yield from (f"@{each}" for each in sorted(decorators - {"contextmanager"}))
+        yield from (f"@{each}" for each in sorted(decorators & {"overload", "property", "staticmethod"}))
         arguments = ast.parse(f"def _({ast.unparse(node.args)}): ...").body[0].args  # type: ignore[attr-defined]
         for each in ast.walk(arguments):
             if isinstance(each, ast.arg) and each.annotation:
@@ -210,9 +217,9 @@ class Writer:
             yield from ("@property", f"def {name}(self) -> {result}: ...")
         for owner in cls.__mro__[:-1] if cls is App else [cls]:
             found = [each for each in methods(owner) if cls is not App or each.name in OF_APP]
-            overloaded = {each.name for each in found if "overload" in map(ast.unparse, each.decorator_list)}
+            overloaded = {each.name for each in found if is_overload(each)}
             for node in found:
-                is_implementation = node.name in overloaded and not node.decorator_list
+                is_implementation = node.name in overloaded and not is_overload(node)
                 if not is_implementation and getattr(cls, node.name) is getattr(owner, node.name):
                     yield from self.method(owner.__module__, node)
         if cls is App:

@@ -202,6 +202,9 @@ class BlockingWorkflow(_Form, Generic[_P, _R]):
         """Return up to `limit` runs (1 to 10,000) of all versions: `await checkout.find("parked", "failed")`."""
 
 class BlockingTask(BlockingWorkflow[_P, _R]):
+    @property
+    def function(self) -> Callable[_P, Any]:
+        """The function as it was written. Calling it involves no node, which suits unit tests."""
     def local(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Call the function once, here, and store nothing: on the loop, on a thread or in a worker process."""
 
@@ -367,6 +370,12 @@ class BlockingRateLimit(_Form):
     def acquire(self, key: str = "", *, units: int = 1) -> None:
         """Take `units` for `key`."""
 
+class BlockingQuery(_Form, Generic[_R]):
+    def report(self, value: _R) -> None:
+        """Set the answer from inside a step, and store it now. That costs one commit."""
+    def reported(self) -> _R | None:
+        """Return what the running step has last reported, also in an earlier attempt or on another node."""
+
 class BlockingMergedMap(_Form, Generic[_Mergeable]):
     @property
     def name(self) -> str: ...
@@ -509,6 +518,8 @@ class blocking_form:
     def __get__(self, handle: MapCache[_V], owner: object, /) -> BlockingMapCache[_V]: ...
     @overload
     def __get__(self, handle: MergedMap[_Mergeable], owner: object, /) -> BlockingMergedMap[_Mergeable]: ...
+    @overload
+    def __get__(self, handle: Query[_R], owner: object, /) -> BlockingQuery[_R]: ...
     @overload
     def __get__(self, handle: RateLimit, owner: object, /) -> BlockingRateLimit: ...
     @overload

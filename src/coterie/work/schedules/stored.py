@@ -34,7 +34,7 @@ from ...kernel.executions import Step, begin_step, recorded, sealed, unsealed
 from ...kernel.names import quoted, unquoted
 from ...kernel.reading import pages
 from ...kernel.rules import acting_as
-from ...kernel.synchronous import Synchronous
+from ...kernel.synchronous import Presence, Synchronous
 from ...kernel.table import Table
 from ...kernel.tenancy import Budgets, tenant_of
 from ...ports.background import Background
@@ -89,7 +89,7 @@ class StoredJob(Job):
         self.id: str = path.partition("/")[2] if workflow.per_tenant else path
         self.owner: Principal | None = stored.owner
         """Who has added it, and whom its runs act for. None for the app itself."""
-        self.presence = workflow.presence
+        self.presence: Presence = workflow.presence
         self._workflow = workflow
         self._path = path
         self._arguments = stored.arguments

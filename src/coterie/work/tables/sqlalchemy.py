@@ -166,7 +166,7 @@ class Alchemy(Connector):
     """A database through an engine of SQLAlchemy."""
 
     def __init__(self, engine: Any) -> None:
-        self.is_async = hasattr(engine, "sync_engine")
+        self.is_async: bool = hasattr(engine, "sync_engine")
         found = engine.sync_engine if self.is_async else engine
         if not isinstance(found, sa.Engine):
             raise InvalidConfiguration(
@@ -175,7 +175,7 @@ class Alchemy(Connector):
             )
         self._engine = found
         _ENGINES.add(found)
-        self.dialect = Dialect.called(found.dialect.name)
+        self.dialect: Dialect = Dialect.called(found.dialect.name)
         if found.driver == "aiomysql":
             sa.event.listen(found, "handle_error", _note_closed_socket)
 

@@ -77,7 +77,7 @@ class SqlStep(RecordedElsewhere, Synchronous, Generic[P, R]):
         self.__name__: str = function.__name__
         self.__qualname__: str = function.__qualname__
         self.__module__, self.__doc__ = function.__module__, function.__doc__
-        self.is_plain = is_plain(function)
+        self.is_plain: bool = is_plain(function)
         if self.is_plain == connector.is_async:
             wanted = "`async def`" if connector.is_async else "a plain `def`"
             raise InvalidConfiguration(f"on this database's engine, {self.__name__} must be {wanted}")
@@ -87,7 +87,7 @@ class SqlStep(RecordedElsewhere, Synchronous, Generic[P, R]):
             raise InvalidConfiguration(f"{self.__name__} must take the session as its first argument")
         self.__signature__: inspect.Signature = signature.replace(parameters=parameters)
         hints = get_type_hints(function, include_extras=True)
-        self.__annotations__ = {
+        self.__annotations__: dict[str, Any] = {
             name: hints[name] for name in (*self.__signature__.parameters, "return") if name in hints
         }
         try:

@@ -35,7 +35,7 @@ from ...kernel.executions import (
     recorded,
     recording,
 )
-from ...kernel.synchronous import Synchronous, counts_as_async
+from ...kernel.synchronous import Presence, Synchronous, counts_as_async
 from ...kernel.tenancy import tenant_prefix
 from ...ports import Entropy
 from ...ports.context import CURRENT, acting, current, load_session
@@ -75,7 +75,7 @@ class Handle(Synchronous, Generic[R]):
     def __init__(self, workflow: Workflow[..., R], id_: str) -> None:
         self.id: str = id_
         self.workflow = workflow
-        self.presence = workflow.presence
+        self.presence: Presence = workflow.presence
         self._path = path_of(workflow.name, id_)
 
     @property
@@ -249,7 +249,7 @@ class Starter(Synchronous, Generic[P, R]):
     """A workflow with options: what `Workflow.options` returns. It can start any number of runs."""
 
     def __init__(self, workflow: Workflow[P, R], options: Options, message: Message | None = None) -> None:
-        self.presence = workflow.presence
+        self.presence: Presence = workflow.presence
         self.workflow = workflow
         self.chosen = options
         self.message = message
@@ -421,8 +421,8 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         debounce_s: float = 0.0,
         longest_s: float = math.inf,
     ) -> Coro[Handle[A]]: ...
-    @counts_as_async
-    def start(self: Any, *args: Any, **options: Any) -> Any:  # type: ignore[misc] # as well
+    @counts_as_async  # type: ignore[misc] # as well
+    def start(self: Any, *args: Any, **options: Any) -> Any:
         """Start a run, and return its handle.
 
         This also takes what `options` describes, except for `timeout_s` and `expires`. Then pass the
