@@ -65,19 +65,20 @@ PLAIN = {
 
 HEAD = '''"""The types of `.sync`. Do not edit: `python docs/generate.py` writes this file."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 '''
 CALLS = {
-    "Coroutine[Any, Any, Handle[_R]]": "BlockingHandle[_R]",
-    "Coroutine[Any, Any, _R]": "_R",
+    "Awaitable[Handle[_R]]": "BlockingHandle[_R]",
     "Awaitable[_R]": "_R",
     "AsyncIterator[_R]": "Iterator[_R]",
     "AbstractAsyncContextManager[_R]": "AbstractContextManager[_R]",
-    "_R": "_R",
 }
-"""What a function returns, and what it returns after `app.sync(function)`."""
+"""What a function returns, and what it returns after `app.sync(function)`.
+
+None is for plain functions: if two overloads fit a function whose types contain `Any`, mypy chooses neither.
+"""
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 

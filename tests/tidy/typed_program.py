@@ -124,6 +124,9 @@ class Till:
     def rounded(self, cents: int) -> float:
         return cents
 
+    async def details(self) -> dict[str, Any]:
+        return {}
+
     async def lines(self) -> AsyncIterator[str]:
         yield ""
 
@@ -192,7 +195,9 @@ def state() -> None:
 def clients() -> None:
     till = app.client(Till)
     assert_type(app.sync(till.total)(1), int)
-    assert_type(app.sync(till.rounded)(1), float)
+    assert_type(till.rounded(1), float)
+    assert_type(app.sync(till.details)(), dict[str, Any])
+    assert_type(app.sync(waiting.options().start)(1), BlockingHandle[bytes])
     assert_type(app.sync(till.lines)(), Iterator[str])
     assert_type(app.sync(app.client(Cart).for_key("ann").add)("tea"), int)
     app.sync(till.total)("one")  # wrong

@@ -7,11 +7,11 @@ from typing import Any, ParamSpec, Protocol, TypeVar, overload
 
 from asgiref.sync import sync_to_async
 
-from ..events.topic import Topic
 from ..node import App
 from ..work.tables import BaseTables, SqlStep
 from ..work.tables.connector import Isolation
-from ..work.workflows import Handle, Signal, Starter, Workflow
+from ..work.tables.tables import AnyHandle, AnyTopic, Startable
+from ..work.workflows import Handle, Signal
 from .connector import DjangoConnector
 
 __all__ = ["DjangoTables"]
@@ -45,7 +45,7 @@ class DjangoTables(BaseTables):
         """
         return self._transaction(function, isolation, idle_s)
 
-    def start(self, run: Workflow[P, R] | Starter[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    def start(self, run: Startable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Start a task or a workflow if the open transaction commits, and only then; without one, now.
 
         This inserts a row, and does not contact the engine. Options come from `run.options(...)`. Raises
@@ -54,24 +54,22 @@ class DjangoTables(BaseTables):
         """
         return self._start(None, run, args, kwargs)
 
-    def publish(self, topic: Topic[A], event: A, *, key: str | None = None) -> None:
+    def publish(self, topic: AnyTopic[A], event: A, *, key: str | None = None) -> None:
         """Publish an event once if the open transaction commits, and only then; without one, now."""
         self._publish(None, topic, event, key)
 
-    def signal(self, run: Handle[Any], signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
+    def signal(self, run: AnyHandle, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
         """Send a run a signal once if the open transaction commits, and only then; without one, now."""
         self._signal(None, run, signal, value, id)
 
-    async def astart(
-        self, run: Workflow[P, R] | Starter[P, R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> Handle[R]:
+    async def astart(self, run: Startable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Do as `start`, in an async view."""
         return await sync_to_async(self._start)(None, run, args, kwargs)
 
-    async def apublish(self, topic: Topic[A], event: A, *, key: str | None = None) -> None:
+    async def apublish(self, topic: AnyTopic[A], event: A, *, key: str | None = None) -> None:
         """Do as `publish`, in an async view."""
         await sync_to_async(self._publish)(None, topic, event, key)
 
-    async def asignal(self, run: Handle[Any], signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
+    async def asignal(self, run: AnyHandle, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
         """Do as `signal`, in an async view."""
         await sync_to_async(self._signal)(None, run, signal, value, id)

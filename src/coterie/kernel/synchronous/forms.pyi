@@ -4,7 +4,6 @@ from collections.abc import (
     AsyncIterator,
     Awaitable,
     Callable,
-    Coroutine,
     Generator,
     Iterable,
     Iterator,
@@ -124,10 +123,8 @@ class BlockingApp(_Form):
         """Run an `async with` block, and all that it calls, in a causal session."""
     @overload
     def __call__(
-        self, function: Callable[_P, Coroutine[Any, Any, Handle[_R]]], /
+        self, function: Callable[_P, Awaitable[Handle[_R]]], /
     ) -> Callable[_P, BlockingHandle[_R]]: ...
-    @overload
-    def __call__(self, function: Callable[_P, Coroutine[Any, Any, _R]], /) -> Callable[_P, _R]: ...
     @overload
     def __call__(self, function: Callable[_P, Awaitable[_R]], /) -> Callable[_P, _R]: ...
     @overload
@@ -136,8 +133,6 @@ class BlockingApp(_Form):
     def __call__(
         self, function: Callable[_P, AbstractAsyncContextManager[_R]], /
     ) -> Callable[_P, AbstractContextManager[_R]]: ...
-    @overload
-    def __call__(self, function: Callable[_P, _R], /) -> Callable[_P, _R]: ...
     def __enter__(self) -> None: ...
     def __exit__(self, *details: object) -> None: ...
 

@@ -36,7 +36,7 @@ from .letters import Row, of_event, of_signal, of_start
 from .relay import CHANNEL, Relay
 from .steps import SqlStep
 
-__all__ = ["AsyncTables", "BaseTables", "Tables"]
+__all__ = ["AnyHandle", "AnyTopic", "AsyncTables", "BaseTables", "Startable", "Tables"]
 
 A = TypeVar("A")
 P = ParamSpec("P")
