@@ -10,8 +10,9 @@ import asyncio
 import logging
 import resource
 from collections import deque
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
+from functools import partial
 
 from ..errors import CoterieError
 from .questions import Question
@@ -41,6 +42,37 @@ async def ask_unless_silent(
         return None if time() - began > _ANSWER_S / 2 else False
 
 
+class _Watch:
+    """Calls `on_stall` if the GIL is held for longer than `longest_s`, until its `end`."""
+
+    def __init__(self, longest_s: float, on_stall: Callable[[], None]) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._longest_s = longest_s
+        self._on_stall = on_stall
+        self._last = self._loop.time(), _wakes()
+        self._timer = self._loop.call_later(longest_s / 4, self._tick)
+
+    def _tick(self) -> None:
+        self._look()
+        self._timer = self._loop.call_later(self._longest_s / 4, self._tick)
+
+    def _look(self) -> None:
+        (since, before), self._last = self._last, (self._loop.time(), _wakes())
+        took_s, wakes = self._last[0] - since, self._last[1] - before
+        if took_s > self._longest_s and wakes > _WAKES_PER_S * took_s:
+            self._on_stall()
+            _log.error("code has held the GIL for %.0f s. Move it into a task with process=True", took_s)
+
+    def end(self) -> None:
+        """Look for the last time."""
+        self._timer.cancel()
+        self._look()
+
+
+def _wakes() -> int:
+    return resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw
+
+
 class StallBlock(Block):
     """The supervisor's `Witness`."""
 
@@ -63,26 +95,13 @@ class StallBlock(Block):
     @contextmanager
     def watching(self, execution: str) -> Generator[None, None, None]:
         """See `Witness`."""
-        loop, lease_s = asyncio.get_running_loop(), self.runtime.lease_s
-
-        def look(since: float, wakes: int) -> None:
-            nonlocal timer, last
-            timer.cancel()
-            last = loop.time(), resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw
-            if (took_s := last[0] - since) > lease_s and last[1] - wakes > _WAKES_PER_S * took_s:
-                self._stalled.append(execution)
-                _log.error("code has held the GIL for %.0f s. Move it into a task with process=True", took_s)
-            timer = loop.call_later(lease_s / 4, look, *last)
-
         while execution in self._stalled:
             self._stalled.remove(execution)
-        last = loop.time(), resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw
-        timer = loop.call_later(lease_s / 4, look, *last)
+        watch = _Watch(self.runtime.lease_s, partial(self._stalled.append, execution))
         try:
             yield
         finally:
-            look(*last)
-            timer.cancel()
+            watch.end()
 
     async def has_stalled(self, address: str, execution: str) -> bool:
         """See `Witness`."""
