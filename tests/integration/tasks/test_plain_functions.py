@@ -522,6 +522,8 @@ def test_what_cannot_work_is_refused_at_the_declaration() -> None:
 
     def local() -> None: ...
 
+    async def body() -> None: ...
+
     def handler(event: int, txn: Transaction) -> None: ...
 
     for declare, message in (
@@ -531,6 +533,8 @@ def test_what_cannot_work_is_refused_at_the_declaration() -> None:
         (lambda: app.task(process=True)(local), "top level"),
         (lambda: app.task(memory_mb=100)(local), "process=True"),
         (lambda: app.task(max_retries=3), "no option 'max_retries'"),
+        (lambda: app.task(queue="heavy")(local), r"app.queue\('heavy'\)"),
+        (lambda: app.workflow(queue="heavy")(body), r"app.queue\('heavy'\)"),
         (lambda: app.lifespan(local), "yields once"),
         (lambda: app.topic("numbers", int).subscribe(group="all")(handler), "async def"),
     ):

@@ -52,6 +52,11 @@ class WorkflowDefinition(Generic[P, R]):
         Range(1, 1_000_000).whole(f"the version of the workflow {name}", version)
         if isinstance(patches, str):
             raise InvalidConfiguration(f"patches must be a tuple of names: ({patches!r},)")
+        if not isinstance(queue, Queue | None):
+            raise InvalidConfiguration(
+                f"the queue of the {self.kind} {name} must be a Queue, not {queue!r}",
+                hint=f"declare it once with app.queue({queue!r}), and pass what that returns",
+            )
         self.base: str = checked_name(f"a {self.kind}", name)
         """The name that all versions share."""
         self.encrypt: EncryptionKeys | None = encrypt
