@@ -515,7 +515,13 @@ def test_what_cannot_work_is_refused_at_the_declaration() -> None:
 
     def untyped(number): ...
 
+    def bound(self, number: int): ...
+
+    def with_any(**options: int): ...
+
     def with_a_row(order: Order) -> None: ...
+
+    def load(number: int) -> Order: ...
 
     def generator() -> Iterator[int]:
         yield 1
@@ -528,7 +534,11 @@ def test_what_cannot_work_is_refused_at_the_declaration() -> None:
 
     for declare, message in (
         (lambda: app.task(untyped), "needs a type"),
+        (lambda: app.task(bound), "leave it out"),
+        (lambda: app.task(with_any), "name each one"),
         (lambda: app.task(with_a_row), "primary key"),
+        (lambda: app.task(load), "result of the task load.*primary key"),
+        (lambda: [app.task(name="same")(local) for _ in range(2)], f"twice: in {__name__}.*name="),
         (lambda: app.task(generator), "generator"),
         (lambda: app.task(process=True)(local), "top level"),
         (lambda: app.task(memory_mb=100)(local), "process=True"),

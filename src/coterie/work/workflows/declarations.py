@@ -176,6 +176,12 @@ class WorkflowDeclarations(ServiceDeclarations):
         self, workflow: Workflow[..., Any], function: Any, allow: Who | None, manage: Who | None
     ) -> Workflow[..., Any]:
         update_wrapper(workflow, function, updated=() if isinstance(workflow, Task) else ("__dict__",))
+        if (first := self.workflows.get(workflow.name)) is not None:
+            raise InvalidConfiguration(
+                f"the app {self.name!r} declares the {workflow.kind} {workflow.name!r} twice: "
+                f"in {first.__module__} and in {workflow.__module__}",
+                hint="give one of them another name, with name=... in its decorator",
+            )
         versions = (each for each in self.workflows.values() if each.base == workflow.base)
         if any(each.per_tenant != workflow.per_tenant for each in versions):
             raise InvalidConfiguration(

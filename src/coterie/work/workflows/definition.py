@@ -26,6 +26,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _BY_ID = "in place of an object of an ORM, pass its primary key, and load the row in the function"
+_NO_SELF = "leave it out: to retry, raise an error; for an id that each attempt shares, call step_key()"
 
 
 class WorkflowDefinition(Generic[P, R]):
@@ -76,7 +77,13 @@ class WorkflowDefinition(Generic[P, R]):
         )
         self.arguments: Codec[Any] = self._codec_of_arguments()
         """For a Struct with a field for each parameter."""
-        self.result: Codec[R] = result_codec(function)
+        try:
+            self.result: Codec[R] = result_codec(function)
+        except InvalidConfiguration as error:
+            raise InvalidConfiguration(
+                f"the result of the {self.kind} {self.name}: {error}",
+                hint="in place of an object of an ORM, return its primary key",
+            ) from error
 
     def __repr__(self) -> str:
         return f"<{self.kind} {self.name}>"
@@ -149,12 +156,15 @@ class WorkflowDefinition(Generic[P, R]):
         """Return how arguments are stored: by their names."""
         hints, fields = get_type_hints(self._function, include_extras=True), []
         for name, parameter in self._signature.parameters.items():
-            plain = parameter.kind in {parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY}
-            if not plain or name not in hints:
+            what = f"the parameter {name!r} of the {self.kind} {self.name}"
+            if parameter.kind not in {parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY}:
                 raise InvalidConfiguration(
-                    f"the parameter {name!r} of the {self.kind} {self.name} needs a type, "
-                    "and cannot be *args or **kwargs"
+                    f"{what} cannot be *args, **kwargs or positional-only",
+                    hint="arguments are stored by name: name each one, or take a list or a dict",
                 )
+            if name not in hints:
+                hint = _NO_SELF if name == "self" else f"write, for example, {name}: int"
+                raise InvalidConfiguration(f"{what} needs a type", hint=hint)
             default = () if parameter.default is parameter.empty else (parameter.default,)
             fields.append((name, hints[name], *default))
         struct = msgspec.defstruct(f"{self.name}_arguments", fields, kw_only=True, forbid_unknown_fields=True)
