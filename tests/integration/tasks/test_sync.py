@@ -109,7 +109,7 @@ def test_a_task_is_not_lost_for_want_of_sync() -> None:
     for call in (add, add.start, add.options(id="x").start):
         with pytest.raises(InvalidArgument, match=r"write add\.sync"):
             call(1, 2)
-    with pytest.raises(AttributeError, match=r"add\.sync\.start"):
+    with pytest.raises(AttributeError, match=r"add\.sync\.start.*db\.start"):
         add.delay(1, 2)
     with patch.object(add, "start") as start:
         assert isinstance(start, AsyncMock)

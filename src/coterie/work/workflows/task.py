@@ -81,7 +81,8 @@ class Task(Workflow[P, R]):
     def delay(self) -> NoReturn:
         """What Celery calls `start`. This raises an error that says so."""
         raise AttributeError(
-            f"write {self.base}.sync.start(...), or in async code, await {self.base}.start(...)"
+            f"write {self.base}.sync.start(...), or in async code, await {self.base}.start(...). "
+            "In Django, or within a SQL transaction, use db.start, which waits for the commit"
         )
 
     apply_async = delay
