@@ -1,11 +1,20 @@
 """Importing this sets Django up. It is the target of commands: `coterie run coterie.django.setup`."""
 
+import os
+
 import django
+from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.db import connections
 
+from ..errors import InvalidConfiguration
 from .project import app
 
 __all__ = ["app"]
 
+if not settings.configured and not os.environ.get(ENVIRONMENT_VARIABLE):
+    raise InvalidConfiguration(
+        "Django's settings are not known",
+        hint=f"use manage.py coterie, and leave out {__name__}; or set {ENVIRONMENT_VARIABLE}",
+    )
 django.setup()
 connections.close_all()  # What an app has opened while it was loaded must not cross a fork.
