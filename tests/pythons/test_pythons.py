@@ -48,6 +48,11 @@ def test_what_stands_on_the_internals_of_python(version: str, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("version", VERSIONS)
+def test_synchronous_code(version: str, tmp_path: Path) -> None:
+    run_tests(version, tmp_path, "tests/integration/tasks/test_sync.py")
+
+
+@pytest.mark.parametrize("version", VERSIONS)
 def test_the_simulator_passes_the_shop_and_fails_it_on_a_weak_engine(version: str, tmp_path: Path) -> None:
     sim = ("-m", "coterie", "sim", SHOP, "--jobs", "1", "--time", "10s", "--universes", "3")
     run(version, *sim, folder=tmp_path)

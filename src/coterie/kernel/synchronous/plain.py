@@ -10,8 +10,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from contextvars import copy_context
 from functools import partial, wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar, cast
 
+from ...ports.annotations import signature_of
 from ...ports.context import current
 from ...ports.threads import ProgramThreads
 from .portal import Portal
@@ -55,7 +56,7 @@ def is_plain(function: object) -> bool:
         elif (wrapped := getattr(function, "__wrapped__", None)) is not None:
             function = wrapped
         else:
-            return not _AWAITABLE.match(str(function.__annotations__.get("return", "")))
+            return not _AWAITABLE.match(str(signature_of(cast("Any", function)).return_annotation))
     return False
 
 

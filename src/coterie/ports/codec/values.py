@@ -8,6 +8,7 @@ models, which may stand anywhere inside the others.
 from __future__ import annotations
 
 import functools
+import inspect
 import json
 import sys
 from collections import deque
@@ -226,6 +227,8 @@ def codec_for(tp: Any) -> Codec[Any]:
 
 def result_codec(function: Callable[..., Any]) -> Codec[Any]:
     """Return a codec of what `function` returns, by its annotation; raise as `codec_for` does."""
+    # From Python 3.14 on, an object that wraps a function shows the annotations of its own class.
+    function = inspect.unwrap(function, stop=inspect.isroutine)
     returns = get_type_hints(function, include_extras=True).get("return", Any)
     return codec_for(None if returns is type(None) else returns)
 
