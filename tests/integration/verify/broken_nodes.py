@@ -18,3 +18,4 @@ switch_off(os.environ["MUTANT"])
 # A node that checks whether it still owns a run would hide a missing fence most of the time.
 switch_off("workflows: asking who owns a run")
 switch_off("workflows: interrupting lost runs")
+switch_off("asking a run's last node")
