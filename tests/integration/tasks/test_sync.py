@@ -277,3 +277,26 @@ def test_a_fork_shares_no_connection_with_its_parent(tmp_path: Path) -> None:
     command = [sys.executable, "-c", textwrap.dedent(program)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
     assert done.stdout == "1 0\n", done.stderr
+
+
+def test_the_child_of_a_fork_runs_no_finalizers_of_its_parent(tmp_path: Path) -> None:
+    """uvloop forks for each subprocess. A finalizer that waits for a thread would hang both processes."""
+    program = """
+        import gc, os
+        from coterie import App
+
+        class Garbage:
+            def __del__(self):
+                if os.getpid() != parent:
+                    os._exit(1)
+
+        parent, apps = os.getpid(), [App("many") for _ in range(5000)]
+        gc.collect()
+        garbage = Garbage()
+        garbage.cycle = garbage
+        del garbage
+        print(os.waitpid(os.fork() or os._exit(0), 0)[1])
+    """
+    command = [sys.executable, "-c", textwrap.dedent(program)]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert done.stdout == "0\n", done.stderr

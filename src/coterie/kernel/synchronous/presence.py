@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import gc
 import os
 import threading
 from collections.abc import Callable, Generator
@@ -97,6 +98,9 @@ class Presence:
 
     def forget(self) -> None:
         """In the child of a fork: leave alone all that the parent runs."""
+        if not (self.running or self.tested or self._lock.locked()):
+            return
+        gc.freeze()  # Or what follows could collect the parent's garbage, whose finalizers may hang here.
         _INHERITED.append((self._connection, self.running, self.tested))
         self._lock, self._connection, self._users = threading.Lock(), ExitStack(), 0
         self.running, self.tested = [], []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import contextmanager
@@ -46,6 +47,7 @@ _ENGINES: WeakSet[sa.Engine] = WeakSet()
 def _forget_connections() -> None:
     """Worker processes and those of gunicorn would all talk on a connection that an import has opened."""
     for engine in _ENGINES:
+        gc.freeze()  # Or this could collect the parent's garbage, whose finalizers may hang here.
         engine.dispose(close=False)
 
 
