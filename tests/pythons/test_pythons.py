@@ -49,7 +49,8 @@ def test_what_stands_on_the_internals_of_python(version: str, tmp_path: Path) ->
 
 @pytest.mark.parametrize("version", VERSIONS)
 def test_synchronous_code(version: str, tmp_path: Path) -> None:
-    run_tests(version, tmp_path, "tests/integration/tasks/test_sync.py")
+    """These Pythons have no SQLAlchemy, so the one test that needs it runs only in `make test`."""
+    run_tests(version, tmp_path, "tests/integration/tasks/test_sync.py", "-knot shares_no_connection")
 
 
 @pytest.mark.parametrize("version", VERSIONS)

@@ -31,6 +31,7 @@ __all__ = [
     "Started",
     "Threads",
     "aside",
+    "end_idle_threads",
     "outlasting",
     "separate_threads",
 ]
@@ -232,6 +233,15 @@ _own: dict[int, Threads] = {}
 
 def _own_threads() -> Threads:
     return _own.get(os.getpid()) or _own.setdefault(os.getpid(), Threads(_OWN_THREADS, "coterie"))
+
+
+def end_idle_threads() -> None:
+    """End Coterie's own threads if none is at work. Python warns of a fork while threads are left."""
+    if (pool := _own.get(os.getpid())) is not None and not pool.busy:
+        threads = [each for each in threading.enumerate() if each.name == "coterie"]
+        _own.pop(os.getpid(), pool).close()
+        for thread in threads:
+            thread.join(0.1)
 
 
 def aside(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:

@@ -15,6 +15,7 @@ from weakref import WeakSet
 
 from ...errors import NotRunning
 from ...ports.context import Call
+from ...ports.threads import end_idle_threads
 from .portal import Portal, has_loop
 
 __all__ = ["Presence", "own_loop"]
@@ -80,6 +81,7 @@ class Presence:
             if not (self.tested or self.running):
                 if self._connect is None:
                     raise NotRunning("this handle belongs to no app", hint="get it from a method of the App")
+                self._connection.callback(end_idle_threads)
                 self._connection.enter_context(own_loop(self._connect()))
             call = (self.tested or self.running)[-1]
             self._users += 1

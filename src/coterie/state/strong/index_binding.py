@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from functools import partial
-from os.path import commonprefix
+from itertools import takewhile
 from typing import Any
 
 import msgspec
@@ -222,7 +222,7 @@ class IndexBinding:
     ) -> AsyncGenerator[tuple[str, Entry, Any], None]:
         """Yield matching entries whose records lie between `first` and `last`."""
         area = self._records.area("terms/", scope)
-        common = commonprefix((first, last))  # noqa: RUF071 - these are not paths
+        common = "".join(a for a, _ in takewhile(lambda p: p[0] == p[1], zip(first, last, strict=False)))
         after, size, more = first and area + first, min(limit or _PAGE, _PAGE), True
         while more:
             page = await self._store.scan(area + common, after=after, limit=size)
