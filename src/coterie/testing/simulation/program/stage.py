@@ -8,6 +8,7 @@ from ....ports.store import Batch
 from ..nodes import Watch
 from ..standin import StandIn
 from ..world import World
+from .aim import Aim
 from .edges import Edges
 from .events import EventLedger
 from .judge_actors import ActorJudge
@@ -16,6 +17,7 @@ from .recording import Gate, recorded
 from .replicas import ReplicaLedger
 from .trial import Trial
 from .watching import Holders, Journal, Schedules, recorders
+from .writes import Writes
 
 __all__ = ["Stage"]
 
@@ -31,6 +33,8 @@ class Stage:
         self.engine: StandIn = StandIn(world, weak=trial.weak)
         self.notebook: Notebook = Notebook(app.name, lambda: round(world.time * 1e9))
         self.gate: Gate = Gate()
+        self.aim: Aim = Aim(world)
+        self.writes: Writes = Writes(world.loop.time)
         self._holders = Holders(self.engine.memory.store.snapshot)
         self._changes = _Changes(self.engine, self.notebook.prefix)
         self.engine.memory.store.follow(self._changes)
