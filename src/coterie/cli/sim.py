@@ -18,8 +18,8 @@ from ..errors import InvalidArgument
 from ..gateway.admin.registry import Cli
 from ..testing.simulation import Edits
 from ..testing.simulation.program import Campaign, Trial, importable
+from ..testing.simulation.program.aim import FAULTS
 from ..testing.simulation.standin import Weakness
-from ..testing.simulation.world import CLASSES
 from . import generator
 from .check import old_program
 from .generator import Length, Program, comma_separated
@@ -39,7 +39,7 @@ def _names(text: str, what: str, known: Collection[str]) -> tuple[str, ...]:
     return names
 
 
-_Faults = Annotated[tuple[str, ...] | None, Cli(parse=lambda text: _names(text, "class of faults", CLASSES))]
+_Faults = Annotated[tuple[str, ...] | None, Cli(parse=lambda text: _names(text, "class of faults", FAULTS))]
 _Weaknesses = Annotated[tuple[str, ...], Cli(parse=lambda text: _names(text, "weakness", list(Weakness)))]
 
 

@@ -94,15 +94,20 @@ class Storm:
         injected = self._inject(fault)
         if injected is None:
             return
-        loop, now = self._loop, self._loop.time()
-        lasts_s = 0.0 if injected.undo is None else fault.duration_s
-        self.fired.append(Fired(fault.label, fault.kind, now, lasts_s, injected.what))
-        loop.trace.mark(
-            now, loop.world.name, "fault", fault=fault.kind, what=injected.what, duration_s=lasts_s
-        )
+        self.note(fault.label, fault.kind, injected.what, 0.0 if injected.undo is None else fault.duration_s)
         if injected.undo is not None:
-            self._undo[fault.label] = injected.undo
-            self._timers.append(loop.call_in_world(now + fault.duration_s, self._heal, fault.label))
+            self.undo_after(fault.label, fault.duration_s, injected.undo)
+
+    def note(self, label: str, kind: str, what: str, lasts_s: float) -> None:
+        """Record a fault that happens now."""
+        loop, now = self._loop, self._loop.time()
+        self.fired.append(Fired(label, kind, now, lasts_s, what))
+        loop.trace.mark(now, loop.world.name, "fault", fault=kind, what=what, duration_s=lasts_s)
+
+    def undo_after(self, label: str, lasts_s: float, undo: Undo) -> None:
+        """Undo a fault after `lasts_s`, or when the storm ends."""
+        self._undo[label] = undo
+        self._timers.append(self._loop.call_in_world(self._loop.time() + lasts_s, self._heal, label))
 
     def _heal(self, label: str) -> None:
         undo = self._undo.pop(label, None)

@@ -112,7 +112,7 @@ def compose(result: Result) -> Scene:
             fired.at_s,
             min(fired.at_s + fired.duration_s, scene.end_s),
         )
-        for number, fired in enumerate(sorted(result.fired, key=lambda fired: fired.at_s))
+        for number, fired in enumerate(result.fired)
     ]
     scene.outages = list(_outages(events, scene.end_s))
     scene.spans.sort(key=lambda span: (span.start_s, _KINDS.index(span.kind)))

@@ -20,7 +20,7 @@ from ..tape import Edits
 from ..universes.finding import Finding, investigate, record
 from ..universes.fork_server import ForkServer, Target, explore_pinned, run_pinned
 from ..universes.universe import Request, Result, Settings, Verdict
-from ..world import CLASSES
+from .aim import FAULTS
 from .trial import Trial
 
 __all__ = ["Campaign", "Finding", "Progress"]
@@ -95,7 +95,7 @@ class Progress:
 
     def never_fired(self, classes: Sequence[str] | None) -> list[str]:
         """Return the classes of faults that were wanted and never happened."""
-        return [name for name in (CLASSES if classes is None else classes) if not self.faults[name]]
+        return [name for name in (FAULTS if classes is None else classes) if not self.faults[name]]
 
     def idle(self) -> list[str]:
         """Return the clients that never came to the end of a run."""

@@ -18,6 +18,7 @@ from typing import Any
 from ..nodes import run_node
 from ..universes.universe import Inconclusive, Scenario, Violation
 from ..world import Members, World, swarm
+from .aim import AIMED
 from .broken import Broken
 from .clients import Client, raise_failure
 from .judge import judge
@@ -104,7 +105,7 @@ async def _node(stage: Stage) -> None:
 async def _faults(stage: Stage, hosts: list[str], clients: list[str]) -> AsyncGenerator[None, None]:
     """Inject faults into the cluster, and those of the network into the clients as well."""
     world, trial = stage.world, stage.trial
-    on = swarm(world.tape) if trial.faults is None else trial.faults
+    on = swarm(world.tape) if trial.faults is None else tuple(name for name in trial.faults if name != AIMED)
     near = tuple(name for name in on if name in NETWORK_FAULTS)
     async with AsyncExitStack() as stack:
         if on:
@@ -116,6 +117,8 @@ async def _faults(stage: Stage, hosts: list[str], clients: list[str]) -> AsyncGe
             everybody = [*hosts, *clients]
             storm = world.storm(trial.duration_s, classes=near, hosts=everybody, most=most, use_swarm=False)
             await stack.enter_async_context(storm)
+        if world.tape.stream(f"swarm/{AIMED}").chance(0.7) if trial.faults is None else AIMED in trial.faults:
+            await stack.enter_async_context(stage.aim.active())
         yield
 
 

@@ -113,7 +113,7 @@ class Result:
     digest: str = ""
     """The hash of everything that happened."""
     fired: tuple[Fired, ...] = ()
-    """The faults that happened."""
+    """The faults that happened, in order."""
     time_s: float = 0.0
     """How much virtual time went by."""
     events: int = 0
@@ -167,12 +167,13 @@ def run_universe(
 
 def result_of(world: World, request: Request, verdict: Verdict, **more: Any) -> Result:
     """Return the result of a universe with what its world knows."""
+    fired = (each for storm in world.storms for each in storm.fired)
     return Result(
         seed=request.seed,
         edits=request.edits,
         verdict=verdict,
         digest=world.digest(),
-        fired=tuple(fired for storm in world.storms for fired in storm.fired),
+        fired=tuple(sorted(fired, key=lambda each: each.at_s)),
         time_s=world.time,
         events=world.loop.events,
         labels=world.tape.labels,
