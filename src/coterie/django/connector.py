@@ -8,6 +8,7 @@ from contextlib import ExitStack, contextmanager
 from functools import cached_property, partial
 from typing import Any
 
+from django.core.management import call_command
 from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
@@ -99,6 +100,9 @@ class DjangoConnector(Connector):
     @property
     def remedy(self) -> str:
         return f'add "coterie.django" to INSTALLED_APPS, and run manage.py migrate --database {self._using}'
+
+    def create_tables(self) -> None:
+        call_command("migrate", "coterie", database=self._using, verbosity=0)
 
     def _of_thread(self) -> BaseDatabaseWrapper:
         if self._using not in connections:

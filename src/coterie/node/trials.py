@@ -20,6 +20,7 @@ __all__ = ["Promise", "TrialDeclarations", "Workload"]
 
 W = TypeVar("W", bound=Callable[..., Awaitable[object]])
 F = TypeVar("F", bound=Callable[[], object])
+S = TypeVar("S", bound=Callable[[str], object])
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,6 +58,26 @@ class TrialDeclarations(Declarations):
         """What `always` declares."""
         self.goals: list[Promise] = []
         """What `eventually` declares."""
+        self.schema: Callable[[str], object] | None = None
+        """What `simulated_database` declares."""
+
+    def simulated_database(self, function: S) -> S:
+        """Declare what creates the program's tables and first rows for `coterie sim`.
+
+        The function, `async` or not, gets the URL of an empty database. The program's own connections lead
+        there too, whatever their address. Coterie adds its own tables. Django's default is `migrate`.
+        """
+        if not callable(function) or _required(function) != 1:
+            raise InvalidConfiguration(
+                f"{_name(function)!r} of app.simulated_database must be a function of one argument, the URL"
+            )
+        if self.schema is not None:
+            raise InvalidConfiguration(
+                f"{_name(self.schema)!r} creates the simulated database already",
+                hint=f"let it call {_name(function)!r}",
+            )
+        self.schema = function
+        return function
 
     @overload
     def workload(self, function: W) -> W: ...

@@ -77,6 +77,10 @@ class Connector(ABC):
         """How to create Coterie's tables."""
 
     @abstractmethod
+    def create_tables(self) -> None:
+        """Create Coterie's tables unless they exist. Only the simulator does, in a database of its own."""
+
+    @abstractmethod
     def connect(self) -> AbstractContextManager[OwnSql]:
         """Return a connection for the running thread."""
 

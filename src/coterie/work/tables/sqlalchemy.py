@@ -192,6 +192,10 @@ class Alchemy(Connector):
         sql = "".join(f"\n{' '.join(str(each.compile(self._engine)).split())};" for each in created)
         return f"pass your metadata to app.sqlalchemy, and run create_all or Alembic; or run this SQL:{sql}"
 
+    def create_tables(self) -> None:
+        add_tables(metadata := sa.MetaData())
+        metadata.create_all(self._engine)
+
     @contextmanager
     def connect(self) -> Generator[OwnSql, None, None]:
         with self._engine.connect() as connection:

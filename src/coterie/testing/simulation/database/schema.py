@@ -1,0 +1,37 @@
+"""Creates a program's tables in a simulated database."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import sys
+
+from ....node import App
+from ....work.tables import BaseTables
+
+__all__ = ["create_schema"]
+
+
+async def create_schema(app: App, url: str) -> None:
+    """Create the tables of `app`, and Coterie's own. Call it on a host, with that host's copy of the app.
+
+    `url` leads to the simulated database, as the program's own connections do.
+    """
+    if app.schema is None:
+        await asyncio.to_thread(_migrate)
+    elif inspect.iscoroutinefunction(app.schema):
+        await app.schema(url)
+    else:
+        await asyncio.to_thread(app.schema, url)
+    for tables in app.declared(BaseTables).values():
+        connector = tables.connector
+        await (connector.bridged if connector.is_async else asyncio.to_thread)(connector.create_tables)
+
+
+def _migrate() -> None:
+    """Run the migrations of a Django project. These imports find the Django of the running host."""
+    if "django.apps" in sys.modules and __import__("django.apps").apps.apps.ready:
+        django = __import__("django.core.management")
+        for alias, options in django.conf.settings.DATABASES.items():
+            if not options.get("ENGINE", "dummy").endswith("dummy"):
+                django.core.management.call_command("migrate", database=alias, run_syncdb=True, verbosity=0)
