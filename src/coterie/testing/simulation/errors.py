@@ -6,11 +6,14 @@ import asyncio
 import os
 import sys
 import sysconfig
+import traceback
+from functools import cache
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
 from ...errors import CoterieError, Outcome
+from ...kernel.synchronous import portal
 
 __all__ = [
     "BudgetExhausted",
@@ -19,12 +22,15 @@ __all__ = [
     "Refused",
     "SimulationError",
     "is_of_program",
+    "is_own",
     "os_error",
+    "own_place",
     "refuse",
     "without_simulator",
 ]
 
 _SIMULATOR = str(Path(__file__).parent)
+_COTERIE = f"{Path(__file__).parents[2]}{os.sep}"
 _SYNC = str(Path(__file__).parents[2] / "kernel" / "synchronous")
 _STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 
@@ -94,6 +100,43 @@ def is_of_program(frame: FrameType) -> bool:
     name = frame.f_code.co_filename
     standard = name.startswith(_STANDARD_LIBRARY) and "site-packages" not in name
     return not name.startswith((_SIMULATOR, "<frozen")) and not standard
+
+
+@cache
+def is_own(file: str) -> bool:
+    """Return whether a file is the program's own: not Coterie's, a library's or the standard library's."""
+    is_installed = "site-packages" in file or "dist-packages" in file
+    return not is_installed and not file.startswith((_COTERIE, _STANDARD_LIBRARY, "<"))
+
+
+def own_place() -> str:
+    """Return the program's own line that has led here, as `file:line in function`, or nothing.
+
+    For what a thread has asked for with `.sync`, that is the line on which the thread waits.
+    """
+    frame: FrameType | None = sys._getframe(1)  # noqa: SLF001 - the way to a caller's line
+    asked = False
+    while frame is not None:
+        code = frame.f_code
+        if is_own(code.co_filename):
+            return f"{code.co_filename}:{frame.f_lineno} in {code.co_name}"
+        if not asked and (request := _request_of(frame)) is not None:
+            frame, asked = _waiting_for(request), True
+        else:
+            frame = frame.f_back
+    return ""
+
+
+def _request_of(frame: FrameType) -> object:
+    """Return the request that a frame of a `Portal` makes or answers, or None."""
+    return frame.f_locals.get("request") if frame.f_code.co_filename == portal.__file__ else None
+
+
+def _waiting_for(request: object) -> FrameType | None:
+    """Return the frame in which another thread waits for the answer to `request`."""
+    stacks = [traceback.walk_stack(top) for top in sys._current_frames().values()]  # noqa: SLF001 - no other way
+    asking = (frame for stack in stacks for frame, _ in stack if frame.f_code.co_name == "_ask")
+    return next((frame for frame in asking if _request_of(frame) is request), None)
 
 
 def without_simulator(trace: str) -> str:
