@@ -20,12 +20,11 @@ from ..ports.background import wait_at_most
 from ..ports.forks import own_descriptor, return_to_children
 from ..ports.repeats import Repeats
 from .access import OPEN_PATHS
-from .app import Gateway
 from .config import GatewayConfig
 from .exchange import DRAINS, EDGE, PEER, TOPICS, ResponseHeaders
 from .floods import SilentConnections, host_of
 from .problems import PROBLEM_HEADERS, HttpError, Problem, coterie_problem, http_problem
-from .request import Message, Scope
+from .request import ASGIApp, Message, Scope
 from .websocket import WebSocket
 
 __all__ = ["Connections", "HttpConnection"]
@@ -56,7 +55,7 @@ def _date(time_s: float) -> bytes:
 class Connections:
     """What all connections of a server share: limits, counters, and the app."""
 
-    def __init__(self, config: GatewayConfig, app: Gateway) -> None:
+    def __init__(self, config: GatewayConfig, app: ASGIApp) -> None:
         self.config = config
         self.app = app
         self.open: set[HttpConnection] = set()
@@ -349,7 +348,7 @@ class _Request:
         self._finished = True
         self._news.set()
 
-    async def run(self, app: Gateway) -> None:
+    async def run(self, app: ASGIApp) -> None:
         try:
             await app(self._scope, self.receive, self.send)
         except Exception:  # noqa: BLE001 - the gateway answers errors itself, so this is a bug

@@ -17,6 +17,7 @@ from .config import GatewayConfig
 from .problems import ArgumentFault, BadArguments, HttpError, argument_fault
 
 __all__ = [
+    "ASGIApp",
     "Disconnected",
     "Headers",
     "Message",
@@ -35,6 +36,7 @@ Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
+ASGIApp = Callable[[Scope, Receive, Send], Awaitable[None]]
 Headers = dict[bytes, bytes]
 
 _DISCARD_BODIES = 8

@@ -16,6 +16,7 @@ from ..calls.services.outcomes import correct_outcome
 from ..errors import NotRunning
 from ..gateway import Gateway, GatewayConfig, create_asgi
 from ..gateway.problems import PROBLEM_HEADERS, problem_of
+from ..gateway.request import ASGIApp, Receive, Scope, Send
 from ..gateway.sessions import resume_session
 from ..kernel import NodeConfig
 from ..kernel.sessions.session import Sessions, check_claims
@@ -30,11 +31,6 @@ __all__ = ["MountedNode", "asgi"]
 T = TypeVar("T")
 
 _LOOP_S = 30.0
-
-Scope = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
-Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
-ASGIApp = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 
 def asgi(app: ServiceDeclarations, *, config: NodeConfig | None = None) -> MountedNode:

@@ -6,19 +6,24 @@ Nothing of it runs in a normal run of the app.
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar, overload
+from functools import partial
+from typing import Any, ParamSpec, TypeVar, overload
 
 import msgspec
 
-from ..errors import InvalidConfiguration
+from ..errors import InvalidConfiguration, NotRunning
+from ..gateway.request import ASGIApp
 from ..kernel.declarations import Declarations
 from ..ports.annotations import signature_of
 from ..ports.ranges import Range
 
-__all__ = ["Promise", "TrialDeclarations", "Workload"]
+__all__ = ["OutsideSystem", "Promise", "TrialDeclarations", "Workload"]
 
 W = TypeVar("W", bound=Callable[..., Awaitable[object]])
+A = TypeVar("A", bound=ASGIApp | Callable[[], ASGIApp])
+P = ParamSpec("P")
 F = TypeVar("F", bound=Callable[[], object])
 S = TypeVar("S", bound=Callable[[str], object])
 
@@ -48,6 +53,13 @@ class Promise(msgspec.Struct, frozen=True, kw_only=True):
     within_s: float
 
 
+class OutsideSystem(msgspec.Struct, frozen=True, kw_only=True):
+    """The stand-in for a system that the program reaches by HTTP. `make` returns its ASGI app."""
+
+    make: Callable[[], ASGIApp]
+    ports: tuple[int, ...]
+
+
 class TrialDeclarations(Declarations):
     """The methods of an app that say how `coterie sim` tries it."""
 
@@ -58,6 +70,10 @@ class TrialDeclarations(Declarations):
         """What `always` declares."""
         self.goals: list[Promise] = []
         """What `eventually` declares."""
+        self.stand_ins: dict[str, OutsideSystem] = {}
+        """What `outside` declares, by the name of the host."""
+        self.webhook_sender: Callable[[partial[object]], None] | None = None
+        """The simulator sets it on the hosts of stand-ins."""
         self.schema: Callable[[str], object] | None = None
         """What `simulated_database` declares."""
 
@@ -120,6 +136,44 @@ class TrialDeclarations(Declarations):
             return function
 
         return declare if function is None else declare(function)
+
+    def outside(self, host: str) -> Callable[[A], A]:
+        """Declare a stand-in for the HTTP server `host`, as `name` or `name:port`; for `coterie sim`.
+
+        Decorate an ASGI app, or a function without arguments that returns one. In each universe it answers
+        the program's `http` and `https` requests to that name, on a host that is never killed. Requests get
+        refused or delayed, and answers get lost. Promises see its global variables as it has changed them.
+        """
+        found = re.fullmatch(r"(?!localhost\b)([a-z][a-z0-9.-]*)(?::(\d{1,5}))?", host.lower())
+        if found is None or found[1] in self.stand_ins:
+            raise InvalidConfiguration(
+                f"app.outside cannot stand in for {host!r}",
+                hint='name each host once, as "api.example.com" or "billing:8080"; not a URL, nor localhost',
+            )
+
+        def declare(served: A) -> A:
+            given: Any = served
+            if not callable(given) or (inspect.iscoroutinefunction(given) and not _required(given)):
+                raise InvalidConfiguration(
+                    f"the stand-in for {host} must be an ASGI app, or a `def` that returns one"
+                )
+            make = (lambda: given) if _required(served) else given
+            self.stand_ins[found[1]] = OutsideSystem(
+                make=make, ports=(int(found[2]),) if found[2] else (80, 443)
+            )
+            return served
+
+        return declare
+
+    def send_webhook(self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """In a stand-in: call `function`, `async` or not, in the background, as a provider sends a webhook.
+
+        It may be called before the stand-in's answer arrives, or late, or twice. It is called again while it
+        raises an error that a workload may meet. Raises `NotRunning` outside of a stand-in.
+        """
+        if self.webhook_sender is None:
+            raise NotRunning("only a stand-in of @app.outside sends webhooks, and only in `coterie sim`")
+        self.webhook_sender(partial(function, *args, **kwargs))
 
 
 def _workload(function: Callable[..., Any], *, clients: int, pause_s: float) -> Workload:

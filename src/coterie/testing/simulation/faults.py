@@ -15,7 +15,7 @@ from .storms import Injected
 from .tape import Stream
 from .world import CLASSES, Inject, World
 
-__all__ = ["fault_class"]
+__all__ = ["NOWHERE", "fault_class"]
 
 
 def fault_class(name: str) -> Callable[[Inject], Inject]:
@@ -182,7 +182,7 @@ def _mend(disk: Any) -> None:
     disk.failing, disk.capacity = False, None
 
 
-_NOWHERE = "192.0.2.1"
+NOWHERE = "192.0.2.1"
 """An address that no host has (RFC 5737)."""
 
 
@@ -193,7 +193,7 @@ def _dns(world: World, stream: Stream, names: Sequence[str]) -> Injected | None:
     if not stream.chance(0.5) or victim in table:
         silenced.add(victim)
         return Injected(f"{victim} gets no answer from its name server", lambda: silenced.discard(victim))
-    table[victim] = (_NOWHERE,)
+    table[victim] = (NOWHERE,)
     return Injected(f"the name of {victim} leads nowhere", lambda: table.pop(victim, None))
 
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import dataclasses
 import errno
 import socket
-from collections.abc import Iterable
-from ipaddress import IPv4Address
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from ipaddress import AddressValueError, IPv4Address
 
 from ....errors import InvalidArgument
 from ..errors import os_error
@@ -30,6 +31,8 @@ class Fabric:
         """More names, each with the hosts or addresses that it stands for."""
         self.without_dns: set[str] = set()
         """The hosts that get no answer from a name server."""
+        self.on_unknown: Callable[[str], None] = lambda _name: None
+        """Is told of each name or address that is asked for, and that no host has. It may raise."""
         self.tape = tape
         self._stacks: dict[str, Stack] = {}
         self._by_address: dict[str, Stack] = {}
@@ -165,15 +168,16 @@ class Fabric:
         """
         if name in {"localhost", "localhost.localdomain"}:
             return ("127.0.0.1",)
-        try:
-            return (str(IPv4Address(name)),)
-        except ValueError:
-            pass
+        with suppress(AddressValueError):
+            if self.locate(source, str(IPv4Address(name))) is None:
+                self.on_unknown(name)
+            return (name,)
         if name in self.dns:
             found = [self._stacks[each].address if each in self._stacks else each for each in self.dns[name]]
         elif name in self._stacks:
             found = [self._stacks[name].address]
         else:
+            self.on_unknown(name)
             found = []
         if not found:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")

@@ -25,6 +25,7 @@ from .judge import judge
 from .judge_rates import not_judged
 from .judge_topics import judge_topics
 from .observer import OBSERVER, PromiseChecker
+from .outside import outside_systems, start_outside
 from .record import write_down
 from .runs import SETTLE_S
 from .stage import Stage
@@ -45,7 +46,8 @@ def scenario(trial: Trial) -> Scenario:
     async def universe(world: World) -> dict[str, Any]:
         stage = Stage(world, trial, app)
         try:
-            return await _run(stage)
+            with outside_systems(stage):
+                return await _run(stage)
         finally:
             if world.trace.recording:
                 write_down(world, stage.notebook, stage.events)
@@ -64,6 +66,7 @@ async def _run(stage: Stage) -> dict[str, Any]:
     observer = PromiseChecker(stage)
     begin_with_old(stage, [client.name for client in clients])
     await stage.engine.start()
+    outside = await start_outside(stage)
     await members.start()
     for client in clients:
         await world.start(client.name, client.main)
@@ -72,7 +75,7 @@ async def _run(stage: Stage) -> dict[str, Any]:
     if stage.edges is not None:
         await stage.edges.start(members.first)
         hosts += stage.edges.names
-    async with _faults(stage, hosts, [client.name for client in clients]):
+    async with _faults(stage, hosts, [*(client.name for client in clients), *outside]):
         upgrading = asyncio.create_task(upgrade(stage)) if trial.old else None
         end_s = world.time + trial.duration_s
         while world.time < end_s and not _has_failed(clients, observer):  # noqa: ASYNC110 - it has an end

@@ -1,0 +1,57 @@
+"""TLS towards stand-ins, which have no certificates: clients send their bytes as they are."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Container
+from typing import Any
+
+from .environment import Environment
+from .patches import Patches
+
+__all__ = ["patch"]
+
+
+def patch(patches: Patches, names: Container[str]) -> None:
+    """Let connections to the hosts `names` go without TLS, whatever their clients ask for."""
+
+    def is_plain(options: dict[str, Any]) -> bool:
+        name = options.get("server_hostname")
+        return (name.decode() if isinstance(name, bytes) else name) in names
+
+    def wrap_socket(
+        _here: Environment, original: Any, context: object, sock: object, **options: Any
+    ) -> object:
+        return sock if is_plain(options) else original(context, sock, **options)
+
+    def wrap_bio(_here: Environment, original: Any, context: object, *buffers: Any, **options: Any) -> object:
+        return _Plain(*buffers) if is_plain(options) else original(context, *buffers, **options)
+
+    patches.simulate(ssl.SSLContext, {"wrap_socket": wrap_socket, "wrap_bio": wrap_bio})
+    # Each client would load the machine's authorities, which takes as long as a tenth of a universe.
+    unused = ("load_verify_locations", "set_default_verify_paths")
+    patches.simulate(ssl.SSLContext, dict.fromkeys(unused, _nothing))
+
+
+def _nothing(*_args: object, **_options: object) -> None:
+    return None
+
+
+class _Plain:
+    """An `ssl.SSLObject` that does not encrypt."""
+
+    do_handshake = unwrap = cipher = compression = getpeercert = selected_alpn_protocol = _nothing
+    get_channel_binding = get_unverified_chain = version = _nothing
+
+    def __init__(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> None:
+        self._incoming = incoming
+        self.write = outgoing.write
+
+    def read(self, size: int = 1024, buffer: memoryview | None = None) -> bytes | int:
+        if not self._incoming.pending and not self._incoming.eof:
+            raise ssl.SSLWantReadError
+        data = self._incoming.read(size)
+        if buffer is None:
+            return data
+        buffer[: len(data)] = data
+        return len(data)

@@ -1,0 +1,246 @@
+"""Systems outside of the program: the stand-ins of `@app.outside`, and fakes behind `httpx.MockTransport`.
+
+Each stand-in has a host with its name, which is never killed. These hosts and the observer have one copy of
+the program between them, so that promises can read the variables of a stand-in.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import errno
+import inspect
+import socket
+import sys
+import time
+from collections.abc import Callable, Generator
+from contextlib import closing, contextmanager
+from functools import partial
+from types import ModuleType
+from typing import Any
+
+from msgspec.structs import replace
+
+from ....errors import CoterieError
+from ....gateway import GatewayConfig
+from ....gateway.connection import Connections, HttpConnection
+from ....gateway.request import Message, Receive, Scope, Send
+from ....node import App
+from ....ports.background import backoff_s
+from ....ports.context import CURRENT
+from ..errors import os_error, own_place, refuse
+from ..faults import NOWHERE
+from ..host import patched_tls
+from ..host.environment import Environment
+from ..host.patches import Patches
+from ..nodes import connected
+from .aim import Hit
+from .observer import OBSERVER
+from .stage import Stage
+
+__all__ = ["outside_systems", "start_outside"]
+
+_REFUSED, _SLOW = "refuses a request", "is slow to begin"
+_LOST, _LATE = "loses its answer", "answers late"
+_DELAYED, _REPEATED, _DOUBLED = "sends late", "sends again later", "sends twice at once"
+_WEBHOOK_ATTEMPTS = 100
+
+
+@contextmanager
+def outside_systems(stage: Stage) -> Generator[None, None, None]:
+    """Let HTTP clients reach stand-ins and fakes in the block, and refuse all other addresses."""
+    stage.world.network.on_unknown = _refuse_address
+    with closing(Patches()) as patches:
+        if stage.app.stand_ins:
+            patched_tls.patch(patches, stage.app.stand_ins)
+        for httpx in filter(None, map(sys.modules.get, ("httpx", "httpx2"))):
+            fakes = _Fakes(stage, httpx)
+            answers = {"handle_request": fakes.answer, "handle_async_request": fakes.answer_async}
+            patches.simulate(httpx.MockTransport, answers)
+        yield
+
+
+def _refuse_address(name: str) -> None:
+    if name != NOWHERE:
+        host = "its.host.name" if name.replace(".", "").isdigit() else name
+        what = f"a connection to {name}, which {own_place() or 'the program'} asks for,"
+        raise refuse(what, f'declare a stand-in for it with @app.outside("{host}")')
+
+
+async def start_outside(stage: Stage) -> list[str]:
+    """Start a host for each stand-in, and return their names once they listen."""
+    world, systems = stage.world, dict[str, _System]()
+    for name in stage.app.stand_ins:
+        system = systems[name] = _System(stage, name)
+        world.add_host(name).modules = world.add_host(OBSERVER).modules
+        process = await world.start(name, system.main, systems)
+        await asyncio.wait((system.listening, process.ended), return_when=asyncio.FIRST_COMPLETED)
+        world.check_processes()
+    return list(systems)
+
+
+def _send_webhook(systems: dict[str, _System], deliver: partial[object]) -> None:
+    if (system := systems.get(socket.gethostname())) is None:
+        raise refuse("a webhook from a promise", "send it from a stand-in")
+    system.send_webhook(deliver)
+
+
+class _System:
+    """Serves one stand-in, and sends its webhooks. An exception in either ends its process."""
+
+    def __init__(self, stage: Stage, name: str) -> None:
+        self.listening: asyncio.Future[None] = stage.world.loop.create_future()
+        self._failure: asyncio.Future[None] = stage.world.loop.create_future()
+        self._stage = stage
+        self._name = name
+        self._webhooks: set[asyncio.Task[None]] = set()
+
+    async def main(self, systems: dict[str, _System]) -> None:
+        stage = self._stage
+        async with connected(
+            stage.engine, stage.trial.app, watch=stage.watch(self._name, client=True)
+        ) as app:
+            declared = app.stand_ins[self._name]
+            self._app: App = app
+            self._asgi = declared.make()
+            self._context = contextvars.copy_context()
+            app.webhook_sender = partial(_send_webhook, systems)
+            for port in declared.ports:
+                await stage.world.loop.create_server(self._connection, self._name, port)
+            self.listening.set_result(None)
+            await self._failure
+
+    def _fail(self, error: Exception) -> None:
+        if not self._failure.done():
+            self._failure.set_exception(error)
+
+    def _connection(self) -> HttpConnection:
+        async def serve(scope: Scope, receive: Receive, send: Send) -> None:
+            shared.time_s = time.time()
+            try:
+                await self._serve(connection.transport, scope, receive, send)
+            except Exception as error:  # noqa: BLE001 - it fails the universe
+                self._fail(error)
+
+        shared = Connections(GatewayConfig(), serve)
+        connection = HttpConnection(shared)
+        return connection
+
+    async def _serve(self, transport: asyncio.Transport, scope: Scope, receive: Receive, send: Send) -> None:
+        world = self._stage.world
+        client, server = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
+        scope.update(scheme="http" if server[1] == 80 else "https", client=client, server=server)
+        # The whole request is read first: it has its effect even if the caller gives up meanwhile.
+        parts = [await receive()]
+        while parts[-1].get("more_body"):
+            parts.append(await receive())
+        if parts[-1]["type"] == "http.disconnect":
+            return
+        caller = world.network.name_of(client[0])
+        site = _site(self._name, scope["method"], scope["path"])
+        hit = None if caller == OBSERVER else self._draw(site, _REFUSED, _SLOW, _LOST, _LATE)
+
+        async def read() -> Message:
+            return parts.pop(0) if parts else await receive()
+
+        async def answer(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                await _wait_if(hit, _LATE)
+            if not (hit and hit.action == _LOST):
+                await send({"headers": (), **message})
+
+        if hit and hit.action == _REFUSED:
+            return  # Without an answer, the server hangs up.
+        await _wait_if(hit, _SLOW)
+        self._stage.notebook.activity += caller != OBSERVER
+        await self._asgi(scope, read, answer)
+
+    def _draw(self, site: str, *actions: str) -> Hit | None:
+        return self._stage.aim.draw(self._name, site, actions)
+
+    def send_webhook(self, deliver: partial[object]) -> None:
+        """Begin to send a webhook. The caller may be a thread."""
+        self._stage.world.loop.call_soon_threadsafe(self._begin, deliver, context=self._context.copy())
+
+    def _begin(self, deliver: partial[object]) -> None:
+        hit = self._draw(f"webhook {getattr(deliver.func, '__name__', '')}", _DELAYED, _REPEATED, _DOUBLED)
+        delays_s: tuple[float, ...] = (0.0,)
+        if hit is not None:
+            delays_s = {_DELAYED: (hit.lasts_s,), _REPEATED: (0.0, hit.lasts_s), _DOUBLED: (0.0, 0.0)}[
+                hit.action
+            ]
+        for delay_s in delays_s:
+            task = asyncio.create_task(self._deliver(deliver, delay_s))
+            self._webhooks.add(task)
+            task.add_done_callback(self._webhooks.discard)
+
+    async def _deliver(self, deliver: Callable[[], object], delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
+        for attempt in range(_WEBHOOK_ATTEMPTS):
+            try:
+                result = await asyncio.to_thread(deliver)
+                if inspect.isawaitable(result):
+                    await result
+            except Exception as error:  # noqa: BLE001 - judged here
+                if not isinstance(error, CoterieError) and self._app.errors.find(error) is None:
+                    return self._fail(error)
+                await asyncio.sleep(backoff_s(attempt, first_s=0.5, longest_s=4.0))
+            else:
+                break
+        return None
+
+
+class _Fakes:
+    """Runs the handlers of `httpx.MockTransport` as another system would run them, and loses answers."""
+
+    def __init__(self, stage: Stage, httpx: ModuleType) -> None:
+        self._stage = stage
+        self._httpx = httpx
+
+    def answer(self, here: Environment, original: Any, transport: object, request: Any) -> object:
+        with _apart():
+            response = original(transport, request)
+        self._draw(here, request, _LOST)
+        return response
+
+    async def answer_async(self, here: Environment, original: Any, transport: object, request: Any) -> object:
+        with _apart():
+            response = await original(transport, request)
+        await _wait_if(self._draw(here, request, _LOST, _LATE), _LATE)
+        return response
+
+    def _draw(self, here: Environment, request: Any, *actions: str) -> Hit | None:
+        """Return the fault that hits an answer. Raises `httpx.ReadError` if the answer is lost."""
+        name = request.url.host
+        site = _site(name, request.method, request.url.path)
+        hit = None if here.hostname == OBSERVER else self._stage.aim.draw(name, site, actions)
+        if hit and hit.action == _LOST:
+            raise self._httpx.ReadError("the answer was lost", request=request) from os_error(
+                errno.ECONNRESET
+            )
+        return hit
+
+
+@contextmanager
+def _apart() -> Generator[None, None, None]:
+    """Leave the caller's execution, whose journal would hide that a fake is asked a second time."""
+    call = CURRENT.get(None)
+    if call is None:
+        yield
+        return
+    token = CURRENT.set(replace(call, execution=None, work=None, key=None, metadata=None, deadline=None))
+    try:
+        yield
+    finally:
+        CURRENT.reset(token)
+
+
+def _site(host: str, method: str, path: str) -> str:
+    """Return the site of a request. Parts of a path with digits are mostly ids, which would all be rare."""
+    parts = ("*" if any(map(str.isdigit, part)) else part for part in path.split("/"))
+    return f"{method} {host}{'/'.join(parts)}"
+
+
+async def _wait_if(hit: Hit | None, action: str) -> None:
+    if hit is not None and hit.action == action:
+        await asyncio.sleep(hit.lasts_s)
