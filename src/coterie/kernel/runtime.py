@@ -32,7 +32,7 @@ from .requirement import Requirement
 from .results import EncryptedResults
 from .sessions.session import Sessions
 from .settings.config import NodeConfig
-from .synchronous import Presence
+from .synchronous import Presence, follow_threads
 from .telemetry import Family, Key, Reading
 
 __all__ = ["Block", "Ports", "Runtime"]
@@ -150,6 +150,7 @@ class Runtime:
     async def open(self) -> None:
         """Make the app's handles work. `close` what was opened, even when this raises."""
         separate_threads()
+        follow_threads()
         for block in self.blocks:
             self._stack.push_async_callback(block.close)
             await block.open()

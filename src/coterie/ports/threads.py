@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import Executor, Future
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, ParamSpec, TypeAlias, TypeVar
@@ -31,6 +31,7 @@ __all__ = [
     "Started",
     "Threads",
     "aside",
+    "carrying",
     "end_idle_threads",
     "outlasting",
     "separate_threads",
@@ -95,7 +96,8 @@ class Threads(Executor):
         while self._waiting and self.busy < self.size:
             if not self._idle:
                 self._idle.append(jobs := SimpleQueue[_Job | None]())
-                threading.Thread(target=self._work, args=(jobs,), name=self._name, daemon=True).start()
+                thread = threading.Thread(target=self._work, args=(jobs,), name=self._name, daemon=True)
+                Context().run(thread.start)
             self.busy += 1
             self._idle.pop().put(self._waiting.popleft())
 
@@ -144,7 +146,7 @@ class ProgramThreads(Threads):
         """Called when a thread has given up its place."""
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        return self.noted(super().submit(fn, *args, **kwargs))
+        return self.noted(super().submit(carrying(partial(fn, *args, **kwargs))))
 
     def noted(self, future: Future[T]) -> Future[T]:
         """Let the attempt that the running code belongs to, if any, last until `future` is done."""
@@ -170,6 +172,24 @@ class ProgramThreads(Threads):
             yield
         finally:
             self.resize(-1)
+
+
+def carrying(function: Callable[[], T]) -> Callable[[], T]:
+    """Return `function` as a part of the running execution, if there is one, for another thread to call.
+
+    No other variables of the context are passed on: they may hold connections.
+    """
+    if (call := CURRENT.get(None)) is None or call.execution is None:
+        return function
+
+    def within() -> T:
+        token = CURRENT.set(call)
+        try:
+            return function()
+        finally:
+            CURRENT.reset(token)
+
+    return within
 
 
 class Started:

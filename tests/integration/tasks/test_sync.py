@@ -6,19 +6,21 @@ import asyncio
 import subprocess
 import sys
 import textwrap
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
 from dataclasses import dataclass
 from pathlib import Path
+from threading import Thread
 from typing import Any
 from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from coterie import Actor, App, Counter, InvalidArgument, Transaction, as_tenant, deadline, wait_for
+from coterie import Actor, App, Counter, InvalidArgument, Retry, Transaction, as_tenant, deadline, wait_for
 from coterie.errors import NotRunning, RateLimited
 from coterie.kernel.synchronous.forms import BlockingCluster, BlockingHandle
-from coterie.testing import cluster_fixture
+from coterie.testing import Cluster, cluster_fixture
 
 app = App("shop")
 stock, own = app.map("stock", int), app.map("own", int, per_tenant=True)
@@ -300,3 +302,60 @@ def test_the_child_of_a_fork_runs_no_finalizers_of_its_parent(tmp_path: Path) ->
     command = [sys.executable, "-c", textwrap.dedent(program)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
     assert done.stdout == "0\n", done.stderr
+
+
+def test_a_forgotten_sync_is_refused_by_every_handle(cluster: BlockingCluster) -> None:
+    forgetful: list[Callable[[], object]] = [
+        lambda: stock.put("tea", 1),
+        lambda: sold.publish("tea"),
+        lambda: sell("tea"),
+        lambda: order.start(),  # noqa: PLW0108 - it is the call that is refused
+        lambda: app.client(Till).total(1),
+    ]
+    for call in forgetful:
+        with pytest.raises(InvalidArgument, match=r"would do nothing here.*\.sync"), app.sync:
+            call()
+    assert stock.sync.get("tea") is None
+
+
+def test_a_retry_does_not_repeat_what_a_pool_has_done_in_another_order() -> None:
+    pooled, attempts = App("pooled"), []
+    counts = pooled.counter("counts")
+
+    with ThreadPoolExecutor(2) as pool:  # It outlives the attempts, as one of a module does.
+
+        @pooled.task(retry=Retry(attempts=3, base_s=0.01))
+        def fan_out() -> None:
+            attempts.append(names := ["a", "b", "b", "c"][:: (-1) ** len(attempts)])
+            list(pool.map(counts.sync.add, names))
+            if len(attempts) < 3:
+                raise OSError("not yet")
+
+        with Cluster(pooled, nodes=1).sync:
+            fan_out.sync()
+            fan_out.sync()
+            pool.submit(counts.sync.add, "c").result()
+            assert [counts.sync.get(name) for name in "abc"] == [2, 4, 3]
+
+
+def test_a_thread_that_a_task_starts_cannot_have_effects_that_a_retry_would_repeat() -> None:
+    stray, refused = App("stray"), []
+    counts = stray.counter("counts")
+
+    def count() -> None:
+        try:
+            counts.sync.add("times")
+        except InvalidArgument as error:
+            refused.append(error.hint)
+
+    @stray.task
+    def begin() -> None:
+        (part := Thread(target=count)).start()
+        Context().run((apart := Thread(target=count)).start)
+        part.join()
+        apart.join()
+
+    with Cluster(stray, nodes=1).sync:
+        begin.sync()
+        assert counts.sync.get("times") == 1
+    assert ["ThreadPoolExecutor" in str(hint) for hint in refused] == [True]

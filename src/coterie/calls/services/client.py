@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration, Outcome, RateLimited
-from ...kernel.synchronous import Blocking, Presence, Synchronous, blocking, has_loop, is_plain
+from ...kernel.synchronous import Blocking, Presence, Synchronous, blocking, has_loop, is_plain, on_a_loop
 from ...ports.annotations import signature_of
 from ...ports.context import Call, current
 from ..resilience import Balancer, Policy
@@ -127,7 +127,8 @@ def make_client(
     }
 
     plain = (name for name in spec.methods if is_plain(method_of(spec.cls, name)))
-    methods |= {name: _as_declared(methods[name], presence) for name in plain}
+    declared = {name: _as_declared(methods[name], presence) for name in plain}
+    methods = {name: on_a_loop(method) for name, method in methods.items()} | declared
 
     @functools.lru_cache(maxsize=32)
     def of_quorum(wanted: Quorum) -> Any:

@@ -22,6 +22,8 @@ from ...errors import InvalidArgument, NotRunning
 from ...ports.context import CURRENT, Call
 from ...ports.threads import ProgramThreads
 from .forms import blocking_form
+from .mistakes import check_not_stray, on_a_loop
+from .plain import counts_as_async, is_async
 from .portal import Portal, check_may_block
 from .presence import Presence, own_loop
 
@@ -39,6 +41,14 @@ class Synchronous:
 
     presence: Presence = Presence()
     """That of the app which has declared it."""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        """Let the methods that have to be awaited refuse synchronous code, which has forgotten `.sync`."""
+        super().__init_subclass__(**options)
+        for name in ("__call__", *(name for name in dir(cls) if not name.startswith("_"))):
+            method = inspect.getattr_static(cls, name, None)
+            if inspect.isfunction(method) and is_async(method):
+                setattr(cls, name, counts_as_async(on_a_loop(method)))
 
     @blocking_form
     def sync(self) -> Blocking:
@@ -156,6 +166,8 @@ def _reached(presence: Presence) -> Generator[tuple[Portal, Call], None, None]:
     """Yield the way to the node of the running thread, or else of the app, and the call to act as."""
     check_may_block()
     here = CURRENT.get(None)
+    if here is None:
+        check_not_stray()
     is_on_a_node = here is not None and here.bindings.get(Presence) is presence
     with nullcontext(here) if here is not None and is_on_a_node else presence.use() as call:
         threads = call.bindings[ProgramThreads]

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
 from ...calls.resilience import Retry
 from ...calls.resilience.stepping import within
-from ...errors import InvalidArgument, InvalidConfiguration, TimedOut
-from ...kernel.synchronous import as_async, forms, has_loop, is_plain
+from ...errors import InvalidConfiguration, TimedOut
+from ...kernel.synchronous import as_async, forms, is_plain
 from ...ports.codec import EncryptionKeys
 from ...ports.context import current
 from ...ports.ranges import Range
@@ -86,13 +86,6 @@ class Task(Workflow[P, R]):
         )
 
     apply_async = delay
-
-    def check_awaited(self, call: str) -> None:
-        if not has_loop():
-            raise InvalidArgument(
-                f"{self.base}{call}(...) is for async code, and would do nothing here",
-                hint=f"write {self.base}.sync{call}(...)",
-            )
 
     if TYPE_CHECKING:  # If `P` or `R` contains `Any`, mypy could not choose between this and a workflow's.
 

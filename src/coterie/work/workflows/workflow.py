@@ -265,10 +265,14 @@ class Starter(Synchronous, Generic[P, R]):
             raise InvalidArgument("a start takes one signal", hint="a transaction can send several")
         return Starter(self.workflow, self.chosen, message_of(signal, value, id))
 
+    @property
+    def name(self) -> str:
+        """That of the workflow or task."""
+        return self.workflow.name
+
     @counts_as_async
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coro[Handle[R]]:
         """Start a run, or find the one with this id, and return its handle."""
-        self.workflow.check_awaited(".start")
         return self._start(args, kwargs, awaited=False)
 
     async def _start(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, awaited: bool) -> Handle[R]:
@@ -326,14 +330,10 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
     @counts_as_async
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coro[R]:
         """Start a run and wait for its result. As a step of another workflow, it is a child of that one."""
-        self.check_awaited("")
         chosen: dict[str, Any] = {
             name: kwargs.pop(name) for name in OPTIONS & kwargs.keys() - self._defaults.keys()
         }
         return self.options(**chosen).run(*args, **kwargs)
-
-    def check_awaited(self, call: str) -> None:
-        """Let a task refuse a `call` from synchronous code, where the job would be lost."""
 
     def options(
         self,
