@@ -105,7 +105,7 @@ def test_what_a_thread_would_do_may_sleep_while_others_go_on() -> None:
     on_host(program)
 
 
-def test_a_blocking_handle_is_refused() -> None:
+def test_a_blocking_handle_does_not_connect_to_the_configured_engine() -> None:
     stock = App("shop").map("stock", int)
 
     async def program() -> None:
@@ -116,7 +116,7 @@ def test_a_blocking_handle_is_refused() -> None:
         on_host(program)
 
 
-def test_worker_threads_of_anyio_run_on_the_loop() -> None:
+def test_worker_threads_of_anyio_take_turns() -> None:
     anyio = pytest.importorskip("anyio")
 
     async def program() -> None:

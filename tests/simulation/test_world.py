@@ -382,7 +382,7 @@ def test_every_source_of_randomness_is_the_hosts_own_and_repeatable() -> None:
     "do",
     [
         lambda: time.sleep(1),
-        lambda: threading.Thread(target=print).start(),
+        lambda: threading.Event().wait(),
         lambda: subprocess.run(["true"], check=False),
         lambda: os.system("true"),
         lambda: os.fork(),  # noqa: PLW0108 - the substitute is what has to be found
@@ -427,15 +427,6 @@ def test_a_program_sees_its_own_tasks_only() -> None:
 
     run(main)
     assert seen == {"a": 2, "b": 3}
-
-
-def test_work_for_threads_runs_at_once() -> None:
-    async def main(world: World) -> None:
-        assert await asyncio.to_thread(lambda: threading.current_thread().name) == "MainThread"
-        with pytest.raises(ZeroDivisionError):
-            await asyncio.get_running_loop().run_in_executor(None, lambda: 1 / 0)
-
-    run(main)
 
 
 def test_outside_of_a_simulation_nothing_has_changed() -> None:

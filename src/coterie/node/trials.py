@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, overload
 
@@ -21,7 +21,7 @@ from ..ports.ranges import Range
 
 __all__ = ["OutsideSystem", "Promise", "TrialDeclarations", "Workload"]
 
-W = TypeVar("W", bound=Callable[..., Awaitable[object]])
+W = TypeVar("W", bound=Callable[..., object])
 A = TypeVar("A", bound=ASGIApp | Callable[[], ASGIApp])
 P = ParamSpec("P")
 F = TypeVar("F", bound=Callable[[], object])
@@ -83,7 +83,7 @@ class TrialDeclarations(Declarations):
         The function, `async` or not, gets the URL of an empty database. The program's own connections lead
         there too, whatever their address. Coterie adds its own tables. Django's default is `migrate`.
         """
-        if not callable(function) or _required(function) != 1:
+        if _required(function) != 1:
             raise InvalidConfiguration(
                 f"{_name(function)!r} of app.simulated_database must be a function of one argument, the URL"
             )
@@ -102,8 +102,8 @@ class TrialDeclarations(Declarations):
     def workload(self, function: W | None = None, *, clients: int = 1, pause_s: float = 1.0) -> Any:
         """Declare a client of the app for `coterie sim`; it has no effect in a normal run.
 
-        In each universe the function runs on hosts of its own, `clients` of them, again and again with
-        a pause of about `pause_s` seconds, for as long as faults happen. It may take the client's
+        In each universe the function, `async` or not, runs on hosts of its own, `clients` of them, again and
+        again with a pause of about `pause_s` seconds, for as long as faults happen. It may take the client's
         number. An error of Coterie, or one that the app declares, ends a run of it and no more; any
         other exception is a broken promise, a failed `assert` above all.
         """
@@ -179,8 +179,12 @@ class TrialDeclarations(Declarations):
 def _workload(function: Callable[..., Any], *, clients: int, pause_s: float) -> Workload:
     """Return `function` as a workload; raise `InvalidConfiguration` if it cannot be one."""
     name = _name(function)
-    if not inspect.iscoroutinefunction(function):
-        raise InvalidConfiguration(f"the workload {name!r} must be an `async def` function")
+    if (
+        not callable(function)
+        or inspect.isgeneratorfunction(function)
+        or inspect.isasyncgenfunction(function)
+    ):
+        raise InvalidConfiguration(f"the workload {name!r} is a generator", hint="leave out its `yield`")
     Range(1, 100).whole(f"clients of the workload {name!r}", clients)
     Range(0, 3600).number(f"pause_s of the workload {name!r}", pause_s)
     required = _required(function)

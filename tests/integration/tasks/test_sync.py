@@ -6,6 +6,7 @@ import asyncio
 import subprocess
 import sys
 import textwrap
+import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
@@ -319,15 +320,19 @@ def test_a_forgotten_sync_is_refused_by_every_handle(cluster: BlockingCluster) -
 
 
 def test_a_retry_does_not_repeat_what_a_pool_has_done_in_another_order() -> None:
-    pooled, attempts = App("pooled"), []
+    pooled, attempts = App("pooled"), list[list[float]]()
     counts = pooled.counter("counts")
 
-    with ThreadPoolExecutor(2) as pool:  # It outlives the attempts, as one of a module does.
+    def count(name: str, delay_s: float) -> None:
+        time.sleep(delay_s)
+        counts.sync.add(name)
+
+    with ThreadPoolExecutor(4) as pool:  # It outlives the attempts, as one of a module does.
 
         @pooled.task(retry=Retry(attempts=3, base_s=0.01))
         def fan_out() -> None:
-            attempts.append(names := ["a", "b", "b", "c"][:: (-1) ** len(attempts)])
-            list(pool.map(counts.sync.add, names))
+            attempts.append(delays_s := [0, 0.02, 0.04, 0.06][:: (-1) ** len(attempts)])
+            list(pool.map(count, "abbc", delays_s))
             if len(attempts) < 3:
                 raise OSError("not yet")
 

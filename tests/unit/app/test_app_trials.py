@@ -53,10 +53,14 @@ async def argument(one: int) -> None: ...
 def plain() -> None: ...
 
 
+def generator() -> Any:
+    yield
+
+
 @pytest.mark.parametrize(
     ("kind", "function", "options", "problem"),
     [
-        ("workload", plain, {}, "must be an `async def` function"),
+        ("workload", generator, {}, "is a generator"),
         ("workload", two, {}, "takes 2 arguments"),
         ("workload", argument, {"clients": 0}, "clients of .* must be between 1 and 100, not 0"),
         ("workload", argument, {"pause_s": -1}, "pause_s of .* between 0 and 3600 seconds, not -1"),

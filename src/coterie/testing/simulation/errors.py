@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import sys
 import sysconfig
@@ -10,10 +9,10 @@ import traceback
 from functools import cache
 from pathlib import Path
 from types import FrameType
-from typing import Any
 
 from ...errors import CoterieError, Outcome
 from ...kernel.synchronous import portal
+from .loop.scope import running_loop
 
 __all__ = [
     "BudgetExhausted",
@@ -75,7 +74,7 @@ def refuse(what: str, hint: str) -> Refused:
     The universe remembers it, so that a program that catches it does not pass for right.
     """
     error = Refused(f"{what} cannot be simulated, at {_call_site()}", hint=hint)
-    loop: Any = asyncio._get_running_loop()  # noqa: SLF001 - quicker than the function that raises
+    loop = running_loop()
     if loop is not None and loop.scope is not loop.world:
         loop.refusals.append(error)
     return error

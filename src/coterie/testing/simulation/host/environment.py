@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from typing import Any, NamedTuple
 
@@ -15,6 +16,8 @@ __all__ = ["EPOCH_S", "Environment", "HostClock", "Stretch"]
 
 EPOCH_S = 1_767_225_600.0
 """When every universe begins by true time: 2026-01-01 00:00:00 UTC, in seconds since 1970."""
+
+_identities = itertools.count(1)
 
 
 class Stretch(NamedTuple):
@@ -109,6 +112,11 @@ class Environment:
         self.loop: VirtualLoop = stack.loop
         self.hostname: str = stack.name
         self.pid: int = 1000 + number
+        self.is_world: bool = number == 0
+        self.identity: int = next(_identities)
+        """No other has it, also in other universes of this interpreter."""
+        self.executors: dict[object, Any] = {}
+        """Its own pools of threads, by what each stands for."""
         self.clock: HostClock = HostClock(self.loop)
         self.files: Files | None = None
         self.signals: dict[int, Any] = {}

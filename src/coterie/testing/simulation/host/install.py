@@ -6,7 +6,15 @@ import time
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from . import patched_files, patched_signals, patched_system, patched_threads, patched_time
+from . import (
+    patched_files,
+    patched_locks,
+    patched_select,
+    patched_signals,
+    patched_system,
+    patched_threads,
+    patched_time,
+)
 from .patches import Patches
 
 __all__ = ["installed"]
@@ -22,6 +30,8 @@ def installed() -> Generator[None, None, None]:
     try:
         for module in (patched_time, patched_system, patched_files, patched_signals, patched_threads):
             module.patch(patches)
+        patched_locks.patch(patches)
+        patched_select.patch(patches)
         patches.replace_imported()
         yield
     finally:

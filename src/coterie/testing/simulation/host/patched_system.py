@@ -70,7 +70,7 @@ _MACHINE: dict[str, Answer] = {
 
 def _all_tasks(here: Environment, original: Any, loop: Any = None) -> Any:
     """Return the tasks of the program that asks: it must not cancel those of other hosts."""
-    if loop not in {None, here.loop}:
+    if (loop or asyncio.get_running_loop()) is not here.loop:
         return original(loop)
     scope = here.loop.scope
     return {task for task in original(here.loop) if getattr(task, "scope", None) is scope}
@@ -78,6 +78,8 @@ def _all_tasks(here: Environment, original: Any, loop: Any = None) -> Any:
 
 def _new_task(here: Environment, coro: Any, *, loop: Any = None, **options: Any) -> asyncio.Task[Any]:
     """Return a task that is made without `create_task`, as eager ones are. It ends with its process, too."""
+    if (loop := loop or asyncio.get_running_loop()) is not here.loop:
+        return SimulatedTask(coro, here.loop.scope, loop=loop, **options)
     return here.loop.new_task(coro, **options)
 
 

@@ -1,33 +1,31 @@
-"""Work for threads, which the loop runs by itself: in the same order each time, one function after the other.
-
-A function that would run in a thread may sleep. The clocks of the universe are ahead while it runs, and its
-result comes at the time that it ended.
-"""
+"""Threads and their pools as a simulated process has them; see `loop.threads`."""
 
 from __future__ import annotations
 
 import _thread
 import asyncio
+import concurrent.futures.thread
 import sys
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
-from ....kernel.synchronous import Blocking
+from ....kernel.synchronous import follow_threads, presence
+from ....ports import threads as pools
 from ..errors import refuse
-from ..loop.loop import VirtualLoop
+from ..loop.threads import SimulatedThread, running_thread, wait_until
 from .environment import Environment
-from .patches import Patches, refused
+from .patches import Patches, outside, refused
 
 __all__ = ["patch"]
 
-_THREAD = refused(
-    "a thread", "threads run in an order of their own; use tasks, or asyncio.to_thread, which runs at once"
+_RAW = refused("a thread of the module _thread", "use threading.Thread")
+_CONNECTION = refused(
+    "a connection of .sync", "use handles in what a node runs, or in a workload, and not at import"
 )
-_SYNC = refused(".sync", "no thread can wait for the loop here; make the function `async def`, and await it")
 _C_ARES = refused(
     "a lookup by aiodns or pycares",
     "they ask the real name server from a thread of C code; use `await loop.getaddrinfo(host, port)`, "
@@ -41,12 +39,16 @@ _LIBRARIES: dict[str, Callable[[Patches, Any], None]] = {
 
 
 def patch(patches: Patches) -> None:
-    """Let executors and the worker threads of anyio run their functions on the loop; refuse other threads."""
-    patches.simulate(threading.Thread, {"start": _start})
-    patches.simulate(_thread, dict.fromkeys(("start_new_thread", "start_joinable_thread"), _THREAD))
+    """Let threads take turns, and adapt the libraries that have threads in C."""
+    follow_threads()  # Now, or closing the patches would undo it.
+    patches.simulate(threading.Thread, {"start": _start, "join": _join})
+    patches.simulate(_thread, dict.fromkeys(("start_new_thread", "start_joinable_thread"), _RAW))
     patches.simulate(ThreadPoolExecutor, {"submit": _submit})
+    patches.simulate(pools, {"_own_threads": _own_threads})
+    patches.simulate(presence, {"own_loop": _CONNECTION})
     patches.simulate(time, {"sleep": _sleep})
-    patches.simulate(sys.modules[Blocking.__module__], {"check_may_block": _SYNC})
+    patches.on_close(setattr, _thread, "get_ident", _thread.get_ident)
+    _thread.get_ident = _ident
     finder = _Adapting(patches)
     sys.meta_path.insert(0, finder)
     patches.on_close(sys.meta_path.remove, finder)
@@ -55,55 +57,48 @@ def patch(patches: Patches) -> None:
             adapt(patches, sys.modules[name])
 
 
-def _sleep(here: Environment, _original: Any, seconds: float) -> None:
-    if not here.loop.blocking:
+def _start(here: Environment, original: Any, thread: threading.Thread) -> None:
+    def join() -> None:
+        with outside():
+            threading.Thread.join(thread)
+
+    if thread.ident is None:  # Otherwise `original` raises.
+        SimulatedThread(here.loop, thread, join)
+    with outside():
+        original(thread)
+
+
+def _join(_here: Environment, original: Any, thread: threading.Thread, timeout: float | None = None) -> None:
+    if (simulated := vars(thread).get("simulated")) is None or simulated is running_thread():
+        original(thread, timeout)
+    else:
+        wait_until(lambda: simulated.has_ended, simulated.joiners, timeout, "waiting for a thread")
+
+
+def _sleep(_here: Environment, _original: Any, seconds: float) -> None:
+    if (thread := running_thread()) is None:
         raise refuse("time.sleep", "it would stop every host; await asyncio.sleep")
-    here.loop.advance(seconds)
+    thread.wait(seconds)
 
 
-def _submit(
-    here: Environment, _original: Any, _pool: Any, function: Callable[..., Any], *args: Any, **options: Any
-) -> Future[Any]:
-    future: Future[Any] = Future()
+def _ident() -> int:
+    """Return a number for the running thread that is the same in each run. Django names savepoints by it."""
+    return threading.get_ident() if (thread := running_thread()) is None else thread.number
 
-    def job() -> None:
-        try:
-            future.set_result(function(*args, **options))
-        except Exception as error:  # noqa: BLE001 - it is the future's
-            future.set_exception(error)
 
-    here.loop.run_blocking(job)
+def _submit(here: Environment, original: Any, pool: Any, /, *args: Any, **options: Any) -> Any:
+    """Use a pool of this process in place of one that hosts share, such as that of an installed library."""
+    if getattr(vars(pool)["_shutdown_lock"], "maker", None) is not here:
+        size = vars(pool)["_max_workers"]
+        pool = here.executors.get(pool) or here.executors.setdefault(pool, ThreadPoolExecutor(size))
+    future = original(pool, *args, **options)
+    for thread in vars(pool)["_threads"]:  # The interpreter would wait for these at its end.
+        vars(concurrent.futures.thread)["_threads_queues"].pop(thread, None)
     return future
 
 
-def _start(here: Environment, original: Any, thread: Any) -> None:
-    if type(thread).__module__.startswith("anyio."):
-        thread.queue = _Jobs(here.loop, thread)
-    else:
-        _THREAD(here, original)
-
-
-class _Jobs:
-    """Takes the place of the queue of a worker thread of anyio, and lets the loop run each job."""
-
-    def __init__(self, loop: VirtualLoop, thread: Any) -> None:
-        self._loop = loop
-        self._thread = thread
-        self._waiting: list[Any] = []
-
-    def put_nowait(self, job: Any) -> None:
-        if job is not None:
-            self._loop.call_soon(self._run, job)
-
-    def _run(self, job: Any) -> None:
-        self._waiting = [job, None]  # The worker ends at None.
-        self._loop.run_blocking(self._thread.run)
-
-    def get(self) -> Any:
-        return self._waiting.pop(0)
-
-    def task_done(self) -> None:
-        """Nobody waits for it."""
+def _own_threads(here: Environment, _original: Any) -> Any:
+    return here.executors.get(pools) or here.executors.setdefault(pools, pools.Threads(32, "coterie"))
 
 
 class _Adapting:

@@ -10,11 +10,13 @@ from __future__ import annotations
 import asyncio
 import functools
 import sys
+from _thread import get_ident
 from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, TypeAlias
 
 from ..errors import refuse
+from ..loop.scope import THREADS, running_loop
 from ..network.loop import SimulationLoop
 from .environment import Environment
 
@@ -30,7 +32,7 @@ _OF_IMPORTS = frozenset({"posix", "_io"})
 
 def current_environment() -> Environment | None:
     """Return the environment that this code runs in, or None outside of any simulation."""
-    loop = asyncio._get_running_loop()  # noqa: SLF001 - quicker than the function that raises
+    loop = running_loop()
     if type(loop) is not SimulationLoop:
         return None
     return loop.environment
@@ -41,9 +43,12 @@ def outside() -> Generator[None, None, None]:
     """Let the code of the block see the real machine."""
     loop = asyncio._get_running_loop()  # noqa: SLF001
     asyncio._set_running_loop(None)  # noqa: SLF001
+    thread = THREADS.pop(get_ident(), None)
     try:
         yield
     finally:
+        if thread is not None:
+            THREADS[get_ident()] = thread
         asyncio._set_running_loop(loop)  # noqa: SLF001
 
 

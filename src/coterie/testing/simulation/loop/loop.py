@@ -72,8 +72,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """The contexts of exceptions that nobody caught, each with the name of its `scope`."""
         self.on_exit: Callable[[Scope, BaseException], object] | None = None
         """Called with a `SystemExit` of a process, which ends that process and no other."""
-        self.blocking: bool = False
-        """Whether a function runs that would run in a thread."""
+        self.threads: dict[Any, None] = {}
+        """Each `SimulatedThread` that has not ended, in order."""
+        self.has_turn: Any = None
+        """The one that is running, if any."""
         self.refusals: list[Refused] = []
         """What programs were refused, even if they caught the error."""
         self._world_context = contextvars.copy_context()
@@ -108,22 +110,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def call_soon_threadsafe(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> Any:
-        """Do what `call_soon` does. What a thread would call comes when the thread would have called it."""
-        if self.blocking:
-            return self.call_at(self._now, callback, *args, context=context)
+        """Do what `call_soon` does: the loop stands still while a thread has its turn."""
+        if context is not None and SCOPE not in context:
+            context = context.copy()
+            context.run(SCOPE.set, self.scope)
         return self.call_soon(callback, *args, context=context)
-
-    def run_blocking(self, function: Callable[[], object]) -> None:
-        """Run a function that would run in a thread: it may sleep, and others continue meanwhile."""
-        began, before, self.blocking = self._now, self.blocking, True
-        try:
-            function()
-        finally:
-            self._now, self.blocking = began, before
-
-    def advance(self, seconds: float) -> None:
-        """Let a function that would run in a thread sleep."""
-        self._now += max(0.0, seconds)
 
     def call_later(
         self,
@@ -374,7 +365,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             with self.within(scope):
                 self.call_soon(self.create_task, generator.aclose())
 
-    # A simulation has no other threads that could wake it.
+    # Nothing has to wake it, since it never sleeps.
 
     def _make_self_pipe(self) -> None: ...
 

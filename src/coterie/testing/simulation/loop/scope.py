@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+from _thread import get_ident
 from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -18,6 +19,7 @@ __all__ = [
     "CONTEXT",
     "ORDER",
     "SCOPE",
+    "THREADS",
     "Handle",
     "Scope",
     "SimulatedTask",
@@ -25,12 +27,22 @@ __all__ = [
     "drop",
     "hold",
     "leak",
+    "running_loop",
 ]
 
 T = TypeVar("T")
 
 SCOPE: ContextVar[Scope] = ContextVar("coterie_scope")
 """The scope that a context belongs to. Tasks carry it with them."""
+THREADS: dict[int, Any] = {}
+"""Each `SimulatedThread`, by the identity of its real thread."""
+
+
+def running_loop() -> Any:
+    """Return the loop of the simulated thread that this code runs in, or else the running loop, or None."""
+    if THREADS and (thread := THREADS.get(get_ident())) is not None:
+        return thread.loop
+    return asyncio._get_running_loop()  # noqa: SLF001 - quicker than the function that raises
 
 
 class Scope:
@@ -135,5 +147,7 @@ class SimulatedTask(asyncio.Task[T]):
             order = self._order
         except AttributeError:
             loop: Any = self.get_loop()
+            if not hasattr(loop, "next_order"):  # It is the loop of a thread.
+                loop = running_loop()
             order = self._order = loop.next_order()
         return order

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
 from typing import Any, TypeVar, TypeVarTuple
 
@@ -25,8 +26,7 @@ __all__ = ["SimulationLoop"]
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
-_EXECUTOR_S = 0.0001
-"""How long a function takes that an executor is given."""
+_THREADS = 32
 
 
 class SimulationLoop(VirtualLoop):
@@ -47,6 +47,8 @@ class SimulationLoop(VirtualLoop):
         self._transports = {}
 
     def close(self) -> None:
+        for thread in [each for each in self.threads if each.is_idle]:
+            thread.dismiss()
         leak(self._transports)
         super().close()
 
@@ -130,34 +132,16 @@ class SimulationLoop(VirtualLoop):
         self.descriptors.open[transport.get_extra_info("socket").fileno()].encrypted()
         return await super().start_tls(transport, *args, **options)
 
-    # Executors run their functions on the loop: the same in every run, and no thread.
+    # Each process has a default executor of its own.
 
     def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
-        future: asyncio.Future[T] = self.create_future()
-
-        def tell(set_outcome: Callable[[Any], None], outcome: Any) -> None:
-            if not future.done():
-                set_outcome(outcome)
-
-        def job() -> None:
-            try:
-                result = func(*args)
-            except (SystemExit, KeyboardInterrupt):
-                raise
-            except BaseException as error:  # noqa: BLE001 - it is the future's
-                self.call_soon_threadsafe(tell, future.set_exception, error)
-            else:
-                self.call_soon_threadsafe(tell, future.set_result, result)
-
-        def begin() -> None:
-            if not future.cancelled():
-                self.run_blocking(job)
-
-        self.call_later(_EXECUTOR_S, begin)
-        return future
+        if executor is None:
+            executors = self.environment.executors
+            executor = executors.get(None) or executors.setdefault(None, ThreadPoolExecutor(_THREADS))
+        return asyncio.wrap_future(executor.submit(func, *args), loop=self)
 
     def set_default_executor(self, executor: Any) -> None:
-        """Executors are not used."""
+        self.environment.executors[None] = executor
 
     # Signals reach the process whose code asked for them; `World.signal` sends them.
 

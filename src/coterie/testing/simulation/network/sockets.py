@@ -1,7 +1,7 @@
 """What `socket.socket` is inside a simulation.
 
-Sockets never block: an operation that would have to wait raises `BlockingIOError` when the socket is
-non-blocking, as in reality, and is refused when it is blocking, since it would stop every host.
+A blocking socket ends the turn of its thread when it has to wait. On the loop that is refused, since it would
+stop every host.
 """
 
 from __future__ import annotations
@@ -9,21 +9,24 @@ from __future__ import annotations
 import errno
 import os
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextvars import Context, copy_context
 from typing import Any
 
 from ..errors import os_error, refuse
+from ..loop.scope import Scope
+from ..loop.threads import SimulatedThread, running_thread, wait_until
 from .dial import Dialing
 from .fabric import Fabric
 from .stack import ANY, Stack, TcpAddress
 from .tcp import Endpoint, Listener
 from .udp import Port
 
-__all__ = ["Descriptors", "SimulatedSocket", "Watcher"]
+__all__ = ["Descriptors", "SimulatedSocket", "Wakeup", "Watcher", "wait_for_sockets"]
 
 _FIRST_FD = 1 << 20
 """Above any descriptor that the operating system gives out, so that the two are never confused."""
+_MAKEFILE: Any = socket.socket.makefile
 
 
 class Descriptors:
@@ -72,6 +75,10 @@ class SimulatedSocket:
         """Why a connection failed, until `getsockopt` has returned it."""
         self._watchers: dict[str, Watcher] = {}
         """What is called when the socket is `readable` or `writable`."""
+        self._files = 0
+        """How many files of `makefile` keep it open."""
+        self._is_closed = False
+        self.scope: Scope = stack.loop.scope
         self._fd = _FIRST_FD + stack.loop.next_order()
         descriptors.open[self._fd] = self
 
@@ -198,7 +205,23 @@ class SimulatedSocket:
         self.port.on_readable = self.wake
         return self.port
 
+    def makefile(self, *args: Any, **options: Any) -> Any:
+        self._files += 1
+        return _MAKEFILE(_ForFile(self), *args, **options)
+
+    def file_closed(self) -> None:
+        """Note that a file of `makefile` needs it no more."""
+        self._files -= 1
+        if self._is_closed:
+            self.close()
+
     def close(self) -> None:
+        self._is_closed = True
+        if not self._files:
+            self.abandon()
+
+    def abandon(self) -> None:
+        """Close it as the kernel does when its process ends."""
         for each in (self.endpoint, self.listener, self.port):
             if each is not None:
                 each.close()
@@ -223,10 +246,12 @@ class SimulatedSocket:
 
     # Bytes.
 
-    def _would_block(self) -> Exception:
+    def _wait(self, what: str) -> None:
+        """Block until it is `readable` or `writable`, or raise what a real socket would."""
         if self._timeout == 0.0:
-            return os_error(errno.EAGAIN)
-        return refuse("waiting on a blocking socket", "call setblocking(False) and use the event loop")
+            raise os_error(errno.EAGAIN)
+        if not wait_for_sockets([(self, what)], self._timeout):
+            raise TimeoutError("timed out")
 
     def _connected_endpoint(self) -> Endpoint:
         if self._fd == -1:
@@ -236,12 +261,12 @@ class SimulatedSocket:
         return self.endpoint
 
     def connect(self, address: Any) -> None:
-        """Connect. A stream raises `BlockingIOError`, and is writable once it is connected or has failed."""
+        """Connect. One that does not block is writable once it is connected or has failed."""
         if self.type == socket.SOCK_DGRAM:
             host = self._fabric.resolve(self.stack, address[0])[0]
             self.datagrams().remote = (host, address[1])
             return
-        if self._timeout != 0.0:
+        if self._timeout != 0.0 and running_thread() is None:
             hint = "await loop.sock_connect(sock, address), or asyncio.open_connection"
             raise refuse("socket.connect that blocks", hint)
         if self.family == socket.AF_UNIX:
@@ -250,7 +275,11 @@ class SimulatedSocket:
             host = self._fabric.resolve(self.stack, address[0])[0]
             local = None if self._address is None else (self._address.host, self._address.port)
             self._dialing = Dialing(self._fabric, self.stack, self.connected, host, address[1], local=local)
-        raise os_error(errno.EINPROGRESS)
+        if self._timeout == 0.0:
+            raise os_error(errno.EINPROGRESS)
+        self._wait("writable")
+        if error := self.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            raise os_error(error)
 
     def connect_ex(self, address: Any) -> int:
         try:
@@ -262,8 +291,8 @@ class SimulatedSocket:
     def accept(self) -> tuple[SimulatedSocket, Any]:
         if self.listener is None:
             raise os_error(errno.EINVAL)
-        if not self.listener.queue:
-            raise self._would_block()
+        while not self.listener.queue:
+            self._wait("readable")
         sock = SimulatedSocket(self._descriptors, self.stack, self.family)
         sock.connected(self.listener.queue.popleft())
         return sock, sock.getpeername()
@@ -271,9 +300,8 @@ class SimulatedSocket:
     def recv(self, size: int, *_flags: int) -> bytes:
         if self.type == socket.SOCK_DGRAM:
             return self.recvfrom(size)[0]
-        data = self._connected_endpoint().receive(size)
-        if data is None:
-            raise self._would_block()
+        while (data := self._connected_endpoint().receive(size)) is None:
+            self._wait("readable")
         return data
 
     def recv_into(self, buffer: Any, size: int = 0, *_flags: int) -> int:
@@ -283,9 +311,8 @@ class SimulatedSocket:
         return len(data)
 
     def recvfrom(self, size: int, *_flags: int) -> tuple[bytes, Any]:
-        found = self.datagrams().receive()
-        if found is None:
-            raise self._would_block()
+        while (found := self.datagrams().receive()) is None:
+            self._wait("readable")
         data, source = found
         return data[:size], source
 
@@ -294,17 +321,17 @@ class SimulatedSocket:
             self._fabric.send_datagram(self.stack, self.datagrams(), bytes(data), None)
             return len(data)
         data = bytes(data)
-        sent = self._connected_endpoint().send(data)
-        if data and not sent:
-            raise self._would_block()
+        while not (sent := self._connected_endpoint().send(data)) and data:
+            self._wait("writable")
         return sent
 
     def sendmsg(self, buffers: Iterable[Any], *_rest: Any) -> int:
         return self.send(b"".join(buffers))
 
     def sendall(self, data: Any, *_flags: int) -> None:
-        if self.send(data) < len(data):
-            raise refuse("socket.sendall of more than fits", "await loop.sock_sendall(sock, data)")
+        left = memoryview(bytes(data))
+        while left := left[self.send(left) :]:
+            pass
 
     def sendto(self, data: Any, *rest: Any) -> int:
         host = self._fabric.resolve(self.stack, rest[-1][0])[0]
@@ -354,6 +381,46 @@ class SimulatedSocket:
         if not watcher.cancelled() and getattr(self, what):
             watcher.callback(*watcher.args)
             self.wake()
+
+
+class _ForFile:
+    """A socket as the standard library's `makefile` needs it."""
+
+    def __init__(self, sock: SimulatedSocket) -> None:
+        self._io_refs, self._decref_socketios = 0, sock.file_closed
+        self.recv_into, self.send, self.fileno = sock.recv_into, sock.send, sock.fileno
+        self.settimeout = sock.settimeout
+
+
+class Wakeup:
+    """Ends a wait for sockets, or else the next one."""
+
+    def __init__(self) -> None:
+        self.has_rung: bool = False
+        self.waiters: list[SimulatedThread] = []
+
+    def ring(self) -> None:
+        self.has_rung = True
+        for thread in self.waiters:
+            thread.wake()
+
+
+def wait_for_sockets(
+    wanted: Sequence[tuple[SimulatedSocket, str]], timeout_s: float | None, wakeup: Wakeup | None = None
+) -> bool:
+    """Block until one of the sockets is "readable" or "writable", as wanted. Return whether in time."""
+    wakeup = wakeup or Wakeup()
+    is_ready = any(getattr(sock, what) for sock, what in wanted)
+    if is_ready or (timeout_s is not None and timeout_s <= 0):
+        return is_ready
+    for sock, what in wanted:
+        sock.watch(what, Watcher(wakeup.ring, (), None))
+    try:
+        return wait_until(lambda: wakeup.has_rung, wakeup.waiters, timeout_s, "waiting on a blocking socket")
+    finally:
+        wakeup.has_rung = False
+        for sock, what in wanted:
+            sock.unwatch(what)
 
 
 class Watcher:

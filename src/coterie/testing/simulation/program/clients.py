@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ....errors import CoterieError
+from ....kernel.synchronous import as_async
 from ....node import App
 from ....node.trials import Workload
 from ..errors import without_simulator
@@ -71,7 +72,7 @@ class Client:
         arguments: tuple[Any, ...] = (self._number,) if declared.numbered else ()
         self.running = True
         try:
-            await declared.function(*arguments)
+            await as_async(declared.function)(*arguments)
             self.runs += 1
         except Exception as error:  # noqa: BLE001 - judged below
             if isinstance(error, CoterieError) or app.errors.find(error) is not None:

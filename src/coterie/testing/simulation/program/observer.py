@@ -8,6 +8,7 @@ from collections import Counter
 from typing import Any
 
 from ....errors import CoterieError
+from ....kernel.synchronous import as_async
 from ....node import App
 from ....node.trials import Promise
 from ....ports.background import wait_at_most
@@ -127,7 +128,7 @@ class PromiseChecker:
         """Return why a promise does not hold, or None. Raises errors of Coterie."""
         kind = "always" if declared in app.invariants else "eventually"
         try:
-            result: Any = declared.function()
+            result: Any = as_async(declared.function)()
             if inspect.isawaitable(result):
                 result = await result
         except (CoterieError, TimeoutError):

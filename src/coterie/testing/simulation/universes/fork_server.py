@@ -32,6 +32,7 @@ from typing import Any, BinaryIO, Self
 
 from ....errors import InvalidArgument
 from ..errors import SimulationError
+from ..host import patched_locks
 from ..host.patches import Patches
 from . import stable_hash
 from .forks import explore
@@ -221,6 +222,7 @@ def main() -> None:
     os.dup2(2, 1)  # What the program prints while it is imported must not be taken for a result.
     target, settings = pickle.load(sys.stdin.buffer)  # noqa: S301 - from our own parent
     _fix_entropy()
+    patched_locks.patch(Patches())  # The program makes some while it is imported.
     try:
         scenario = target.resolve()
     except Exception as error:  # noqa: BLE001 - the parent raises it

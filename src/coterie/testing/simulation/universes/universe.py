@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import gc
+import sys
 import time
 import traceback
 from collections.abc import Callable, Coroutine
@@ -184,6 +185,8 @@ def result_of(world: World, request: Request, verdict: Verdict, **more: Any) -> 
 
 def result_of_hang(world: World, request: Request, frame: FrameType | None) -> Result:
     """Return the result of a universe that does not end: where it is, and where its tasks wait."""
+    if (thread := world.loop.has_turn) is not None:
+        frame = sys._current_frames().get(thread.ident, frame)  # noqa: SLF001 - the way to a thread's line
     stack = "".join(traceback.format_stack(frame))
     own = without_simulator(stack).rstrip()
     place = own.splitlines()[-2].strip() if 'File "' in own else "an unknown place"

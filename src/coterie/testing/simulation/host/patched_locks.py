@@ -1,0 +1,139 @@
+"""Locks and queues at which a simulated thread ends its turn. All else in `threading` is made of these.
+
+Outside of a simulation they behave as the real ones do, so they can be in place before a program is imported.
+"""
+
+from __future__ import annotations
+
+import queue
+import threading
+from _thread import RLock as _RealRLock
+from _thread import allocate_lock as _real_lock
+from _thread import get_ident
+from typing import Any
+
+from ..loop.threads import SimulatedThread, running_thread, wait_until
+from .environment import Environment
+from .patches import Patches, current_environment
+
+__all__ = ["Lock", "patch"]
+
+
+def patch(patches: Patches) -> None:
+    """Let all locks and simple queues that are made from now on be ours."""
+    if threading.RLock is not RLock:  # type: ignore[comparison-overlap]
+        patches.replace(threading, "RLock", lambda _: RLock)
+        patches.replace(queue, "SimpleQueue", lambda _: SimpleQueue)
+        for name in ("Lock", "_allocate_lock"):  # Not where they are imported by name: `import` uses them.
+            patches.on_close(setattr, threading, name, getattr(threading, name))
+            setattr(threading, name, Lock)
+
+
+class _State:
+    """A lock in one process."""
+
+    def __init__(self, *, is_reentrant: bool) -> None:
+        self._is_reentrant = is_reentrant
+        self._owner = self._count = 0
+        self._waiters: list[SimulatedThread] = []
+
+    def acquire(self, blocking: bool, timeout: float) -> bool:
+        if self._count and not (self._is_reentrant and self._is_owned()):
+            timeout_s = None if timeout < 0 else timeout
+            if not blocking or timeout == 0:
+                return False
+            if not wait_until(lambda: not self._count, self._waiters, timeout_s, "waiting for a thread"):
+                return False
+        self._owner, self._count = get_ident(), self._count + 1
+        return True
+
+    def release(self) -> None:
+        if not self._count or (self._is_reentrant and not self._is_owned()):
+            raise RuntimeError("cannot release a lock that is not held")
+        self._count -= 1
+        if not self._count and self._waiters:
+            self._waiters[0].wake()
+
+    def locked(self) -> bool:
+        return self._count > 0
+
+    def _is_owned(self) -> bool:
+        return self._count > 0 and self._owner == get_ident()
+
+    def _release_save(self) -> int:
+        count, self._count = self._count, 1
+        self.release()
+        return count
+
+    def _acquire_restore(self, count: int) -> None:
+        self.acquire(True, -1)
+        self._count = count
+
+
+class Lock:
+    """`threading.Lock`. Hosts share installed libraries, so it has a state for each process.
+
+    The world's own code shares the state of whoever has made the lock, so that tests can use events.
+    """
+
+    _is_reentrant = False
+
+    def __init__(self) -> None:
+        self.maker: Environment | None = current_environment()
+        self._at_fork_reinit()
+
+    def _at_fork_reinit(self) -> None:
+        self._states: dict[int, Any] = {}
+
+    def _state(self) -> Any:
+        here, maker = current_environment(), self.maker
+        if here is not None and maker is not None and (here.is_world or maker.is_world):
+            here = maker
+        found = self._states.get(key := 0 if here is None else here.identity)
+        if found is None:
+            real = _RealRLock if self._is_reentrant else _real_lock
+            made = real() if here is None else _State(is_reentrant=self._is_reentrant)
+            found = self._states.setdefault(key, made)
+        return found
+
+    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+        return bool(self._state().acquire(blocking, timeout))
+
+    def release(self) -> None:
+        self._state().release()
+
+    def locked(self) -> bool:
+        return bool(self._state().locked())
+
+    __enter__ = acquire
+
+    def __exit__(self, *_exc: object) -> None:
+        self._state().release()
+
+
+class RLock(Lock):
+    """`threading.RLock`, with the methods that a `Condition` looks for."""
+
+    _is_reentrant = True
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in {"_is_owned", "_release_save", "_acquire_restore", "_recursion_count"}:
+            raise AttributeError(name)
+
+        def call(*args: Any) -> Any:
+            return getattr(self._state(), name)(*args)  # Only now is the process known.
+
+        return call
+
+
+class SimpleQueue(queue._PySimpleQueue):  # type: ignore[name-defined, misc]  # noqa: SLF001 - the one made of locks
+    """`queue.SimpleQueue`, at which the threads of pools wait for work."""
+
+    def get(self, block: bool = True, timeout: float | None = None) -> Any:
+        if (thread := running_thread()) is None:
+            return super().get(block, timeout)
+        thread.is_idle = True
+        try:
+            return super().get(block, timeout)
+        finally:
+            thread.is_idle = False

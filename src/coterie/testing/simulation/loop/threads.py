@@ -1,0 +1,140 @@
+"""Real threads that take turns: one runs at a time, and the loop decides which.
+
+A thread ends its turn when it sleeps, or waits for a lock or a socket. Its next turn is an ordinary callback
+in the scope of its process. So a pause holds it, and a kill drops it without running `finally`.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from _thread import allocate_lock, get_ident
+from collections.abc import Callable
+from contextvars import Context
+from typing import Any
+
+from ..errors import refuse
+from .loop import PASS_S, VirtualLoop
+from .scope import SCOPE, THREADS, Handle, Scope, running_loop
+
+__all__ = ["SimulatedThread", "running_thread", "wait_until"]
+
+
+class SimulatedThread:
+    """Gives turns to `thread`, which belongs to the process that runs now. The caller starts it."""
+
+    def __init__(self, loop: VirtualLoop, thread: threading.Thread, join: Callable[[], None]) -> None:
+        self.loop: VirtualLoop = loop
+        self.scope: Scope = loop.scope
+        self.number: int = loop.next_order()
+        self.is_ready: bool = False
+        """Whether it has been woken, and only waits for its turn."""
+        self.is_idle: bool = False
+        """Whether it waits for work, so that it can be ended together with its universe."""
+        self.has_ended: bool = False
+        self.joiners: list[SimulatedThread] = []
+        self._name, self._run, self._join = thread.name, thread.run, join
+        self._context = Context()
+        self._context.run(SCOPE.set, self.scope)
+        self._go, self._back = allocate_lock(), allocate_lock()
+        self._go.acquire()
+        self._back.acquire()
+        self._turn: Handle | None = None
+        self.ident: int = 0
+        self._is_dismissed = False
+        vars(thread).update(run=self._main, _daemonic=True, simulated=self)
+        loop.threads[self] = None
+        self.wake()
+
+    def _main(self) -> None:
+        self._go.acquire()
+        self.ident = get_ident()
+        THREADS[self.ident] = self
+        SCOPE.set(self.scope)
+        try:
+            self._run()
+        except SystemExit:
+            pass
+        except BaseException as error:  # noqa: BLE001 - as `threading` does, and the universe hears of it
+            self.loop.default_exception_handler({"message": f"Exception in {self._name}", "exception": error})
+        finally:
+            self.has_ended = True
+            self._back.release()
+
+    def wake(self) -> None:
+        """Let it have a turn soon."""
+        if not self.is_ready and not self.has_ended:
+            self._cancel_turn()
+            self.is_ready, self._turn = True, self.loop.call_soon(self.take_turn, context=self._context)
+
+    def take_turn(self) -> None:
+        """Let it run until it waits or ends."""
+        self._cancel_turn()
+        self.loop.has_turn = self
+        self._go.release()
+        self._back.acquire()
+        if self.has_ended:
+            self._join()  # Its thread-locals are freed before anything else runs.
+            del THREADS[self.ident], self.loop.threads[self]
+            for joiner in self.joiners:
+                joiner.wake()
+        self.loop.has_turn = None
+
+    def _cancel_turn(self) -> None:
+        if self._turn is not None:
+            self._turn.cancel()
+        self.is_ready, self._turn = False, None
+
+    def wait(self, timeout_s: float | None) -> None:
+        """In the thread: end its turn. The next one comes with `wake`, or after `timeout_s`."""
+        if self.has_ended:
+            raise refuse("waiting in a finalizer", "close the object before its thread ends")
+        if not self._is_dismissed:
+            if timeout_s is not None and not self.is_ready:
+                after_s = max(timeout_s, PASS_S)
+                self._turn = self.loop.call_later(after_s, self.take_turn, context=self._context)
+            self._back.release()
+            self._go.acquire()
+        if self._is_dismissed:
+            raise SystemExit
+
+    def dismiss(self) -> None:
+        """Let it end, since its universe has."""
+        self._is_dismissed = True
+        log = logging.getLogger("concurrent.futures")  # It would report the end of a worker.
+        was_disabled, log.disabled = log.disabled, True
+        with self.loop.within(self.scope):
+            self.take_turn()
+        log.disabled = was_disabled
+
+
+def running_thread() -> SimulatedThread | None:
+    """Return the thread that this code runs in, or None on the loop and outside of any simulation."""
+    thread: SimulatedThread | None = THREADS.get(get_ident())
+    return thread
+
+
+def wait_until(
+    holds: Callable[[], object], waiters: list[SimulatedThread], timeout_s: float | None, what: str
+) -> bool:
+    """Block until `holds` returns true, and return whether it has. Who makes it true wakes the `waiters`.
+
+    Code on the loop can wait only for what the threads of its process do at once.
+    """
+    loop: Any = running_loop()
+    thread, end_s = running_thread(), None if timeout_s is None else loop.time() + timeout_s
+    while not holds():
+        if thread is None:
+            ready = next((each for each in loop.threads if each.is_ready and each.scope is loop.scope), None)
+            if ready is None:
+                raise refuse(f"{what} on the event loop", "it would stop every host; use a thread")
+            ready.take_turn()
+            continue
+        if end_s is not None and loop.time() >= end_s:
+            return False
+        waiters.append(thread)
+        try:
+            thread.wait(None if end_s is None else end_s - loop.time())
+        finally:
+            waiters.remove(thread)
+    return True
