@@ -67,7 +67,8 @@ def _run_stray(run: Callable[[], None]) -> None:
 @cache
 def follow_threads() -> None:
     """Let what an execution gives to a `ThreadPoolExecutor` be a part of it, and note its other threads."""
-    start, submit = threading.Thread.start, ThreadPoolExecutor.submit
+    start = threading.Thread.start
+    submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
 
     @wraps(start)
     def start_noted(thread: threading.Thread) -> None:
