@@ -222,7 +222,8 @@ def main() -> None:
     os.dup2(2, 1)  # What the program prints while it is imported must not be taken for a result.
     target, settings = pickle.load(sys.stdin.buffer)  # noqa: S301 - from our own parent
     _fix_entropy()
-    patched_locks.patch(Patches())  # The program makes some while it is imported.
+    patched_locks.patch(patches := Patches())  # The program makes some while it is imported.
+    patches.replace_imported()
     try:
         scenario = target.resolve()
     except Exception as error:  # noqa: BLE001 - the parent raises it
