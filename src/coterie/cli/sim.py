@@ -20,10 +20,11 @@ from ..testing.simulation import Edits
 from ..testing.simulation.program import Campaign, Trial, importable
 from ..testing.simulation.program.aim import FAULTS
 from ..testing.simulation.standin import Weakness
+from ..testing.simulation.universes.forks import run_sealed
 from . import generator
 from .check import old_program
-from .generator import Length, Program, comma_separated
-from .options import as_json
+from .generator import Length, Terminal, comma_separated
+from .options import as_json, load
 from .sim_report import JsonReport, Report, TextReport
 
 __all__ = ["command"]
@@ -45,7 +46,8 @@ _Weaknesses = Annotated[tuple[str, ...], Cli(parse=lambda text: _names(text, "we
 
 @generator.command("sim", (as_json,))
 def command(
-    program: Program,
+    terminal: Terminal,
+    target: str,
     *,
     universes: Annotated[int, Meta(ge=1, le=10_000_000)] = 100,
     jobs: Annotated[int, Meta(ge=1, le=1024)] | None = None,
@@ -96,10 +98,8 @@ def command(
         coterie sim examples/plant.py --edges 2 --sync 'hours={name}/' --time 5m
         coterie sim examples/shop.py --replay 42
     """
-    target, synced = program.target, ",".join(sync)
-    if bool(subscriptions(program.app, synced)) != bool(edges):
-        raise InvalidArgument("--edges and --sync need each other", hint="--edges 2 --sync 'hours={name}/'")
-    app, folder = importable(target)
+    synced = ",".join(sync)
+    app, folder = run_sealed(lambda: _check(target, synced, edges))
     with (
         contextlib.nullcontext(())
         if old is None
@@ -119,7 +119,7 @@ def command(
         )
         seeds = range(seed, seed + universes)
         campaign = Campaign(trial, path=(folder, *sys.path), seeds=seeds, jobs=jobs or os.cpu_count() or 1)
-        report = (JsonReport if program.json else TextReport)(target, trial)
+        report = (JsonReport if terminal.json else TextReport)(target, trial)
         for number in (signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, _interrupt)
         sys.exit(
@@ -127,6 +127,13 @@ def command(
             if replay is None
             else _replay(campaign, report, *_universe(replay))
         )
+
+
+def _check(target: str, synced: str, edges: int) -> tuple[str, str]:
+    """Return what `importable` does. This runs the program's code, so the process must be sealed."""
+    if bool(subscriptions(load(target, {})[0], synced)) != bool(edges):
+        raise InvalidArgument("--edges and --sync need each other", hint="--edges 2 --sync 'hours={name}/'")
+    return importable(target)
 
 
 def _interrupt(number: int, _frame: object) -> None:

@@ -79,6 +79,8 @@ class TextReport:
         progress = campaign.progress
         for line in _summary(progress, self._trial, interrupted=interrupted):
             print_styled(line)
+        if not progress.is_sealed:
+            print_styled("no seal on this system: an unknown C library can reach real servers", "yellow")
         if campaign.failing is None and progress.done:
             print_styled(_verdict(progress), "green" if not progress.undecided else "yellow")
         if campaign.failing is not None:
@@ -144,6 +146,7 @@ class JsonReport:
             "undrained": dict(progress.undrained),
             "not_judged": dict(progress.not_judged),
             "unretrieved": progress.unretrieved,
+            "sealed": progress.is_sealed,
             "universes_per_s": round(progress.rate, 2),
             "cpu_s": round(progress.cpu_s, 3),
             "virtual_s": round(progress.time_s, 3),

@@ -108,12 +108,12 @@ def is_own(file: str) -> bool:
     return not is_installed and not file.startswith((_COTERIE, _STANDARD_LIBRARY, "<"))
 
 
-def own_place() -> str:
+def own_place(frame: FrameType | None = None) -> str:
     """Return the program's own line that has led here, as `file:line in function`, or nothing.
 
     For what a thread has asked for with `.sync`, that is the line on which the thread waits.
     """
-    frame: FrameType | None = sys._getframe(1)  # noqa: SLF001 - the way to a caller's line
+    frame = frame or sys._getframe(1)  # noqa: SLF001 - the way to a caller's line
     asked = False
     while frame is not None:
         code = frame.f_code

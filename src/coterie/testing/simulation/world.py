@@ -29,6 +29,7 @@ from .errors import ProcessFailed
 from .host.install import installed
 from .host.modules import PrivateModules
 from .host.process import Host, Main, Process, State, freeze
+from .host.seal import keeping_in
 from .loop.scope import Scope
 from .loop.tasks import pending_tasks
 from .network.fabric import Fabric
@@ -343,7 +344,7 @@ class World:
 
         Raises what it raises, and `ProcessFailed` when a process did and the world is `strict`.
         """
-        with installed(), self.modules.installed():
+        with installed(), keeping_in(), self.modules.installed():
             result: T = self.loop.run_until_complete(main(self))
         if self.strict:
             self.check_processes()

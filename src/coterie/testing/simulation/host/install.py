@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 from . import (
+    c_clients,
     patched_files,
     patched_locks,
     patched_select,
@@ -16,8 +17,9 @@ from . import (
     patched_time,
 )
 from .patches import Patches
+from .seal import keeping_in, seal
 
-__all__ = ["installed"]
+__all__ = ["importing", "installed"]
 
 
 @contextmanager
@@ -32,7 +34,17 @@ def installed() -> Generator[None, None, None]:
             module.patch(patches)
         patched_locks.patch(patches)
         patched_select.patch(patches)
+        c_clients.patch(patches)
         patches.replace_imported()
         yield
     finally:
         patches.close()
+
+
+@contextmanager
+def importing() -> Generator[None, None, None]:
+    """Seal this process for good. Raises `Refused` if the program that the block imports tries to get out."""
+    seal()
+    with closing(Patches()) as patches, keeping_in():
+        c_clients.patch(patches, always=True)
+        yield

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from importlib.machinery import ModuleSpec, PathFinder
+from functools import partial
 from typing import Any
 
 from ....kernel.synchronous import follow_threads, presence
@@ -49,12 +49,8 @@ def patch(patches: Patches) -> None:
     patches.simulate(time, {"sleep": _sleep})
     patches.on_close(setattr, _thread, "get_ident", _thread.get_ident)
     _thread.get_ident = _ident
-    finder = _Adapting(patches)
-    sys.meta_path.insert(0, finder)
-    patches.on_close(sys.meta_path.remove, finder)
     for name, adapt in _LIBRARIES.items():
-        if name in sys.modules:
-            adapt(patches, sys.modules[name])
+        patches.when_imported(name, partial(adapt, patches))
 
 
 def _start(here: Environment, original: Any, thread: threading.Thread) -> None:
@@ -99,25 +95,6 @@ def _submit(here: Environment, original: Any, pool: Any, /, *args: Any, **option
 
 def _own_threads(here: Environment, _original: Any) -> Any:
     return here.executors.get(pools) or here.executors.setdefault(pools, pools.Threads(32, "coterie"))
-
-
-class _Adapting:
-    """Finds one of the `_LIBRARIES` when it is imported later, and adapts it."""
-
-    def __init__(self, patches: Patches) -> None:
-        self._patches = patches
-
-    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path, target) if name in _LIBRARIES else None
-        if spec is not None and spec.loader is not None:
-            execute = spec.loader.exec_module
-
-            def adapted(module: Any) -> None:
-                execute(module)
-                _LIBRARIES[name](self._patches, module)
-
-            spec.loader.exec_module = adapted  # type: ignore[method-assign]
-        return spec
 
 
 def _by_the_loop(original: Any) -> Any:

@@ -13,6 +13,8 @@ import sys
 from _thread import get_ident
 from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, contextmanager
+from importlib.machinery import ModuleSpec, PathFinder
+from types import ModuleType
 from typing import Any, TypeAlias
 
 from ..errors import refuse
@@ -68,6 +70,7 @@ class Patches:
         self._originals = ExitStack()
         self._substitutes: dict[int, Any] = {}
         """By the identity of the original."""
+        self._adapting = _Adapting()
 
     def simulate(self, owner: Any, answers: Mapping[str, Answer]) -> None:
         """Let functions of `owner`, where there are such, be answered for code that is simulated."""
@@ -109,6 +112,16 @@ class Patches:
                 self._originals.callback(setattr, method, "__defaults__", defaults)
                 method.__defaults__ = tuple(self._substitutes.get(id(value), value) for value in defaults)
 
+    def when_imported(self, name: str, adapt: Callable[[ModuleType], object]) -> None:
+        """Call `adapt` with a module: at once if it has been imported, or else when it is."""
+        if name in sys.modules:
+            adapt(sys.modules[name])
+            return
+        if not self._adapting.modules:
+            sys.meta_path.insert(0, self._adapting)
+            self.on_close(sys.meta_path.remove, self._adapting)
+        self._adapting.modules.setdefault(name, []).append(adapt)
+
     def on_close(self, undo: Callable[..., object], *args: Any) -> None:
         """Call `undo(*args)` when the originals are put back."""
         self._originals.callback(undo, *args)
@@ -116,6 +129,26 @@ class Patches:
     def close(self) -> None:
         """Put the originals back."""
         self._originals.close()
+
+
+class _Adapting:
+    """Finds modules as Python would, and adapts them when they have been executed."""
+
+    def __init__(self) -> None:
+        self.modules: dict[str, list[Callable[[ModuleType], object]]] = {}
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path, target) if name in self.modules else None
+        if spec is not None and spec.loader is not None:
+            execute = spec.loader.exec_module
+
+            def adapted(module: ModuleType) -> None:
+                execute(module)
+                for adapt in self.modules[name]:
+                    adapt(module)
+
+            spec.loader.exec_module = adapted  # type: ignore[method-assign]
+        return spec
 
 
 def _dispatcher(answer: Answer, original: Any) -> Any:

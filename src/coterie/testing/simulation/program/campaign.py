@@ -64,6 +64,7 @@ class Progress:
     undecided: list[Result] = field(default_factory=list)
     unretrieved: list[int] = field(default_factory=list)
     """Seeds of universes in which an exception of a task was never looked at."""
+    is_sealed: bool = True
 
     @property
     def rate(self) -> float:
@@ -73,6 +74,7 @@ class Progress:
     def add(self, result: Result) -> None:
         """Take the result of one more universe in."""
         self.done += 1
+        self.is_sealed &= result.is_sealed
         self.verdicts[result.verdict] += 1
         self.faults.update(fired.kind for fired in result.fired)
         self.time_s += result.time_s

@@ -33,9 +33,10 @@ from typing import Any, BinaryIO, Self
 from ....errors import InvalidArgument
 from ..errors import SimulationError
 from ..host import patched_locks
+from ..host.install import importing
 from ..host.patches import Patches
 from . import stable_hash
-from .forks import explore
+from .forks import explore, how_it_ended
 from .universe import Request, Result, Scenario, Settings
 
 __all__ = ["ForkServer", "Target", "explore_pinned", "main", "run_pinned"]
@@ -153,8 +154,8 @@ class ForkServer:
         try:
             return pickle.load(self._process.stdout)  # noqa: S301 - from our own child
         except (EOFError, pickle.UnpicklingError):
-            status = self._process.wait()
-            raise SimulationError(f"the process that runs the universes ended with {status}") from None
+            ending = how_it_ended(self._process.wait())
+            raise SimulationError(f"the process that runs the universes {ending}") from None
 
     def _end(self) -> None:
         process, self._process = self._process, None
@@ -224,8 +225,12 @@ def main() -> None:
     _fix_entropy()
     patched_locks.patch(patches := Patches())  # The program makes some while it is imported.
     patches.replace_imported()
+    if sys.platform == "linux":  # The seal knows subprocesses by their addresses, which are to be random.
+        personality = ctypes.CDLL(None).personality
+        personality(personality(0xFFFFFFFF) & ~_ADDR_NO_RANDOMIZE)
     try:
-        scenario = target.resolve()
+        with importing():
+            scenario = target.resolve()
     except Exception as error:  # noqa: BLE001 - the parent raises it
         _write(results, _portable(error))
         return

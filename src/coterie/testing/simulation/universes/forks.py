@@ -12,17 +12,21 @@ import sys
 import tempfile
 import time
 import warnings
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass, replace
 from types import FrameType
-from typing import Any
+from typing import Any, TypeVar
 
-from ..host.install import installed
+from ..errors import SimulationError
+from ..host.install import importing, installed
 from ..host.patches import outside
+from ..host.seal import seal
 from ..world import World
 from .universe import HUNG, Request, Result, Scenario, Settings, Verdict, result_of_hang, run_universe
 
-__all__ = ["explore", "run_forked"]
+__all__ = ["explore", "how_it_ended", "run_forked", "run_sealed"]
+
+T = TypeVar("T")
 
 _OUTPUT_BYTES = 64 * 1024
 _LAST_WORDS_S = 3.0
@@ -55,6 +59,37 @@ def run_forked(scenario: Scenario, request: Request, settings: Settings | None =
     """Run one universe in a forked process."""
     (result,) = explore(scenario, [request], settings)
     return result
+
+
+def run_sealed(function: Callable[[], T]) -> T:
+    """Return or raise what `function` does, which imports a program. It runs in a sealed fork."""
+    answer = tempfile.TemporaryFile()  # noqa: SIM115 - the parent reads it when the child has ended
+    if (pid := _split()) == 0:
+        try:
+            try:
+                with importing():
+                    outcome: object = function()
+            except Exception as error:  # noqa: BLE001 - the parent raises it
+                outcome = error
+            _write(pickle.dumps(outcome), answer.fileno())
+            os._exit(0)
+        finally:
+            os._exit(1)
+    with answer:
+        if status := os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]):
+            raise SimulationError(f"the process that imports the program {how_it_ended(status)}")
+        answer.seek(0)
+        found: T = pickle.load(answer)  # noqa: S301 - from our own child
+    if isinstance(found, Exception):
+        raise found
+    return found
+
+
+def how_it_ended(status: int) -> str:
+    """Return the rest of a sentence about a process that has died. A negative `status` is a signal."""
+    if status == -signal.SIGSYS:  # The thread takes no signals, so the seal could not say more.
+        return "was stopped: a thread of a C library has tried to reach a real server"
+    return f"died with status {status}"
 
 
 def explore(
@@ -107,20 +142,24 @@ def _collect(children: dict[int, _Child], selector: selectors.BaseSelector) -> I
         yield _result(child, hung=child in hung)
 
 
-def _fork(scenario: Scenario, request: Request, settings: Settings) -> _Child:
+def _split() -> int:
     sys.stdout.flush()
     sys.stderr.flush()
-    reading, writing = os.pipe()
-    output = tempfile.TemporaryFile()  # noqa: SIM115 - the parent reads it when the child has ended
     with warnings.catch_warnings():
         # Python warns if there are threads. A universe waits for none, and is killed if it hangs.
         warnings.filterwarnings("ignore", ".*multi-threaded", DeprecationWarning)
-        pid = os.fork()
-    if pid == 0:
+        return os.fork()
+
+
+def _fork(scenario: Scenario, request: Request, settings: Settings) -> _Child:
+    reading, writing = os.pipe()
+    output = tempfile.TemporaryFile()  # noqa: SIM115 - the parent reads it when the child has ended
+    if (pid := _split()) == 0:
         status = 1
         try:
             os.close(reading)
             _redirect(output.fileno())
+            seal()
             gc.freeze()
             gc.disable()  # Also after the universe: this process is about to exit.
             _child(scenario, request, settings, writing)
@@ -152,13 +191,18 @@ def _child(scenario: Scenario, request: Request, settings: Settings, pipe: int) 
 
 
 def _tell(result: Result, pipe: int) -> None:
-    with contextlib.suppress(OSError, ValueError):
-        sys.stdout.flush()
-        sys.stderr.flush()
     try:
         data = pickle.dumps(result)
     except Exception:  # noqa: BLE001 - whatever the scenario has returned
         data = pickle.dumps(replace(result, value=None))
+    _write(data, pipe)
+
+
+def _write(data: bytes, pipe: int) -> None:
+    """Write the last words of a fork, and what it has printed."""
+    with contextlib.suppress(OSError, ValueError):
+        sys.stdout.flush()
+        sys.stderr.flush()
     view = memoryview(data)
     while view:
         view = view[os.write(pipe, view) :]
@@ -166,7 +210,7 @@ def _tell(result: Result, pipe: int) -> None:
 
 def _reap(child: _Child) -> int:
     os.close(child.pipe)
-    return os.waitpid(child.pid, 0)[1]
+    return os.waitstatus_to_exitcode(os.waitpid(child.pid, 0)[1])
 
 
 def _result(child: _Child, *, hung: bool) -> Result:
@@ -178,7 +222,7 @@ def _result(child: _Child, *, hung: bool) -> Result:
     if child.received and not hung:
         result: Result = pickle.loads(child.received)  # noqa: S301 - from our own child
         return replace(result, output=output)
-    message = HUNG if hung else f"the process of the universe died with status {status}"
+    message = HUNG if hung else f"the process of the universe {how_it_ended(status)}"
     request = child.request
     return Result(
         seed=request.seed,

@@ -24,6 +24,7 @@ from typing import Any
 
 from ....errors import Outcome
 from ..errors import ProcessFailed, SimulationError, without_simulator
+from ..host.seal import is_sealed
 from ..loop.tasks import describe_waiting
 from ..network.links import Conditions
 from ..storms import Fired
@@ -124,6 +125,8 @@ class Result:
     output: str = ""
     """What the program printed, or the end of it."""
     record: tuple[Event, ...] = ()
+    is_sealed: bool = True
+    """Whether the kernel kept C libraries from real servers. Otherwise only the known ones were refused."""
     value: Any = field(default=None, compare=False)
     """What the scenario returned, if it can be pickled."""
 
@@ -179,6 +182,7 @@ def result_of(world: World, request: Request, verdict: Verdict, **more: Any) -> 
         events=world.loop.events,
         labels=world.tape.labels,
         record=tuple(world.trace.events),
+        is_sealed=is_sealed(),
         **more,
     )
 
