@@ -299,6 +299,9 @@ class BlockingStrongCounter(_Form):
 class BlockingStarter(_Form, Generic[_P, _R]):
     def with_signal(self, signal: Signal[_A], value: _A, *, id: str = "") -> BlockingStarter[_P, _R]:
         """Also send the run a signal, in the commit that starts it, or on its own if the run exists."""
+    @property
+    def name(self) -> str:
+        """That of the workflow or task."""
     def start(self, /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingHandle[_R]:
         """Start a run, or find the one with this id, and return its handle."""
     def run(self, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:

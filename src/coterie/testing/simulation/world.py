@@ -139,6 +139,10 @@ class World:
         self._restarts.setdefault(name, []).append((main, args))
         return self._launch(host, main, args)
 
+    def spawn(self, name: str, main: Main, *args: Any) -> Process:
+        """Do what `launch` does, for a process that no restart of its host starts again."""
+        return self._launch(self.host(name), main, args)
+
     def _launch(self, host: Host, main: Main | str, args: tuple[Any, ...]) -> Process:
         self._processes += 1
         process = Process(host, self._processes, _placeholder, args)

@@ -136,7 +136,7 @@ class Workers:
         self._calls += 1
         try:
             async with self._places:
-                reply = await self._call(await self._free_worker(), Request(job.id, arguments, step_key))
+                reply = await self._call(job, Request(job.id, arguments, step_key))
         finally:
             self._calls, self._last_used = self._calls - 1, loop.time()
             self._timer = self._timer or loop.call_later(_IDLE_S, self._end_if_idle, context=Context())
@@ -149,7 +149,8 @@ class Workers:
             Failure(code, message, hint=hint, outcome=outcome, detail=reply.value, traceback=trace)
         )
 
-    async def _call(self, worker: _Worker, request: Request) -> Reply:
+    async def _call(self, job: Job, request: Request) -> Reply:
+        worker = await self._free_worker()
         try:
             reply = await worker.call(request)
         except BaseException:
@@ -157,7 +158,7 @@ class Workers:
             raise
         if reply is None:
             raise RemoteError(
-                f"the worker process of {request.job.partition('/')[2]} {_how(await self._kill(worker))}",
+                f"the worker process of {job.declared.name} {_how(await self._kill(worker))}",
                 outcome=Outcome.UNKNOWN,
             )
         if reply.is_last:

@@ -27,7 +27,7 @@ from ...ports.bindings import Bindings
 from ...ports.context import CURRENT, Call
 from .jobs import JOBS, MAX_BYTES, NUMBER, Job, Program, Reply, Request, framed
 
-__all__ = ["main"]
+__all__ = ["main", "reply_to"]
 
 _SCRIPT = "__coterie_main__"
 """The name of the node's main module here, so that what is under `if __name__ == "__main__"` does not run."""
@@ -109,16 +109,20 @@ def _work(link: socket.socket, reader: BinaryIO) -> NoReturn:
     while header := reader.read(NUMBER.size):
         request = _read_request(reader.read(NUMBER.unpack(header)[0]))
         CURRENT.set(Call("worker", Bindings(), work=request.step_key))
-        job = JOBS[request.job]
-        try:
-            reply = Reply(_call(job, request.arguments))
-        except BaseException as error:  # noqa: BLE001 - even `sys.exit()` fails only the call
-            sent = job.errors.to_failure(error)
-            failure = sent.code, sent.message, sent.hint, sent.outcome, sent.traceback
-            reply = Reply(sent.detail, failure, is_last=isinstance(error, MemoryError))
+        reply = reply_to(JOBS[request.job], request)
         _flush()
         link.sendall(framed(reply))
     os._exit(0)
+
+
+def reply_to(job: Job, request: Request) -> Reply:
+    """Call the function of a job, and return how that has ended."""
+    try:
+        return Reply(_call(job, request.arguments))
+    except BaseException as error:  # noqa: BLE001 - even `sys.exit()` fails only the call
+        sent = job.errors.to_failure(error)
+        failure = sent.code, sent.message, sent.hint, sent.outcome, sent.traceback
+        return Reply(sent.detail, failure, is_last=isinstance(error, MemoryError))
 
 
 def _call(job: Job, arguments: bytes) -> bytes:

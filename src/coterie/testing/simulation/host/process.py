@@ -241,9 +241,12 @@ class Host:
         return [process for process in self.processes if process.alive]
 
     def process_over(self, process: Process) -> None:
-        """Let the kernel close the host's sockets when its last process has ended."""
+        """Let the kernel close the sockets of a process that has ended."""
         if self.stack.up and not self.running:
             self.stack.process_died()
+        elif self.stack.up:
+            for sock in [each for each in self.loop.descriptors.open.values() if each.scope is process.scope]:
+                sock.abandon()
 
 
 def freeze(task: asyncio.Task[Any]) -> None:

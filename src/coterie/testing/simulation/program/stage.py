@@ -17,6 +17,7 @@ from .recording import Gate, recorded
 from .replicas import ReplicaLedger
 from .trial import Trial
 from .watching import Holders, Journal, Schedules, recorders
+from .workers import workers_block
 from .writes import Writes
 
 __all__ = ["Stage"]
@@ -71,7 +72,7 @@ class Stage:
                 self.actors,
                 *ledgers,
             ],
-            [each.block() for each in ledgers],
+            [*(each.block() for each in ledgers), workers_block(self.world, self.aim)],
         )
 
 

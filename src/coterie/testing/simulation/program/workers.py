@@ -1,0 +1,69 @@
+"""Worker processes for tasks with `process=True`: one for each call, which a fault may kill."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import signal
+import socket
+
+from ....errors import Outcome, RemoteError
+from ....kernel import Block
+from ....kernel.synchronous import Presence
+from ....ports.bindings import Bindings
+from ....ports.context import CURRENT, Call
+from ....work.processes import Job, Workers
+from ....work.processes.jobs import Reply, Request
+from ....work.processes.template import reply_to
+from ..host.process import State
+from ..world import World
+from .aim import Aim
+
+__all__ = ["workers_block"]
+
+_WORKERS = 4
+_DURING, _AFTER = "loses a worker process", "loses a worker process just before its reply"
+
+
+def workers_block(world: World, aim: Aim) -> type[Block]:
+    """Return a block that gives its node simulated workers."""
+
+    class SimulatedWorkersBlock(Block):
+        name = "simulated workers"
+
+        async def open(self) -> None:
+            if self.runtime.bindings.get(Workers) is not None:
+                self.runtime.bindings[Workers] = _SimulatedWorkers(world, aim)
+
+    return SimulatedWorkersBlock
+
+
+class _SimulatedWorkers(Workers):
+    def __init__(self, world: World, aim: Aim) -> None:
+        super().__init__(_WORKERS, {})
+        self._world, self._aim = world, aim
+
+    async def _call(self, job: Job, request: Request) -> Reply:
+        host, name = socket.gethostname(), job.declared.name
+        hit = self._aim.draw(host, f"the task {name}", (_DURING, _AFTER), brief=(_DURING, _AFTER))
+        replies: list[Reply] = []
+        worker = self._world.spawn(host, _work, job, request, replies)
+        worker.signals[signal.SIGTERM] = signal.SIG_IGN  # It is in a session of its own.
+        lives_s = None
+        if hit is not None and hit.action == _DURING:
+            lives_s = self._world.tape.stream(hit.label).spread(0.0001, 1.0)
+        try:
+            await asyncio.wait([worker.ended], timeout=lives_s)
+        finally:
+            worker.end(State.KILLED)
+        if hit is not None or not replies:
+            raise RemoteError(f"the worker process of {name} has died", outcome=Outcome.UNKNOWN)
+        return replies[0]
+
+
+async def _work(job: Job, request: Request, replies: list[Reply]) -> None:
+    unlimited = copy.copy(job)
+    unlimited.memory_mb = 0  # It would hold for the whole universe.
+    # As in a real worker, handles find no node.
+    CURRENT.set(Call("worker", Bindings({Presence: job.declared.presence}), work=request.step_key))
+    replies.append(await asyncio.to_thread(reply_to, unlimited, request))

@@ -1,0 +1,43 @@
+"""A synchronous program: a plain workload, plain tasks, one of them in a worker process, and plain promises.
+
+With `PLAIN_BUG=handle`, the worker uses a handle, which a real one cannot.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+import uuid
+
+import coterie
+
+app = coterie.App("photos")
+resized, total = app.map("resized", int), app.counter("total")
+
+
+@app.task(process=True)
+def shrink(size: int) -> int:
+    time.sleep(0.3)
+    if os.environ.get("PLAIN_BUG") == "handle":
+        total.sync.get("all")
+    return size // 2
+
+
+@app.task
+def store(name: str, size: int) -> None:
+    with app.sync.lock("album"):
+        total.sync.add("all", size)
+        resized.sync.put(name, size)
+
+
+@app.workload(clients=2)
+def photographer() -> None:
+    store.sync.start(uuid.uuid4().hex, shrink.sync(random.randrange(2, 100)))
+
+
+@app.eventually(within_s=120)
+def each_photo_counts_once() -> None:
+    stored = [item.value for item in resized.sync.scan()]
+    assert stored
+    assert sum(stored) == total.sync.get("all")

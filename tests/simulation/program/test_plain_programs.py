@@ -1,0 +1,23 @@
+"""Synchronous programs under `coterie sim`, with threads and worker processes."""
+
+from __future__ import annotations
+
+import pytest
+
+from coterie.testing.simulation import Edits, Verdict
+
+from .test_campaign import campaign, found
+
+
+def test_a_synchronous_program_keeps_its_promises_while_its_workers_die() -> None:
+    tried = campaign("plain_tasks:app", 1, faults=("aimed",), duration_s=8.0)
+    finding = tried.replay(0, Edits())
+    assert finding.repeatable
+    assert finding.result.verdict is Verdict.OK
+    assert any("loses a worker process" in fired.what for fired in finding.result.fired)
+
+
+def test_a_worker_cannot_use_handles(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PLAIN_BUG", "handle")
+    result = found("plain_tasks:app", 1, budget=0, faults=(), duration_s=2.0).result
+    assert "each_photo_counts_once" in result.message
