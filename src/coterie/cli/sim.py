@@ -67,8 +67,9 @@ def command(
 
     TARGET declares its users with @app.workload, and may say what must hold with @app.always and
     @app.eventually. What its maps, transactions and calls promise is checked without more. A universe
-    that breaks a promise is made small, shown, and can be repeated anywhere by its seed. Exits with 1
-    if one was found, and with 3 if some universe could not be judged.
+    that breaks a promise, or in which the program raises an exception that it has not declared, is made
+    small, shown, and can be repeated anywhere by its seed. Exits with 1 if one was found. Exits with 3 if a
+    universe could not be judged, no run of a workload succeeded, or an @app.sometimes was never true.
 
     With --from, the nodes begin with an old version. They are restarted as the new one, one by one, some also
     back, while clients of both versions are at work.
@@ -171,7 +172,7 @@ def _explore(campaign: Campaign, report: Report, budget: int) -> int:
         return _FOUND
     if interrupted:
         return 128 + interrupted
-    return _UNDECIDED if campaign.progress.undecided else 0
+    return _UNDECIDED if campaign.progress.doubts() else 0
 
 
 def _replay(campaign: Campaign, report: Report, seed: int, edits: Edits) -> int:

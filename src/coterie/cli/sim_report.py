@@ -82,7 +82,7 @@ class TextReport:
         if not progress.is_sealed:
             print_styled("no seal on this system: an unknown C library can reach real servers", "yellow")
         if campaign.failing is None and progress.done:
-            print_styled(_verdict(progress), "green" if not progress.undecided else "yellow")
+            print_styled(_verdict(progress), "yellow" if progress.doubts() else "green")
         if campaign.failing is not None:
             seed, promise = campaign.failing.seed, campaign.failing.promise
             print_styled(f"Universe {seed} has failed ({promise}). Looking for the faults that matter ...")
@@ -145,7 +145,9 @@ class JsonReport:
             "actor_messages": progress.messages,
             "undrained": dict(progress.undrained),
             "not_judged": dict(progress.not_judged),
-            "unretrieved": progress.unretrieved,
+            "never_ran": progress.never_ran(),
+            "sometimes": dict(progress.sometimes),
+            "doubts": progress.doubts(),
             "sealed": progress.is_sealed,
             "universes_per_s": round(progress.rate, 2),
             "cpu_s": round(progress.cpu_s, 3),
@@ -216,6 +218,8 @@ def _summary(progress: Progress, trial: Trial, *, interrupted: bool) -> Iterator
     never = progress.never_fired(trial.faults)
     if never and progress.done == progress.total:  # One that ended early had no time for all of them.
         yield f"never fired: {', '.join(never)}"
+    if progress.never_ran() and (interrupted or progress.done == progress.total):
+        yield f"never ran: {', '.join(progress.never_ran())}"
     if progress.idle():
         yield f"never came to the end of a run: {', '.join(progress.idle())}"
     if progress.not_judged:
@@ -224,17 +228,13 @@ def _summary(progress: Progress, trial: Trial, *, interrupted: bool) -> Iterator
             for name, count in progress.not_judged.most_common()
         )
         yield f"not judged while clocks were more than a minute apart: {', '.join(parts)}"
-    if progress.unretrieved:
-        count, seed = len(progress.unretrieved), progress.unretrieved[0]
-        of_them = "1 universe:" if count == 1 else f"{count} universes, first in"
-        yield f"an exception of a task was never retrieved in {of_them} {seed}"
     for result in progress.undecided[:3]:
         yield f"universe {result.seed} could not be judged: {result.message}"
 
 
 def _verdict(progress: Progress) -> str:
-    if progress.undecided:
-        return f"No promise was seen broken, but {len(progress.undecided)} universes could not be judged."
+    if doubts := progress.doubts():
+        return f"No promise was seen broken, but {', and '.join(doubts)}."
     return "Every promise was kept."
 
 

@@ -41,6 +41,9 @@ Kind: TypeAlias = Literal[
     "take",  # units of a shared rate limit; subject: limit, key, units; result: false if the Store was away
     "run",  # a scheduled function runs for one tick; subject: the `Job` and the `Tick`
     "lead",  # the function of a leader runs; subject: the lease
+    "play",  # the body of a workflow or a task runs, until it ends or rests; result: what it has raised
+    "step",  # one attempt at a step of a workflow, or at a task; subject: the function
+    "undo",  # one attempt to undo a step; subject: the function
     "publish",  # events are published outside a transaction; subject: the `Publication`
     "stamp",  # an event gets the context of its publisher's causal session; result: the `Record`
     "inherit",  # a handler's causal session begins with the contexts of its events; subject: the events

@@ -24,6 +24,7 @@ __all__ = ["OutsideSystem", "Promise", "TrialDeclarations", "Workload"]
 W = TypeVar("W", bound=Callable[..., object])
 A = TypeVar("A", bound=ASGIApp | Callable[[], ASGIApp])
 P = ParamSpec("P")
+E = TypeVar("E", bound=type[Exception])
 F = TypeVar("F", bound=Callable[[], object])
 S = TypeVar("S", bound=Callable[[str], object])
 
@@ -74,6 +75,9 @@ class TrialDeclarations(Declarations):
         """What `outside` declares, by the name of the host."""
         self.webhook_sender: Callable[[partial[object]], None] | None = None
         """The simulator sets it on the hosts of stand-ins."""
+        self.occasions: list[Promise] = []
+        """What `sometimes` declares."""
+        self.expected_errors: list[type[Exception]] = []
         self.schema: Callable[[str], object] | None = None
         """What `simulated_database` declares."""
 
@@ -104,8 +108,8 @@ class TrialDeclarations(Declarations):
 
         In each universe the function, `async` or not, runs on hosts of its own, `clients` of them, again and
         again with a pause of about `pause_s` seconds, for as long as faults happen. It may take the client's
-        number. An error of Coterie, or one that the app declares, ends a run of it and no more; any
-        other exception is a broken promise, a failed `assert` above all.
+        number. An error of Coterie, of a fault, or one that the app declares, ends a run of it and no more;
+        any other exception is a broken promise, a failed `assert` above all.
         """
 
         def declare(function: W) -> W:
@@ -136,6 +140,26 @@ class TrialDeclarations(Declarations):
             return function
 
         return declare if function is None else declare(function)
+
+    def sometimes(self, function: F) -> F:
+        """Declare what must be true at least once in all the universes, or they have tried too little.
+
+        It is written as for `always`, and is looked at every few seconds and at the end.
+        """
+        self.occasions.append(_promise("sometimes", function))
+        return function
+
+    def expected_error(self, cls: E) -> E:
+        """Tell `coterie sim` that this exception is no bug, wherever it is raised.
+
+        It may be a class of a library. Unlike `app.error`, this changes nothing in a normal run: a step that
+        raises it is still retried.
+        """
+        given: object = cls
+        if not (isinstance(given, type) and issubclass(given, Exception)):
+            raise InvalidConfiguration(f"app.expected_error takes a subclass of Exception, not {cls!r}")
+        self.expected_errors.append(cls)
+        return cls
 
     def outside(self, host: str) -> Callable[[A], A]:
         """Declare a stand-in for the HTTP server `host`, as `name` or `name:port`; for `coterie sim`.

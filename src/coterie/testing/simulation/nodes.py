@@ -44,6 +44,8 @@ class Watch:
     """Puts something between the app and its ports."""
     observers: Sequence[Observer] = ()
     blocks: Sequence[type[Block]] = ()
+    forgives: Callable[[Exception], bool] = lambda _: False
+    """Whether a node starts again after this exception of a lifespan, rather than failing its process."""
 
 
 _CLUSTER_KEY = "the hosts of one universe"
@@ -143,7 +145,7 @@ async def _run(engine: StandIn, app: App | str, config: NodeConfig, watch: Watch
     loaded, stopping = load_app(engine, app), asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
     while not stopping.is_set():
-        async with open_ports(None if config.edge else engine) as ports:
+        async with _forgiving(watch), open_ports(None if config.edge else engine) as ports:
             node = Node(
                 loaded,
                 config,
@@ -163,6 +165,16 @@ async def _run(engine: StandIn, app: App | str, config: NodeConfig, watch: Watch
                 await node.drain()
             finally:
                 await node.close()
+
+
+@asynccontextmanager
+async def _forgiving(watch: Watch) -> AsyncGenerator[None, None]:
+    try:
+        yield
+    except Exception as error:
+        if isinstance(error, CoterieError) or not watch.forgives(error):
+            raise
+        await asyncio.sleep(_RESTART_S)
 
 
 @asynccontextmanager

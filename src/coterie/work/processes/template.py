@@ -15,6 +15,7 @@ import signal
 import socket
 import sys
 import traceback
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import BinaryIO, NoReturn
@@ -115,11 +116,14 @@ def _work(link: socket.socket, reader: BinaryIO) -> NoReturn:
     os._exit(0)
 
 
-def reply_to(job: Job, request: Request) -> Reply:
+def reply_to(
+    job: Job, request: Request, on_error: Callable[[BaseException], object] = lambda _: None
+) -> Reply:
     """Call the function of a job, and return how that has ended."""
     try:
         return Reply(_call(job, request.arguments))
     except BaseException as error:  # noqa: BLE001 - even `sys.exit()` fails only the call
+        on_error(error)
         sent = job.errors.to_failure(error)
         failure = sent.code, sent.message, sent.hint, sent.outcome, sent.traceback
         return Reply(sent.detail, failure, is_last=isinstance(error, MemoryError))

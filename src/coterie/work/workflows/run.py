@@ -173,11 +173,12 @@ class Run(OwnedRun, Player):
         records = dict(await self.history()) if self._adopted else {}
         body = self._workflow.body(self._runtime.name, head, arguments, self.answers)
         playback = self._playback = Playback(body, self.runs.errors, head, self.payloads, records)
-        with closing(playback.branches):
+        with closing(playback.branches), self.runs.operations.begin("play", self._workflow.name) as operation:
             if cause is not None:
                 await self._go_back(cause, playback)
                 return False
             ended = await self.play(playback, adopted=self._adopted)
+            operation.result = ended.error
         if isinstance(ended.value, ContinueCall):
             await self._continue(ended.value)
             return True
@@ -431,7 +432,7 @@ class Run(OwnedRun, Player):
             working = _called(function, given, running)
             return working if until is None else within(working, until, partial(_late, call))
 
-        with span or UNTRACED:
+        with span or UNTRACED, self.runs.operations.begin("undo" if undoes else "step", call.name, function):
             result, encoded = await execution.run(work, partial(self._is_answer, function)), b""
         if not undoes:
             try:

@@ -13,6 +13,7 @@ parcels = app.topic("parcels", str, key=str, partitions=2)
 labels = app.topic("labels", str, key=str, partitions=1)
 counts = app.map("counts", int)
 twice = Retry(attempts=2, base_s=1.0, longest_s=2.0)
+app.expected_error(ValueError)
 
 
 async def work() -> None:

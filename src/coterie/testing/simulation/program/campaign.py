@@ -62,8 +62,12 @@ class Progress:
     cpu_s: float = 0.0
     elapsed_s: float = 0.0
     undecided: list[Result] = field(default_factory=list)
-    unretrieved: list[int] = field(default_factory=list)
-    """Seeds of universes in which an exception of a task was never looked at."""
+    worked: bool = False
+    """Whether any run of a workload has succeeded."""
+    parts: Counter[str] = field(default_factory=Counter)
+    """In how many universes each part of the program has run."""
+    sometimes: Counter[str] = field(default_factory=Counter)
+    """In how many universes each of `app.sometimes` was true."""
     is_sealed: bool = True
 
     @property
@@ -81,8 +85,6 @@ class Progress:
         self.cpu_s += result.cpu_s
         if result.verdict is Verdict.INCONCLUSIVE:
             self.undecided.append(result)
-        if "exception was never retrieved" in result.output:
-            self.unretrieved.append(result.seed)
         if isinstance(result.value, dict):
             self.operations.update(result.value["operations"])
             self.calls.update(result.value["calls"])
@@ -94,6 +96,9 @@ class Progress:
             self.messages += result.value["messages"]
             self.undrained.update(result.value["undrained"])
             self.not_judged.update(result.value["not_judged"])
+            self.worked |= result.value["worked"]
+            self.parts.update(result.value["parts"])
+            self.sometimes.update(result.value["sometimes"])
 
     def never_fired(self, classes: Sequence[str] | None) -> list[str]:
         """Return the classes of faults that were wanted and never happened."""
@@ -102,6 +107,19 @@ class Progress:
     def idle(self) -> list[str]:
         """Return the clients that never came to the end of a run."""
         return sorted(name for name, runs in self.runs.items() if not runs)
+
+    def never_ran(self) -> list[str]:
+        """Return the parts of the program that no universe has reached."""
+        return [part for part, count in self.parts.items() if not count]
+
+    def doubts(self) -> list[str]:
+        """Return why it means little that no promise was broken."""
+        count = len(self.undecided)
+        return [
+            *([f"{count} universes could not be judged"] if count else []),
+            *(["no run of a workload has ever succeeded"] if self.runs and not self.worked else []),
+            *(f"{name!r} was never true" for name, times in self.sometimes.items() if not times),
+        ]
 
 
 class Campaign:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
 from ....edge.block import EdgeBlock
@@ -31,10 +32,11 @@ _RECONNECT_S = 150.0
 class Edges:
     """Adds the writes of edges to the ledger, which then checks that the centre has them."""
 
-    def __init__(self, engine: StandIn, trial: Trial, app: App, ledger: ReplicaLedger) -> None:
+    def __init__(self, engine: StandIn, trial: Trial, app: App, ledger: ReplicaLedger, watch: Watch) -> None:
         self.names: list[str] = [f"edge-{number + 1}" for number in range(trial.edges)]
         self._world = engine.world
         self._engine = engine
+        self._watch = watch
         self._trial = trial
         self._ledger = ledger
         self._synced = subscriptions(app, trial.sync)
@@ -57,7 +59,7 @@ class Edges:
             async def open(self) -> None:
                 attach(self.runtime.block(EdgeBlock))
 
-        run = partial(run_edge, watch=Watch(blocks=(Recording,)))
+        run = partial(run_edge, watch=replace(self._watch, blocks=(Recording,)))
         for name in self.names:
             sync = self._trial.sync.replace("{name}", name)
             await self._world.start(name, run, self._engine, self._trial.app, centre, sync)

@@ -1,20 +1,21 @@
-"""Checks what an app declares with `always` and `eventually`, from a host of its own."""
+"""Checks what an app declares with `always`, `eventually` and `sometimes`, from a host of its own."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
 from collections import Counter
+from contextlib import suppress
 from typing import Any
 
-from ....errors import CoterieError
+from ....errors import CoterieError, Unavailable
 from ....kernel.synchronous import as_async
 from ....node import App
 from ....node.trials import Promise
 from ....ports.background import wait_at_most
 from ..nodes import connected
 from ..universes.universe import Violation
-from .clients import Failed, raise_failure
+from .exceptions import Failed, described, raise_failure
 from .judge_topics import drain_groups
 from .runs import settle_runs
 from .stage import Stage
@@ -40,6 +41,8 @@ class PromiseChecker:
         """How often all of `always`, or one promise at the end, held."""
         self.workflow_runs: Counter[str] = Counter()
         """What became of the runs of workflows."""
+        self.occurred: set[str] = set()
+        """Those of `sometimes` that were true."""
         self._stage = stage
         self._final = asyncio.Event()
 
@@ -51,12 +54,14 @@ class PromiseChecker:
                 await wait_at_most(self._final, _EVERY_S)
                 if not self._final.is_set():
                     await self._look(app)
+                    await self._look_for_occasions(app)
             if self.failed is None:
                 await self._at_the_end(app)
                 if app.workflows:  # A run that is stuck says more than what follows from it.
                     self.failed = await settle_runs(app, self.workflow_runs) or self.failed
                 if app.subscriptions:
                     await drain_groups(app, stage.events)
+                await self._look_for_occasions(app)
 
     def finish(self) -> None:
         """Begin the last check: the faults are over, and nothing is under way."""
@@ -90,6 +95,17 @@ class PromiseChecker:
             self.looks += 1
         finally:
             gate.open()
+
+    async def _look_for_occasions(self, app: App) -> None:
+        for declared in app.occasions:
+            if declared.name not in self.occurred:
+                with suppress(CoterieError, TimeoutError):
+                    async with asyncio.timeout(_CHECK_TIMEOUT_S):
+                        problem = await self._broken(app, declared)
+                    if problem is None:
+                        self.occurred.add(declared.name)
+                    elif not isinstance(problem.error, AssertionError | Violation):
+                        self.failed = self.failed or problem
 
     async def _at_the_end(self, app: App) -> None:
         loop = asyncio.get_running_loop()
@@ -126,7 +142,9 @@ class PromiseChecker:
 
     async def _broken(self, app: App, declared: Promise) -> Failed | None:
         """Return why a promise does not hold, or None. Raises errors of Coterie."""
-        kind = "always" if declared in app.invariants else "eventually"
+        kind = (
+            "always" if declared in app.invariants else "eventually" if declared in app.goals else "sometimes"
+        )
         try:
             result: Any = as_async(declared.function)()
             if inspect.isawaitable(result):
@@ -137,7 +155,9 @@ class PromiseChecker:
             text = str(error).strip().partition("\n")[0]
             sentence = f"{declared.name!r} does not hold{f': {text}' if text else ''}"
             return Failed(f"{kind} {declared.name}", sentence, error)
-        except Exception as error:  # noqa: BLE001 - the program's own
+        except Exception as error:  # The program's own.
+            if self._stage.exceptions.is_of_fault(error):
+                raise Unavailable(described(error)) from error
             sentence = f"{declared.name!r} fails with {type(error).__name__}: {error}"
             return Failed(f"{kind} {declared.name}", sentence, error)
         if result is None or result:

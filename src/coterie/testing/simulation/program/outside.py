@@ -21,11 +21,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ....errors import CoterieError
 from ....gateway import GatewayConfig
 from ....gateway.connection import Connections, HttpConnection
 from ....gateway.request import Message, Receive, Scope, Send
-from ....node import App
 from ....ports.background import backoff_s
 from ....ports.context import CURRENT
 from ..errors import os_error, own_place, refuse
@@ -101,7 +99,6 @@ class _System:
             stage.engine, stage.trial.app, watch=stage.watch(self._name, client=True)
         ) as app:
             declared = app.stand_ins[self._name]
-            self._app: App = app
             self._asgi = declared.make()
             self._context = contextvars.copy_context()
             app.webhook_sender = partial(_send_webhook, systems)
@@ -182,7 +179,7 @@ class _System:
                 if inspect.isawaitable(result):
                     await result
             except Exception as error:  # noqa: BLE001 - judged here
-                if not isinstance(error, CoterieError) and self._app.errors.find(error) is None:
+                if not self._stage.exceptions.is_expected(error):
                     return self._fail(error)
                 await asyncio.sleep(backoff_s(attempt, first_s=0.5, longest_s=4.0))
             else:

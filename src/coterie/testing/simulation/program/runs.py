@@ -15,7 +15,7 @@ from ....work.workflows import Head, Runs, Status
 from ....work.workflows.history import Filter, find_runs, read_run
 from ....work.workflows.replay import replay
 from ..universes.universe import Violation
-from .clients import Failed
+from .exceptions import Failed
 
 __all__ = ["SETTLE_S", "settle_runs"]
 

@@ -15,12 +15,14 @@ from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
-from ..nodes import run_node
+from ..nodes import load_app, run_node
 from ..universes.universe import Inconclusive, Scenario, Violation
 from ..world import Members, World, swarm
 from .aim import AIMED
 from .broken import Broken
-from .clients import Client, raise_failure
+from .clients import Client
+from .coverage import parts_of
+from .exceptions import raise_failure
 from .judge import judge
 from .judge_rates import not_judged
 from .judge_topics import judge_topics
@@ -42,12 +44,14 @@ NETWORK_FAULTS = ("partition", "latency", "loss", "bandwidth", "fragment", "rese
 def scenario(trial: Trial) -> Scenario:
     """Return the scenario for an app; raise `InvalidConfiguration` if it has no workload."""
     app = find_app(trial.app)
+    parts = parts_of(app)
 
     async def universe(world: World) -> dict[str, Any]:
         stage = Stage(world, trial, app)
         try:
-            with outside_systems(stage):
-                return await _run(stage)
+            with stage.exceptions.listening(), outside_systems(stage):
+                statistics = await _run(stage)
+            return {**statistics, "parts": {part: int(part in stage.coverage.ran) for part in parts}}
         finally:
             if world.trace.recording:
                 write_down(world, stage.notebook, stage.events)
@@ -78,18 +82,18 @@ async def _run(stage: Stage) -> dict[str, Any]:
     async with _faults(stage, hosts, [*(client.name for client in clients), *outside]):
         upgrading = asyncio.create_task(upgrade(stage)) if trial.old else None
         end_s = world.time + trial.duration_s
-        while world.time < end_s and not _has_failed(clients, observer):  # noqa: ASYNC110 - it has an end
+        while world.time < end_s and not _has_failed(stage, clients, observer):  # noqa: ASYNC110 - it ends
             await asyncio.sleep(min(1.0, end_s - world.time))
         if upgrading is not None:
-            if _has_failed(clients, observer):
+            if _has_failed(stage, clients, observer):
                 upgrading.cancel()
             else:
                 await upgrading
     for name in members.first:
         world.revive(name)
-    if not _has_failed(clients, observer):
+    if not _has_failed(stage, clients, observer):
         await _settle(stage, clients)
-    if not _has_failed(clients, observer):
+    if not _has_failed(stage, clients, observer):
         if stage.edges is not None:
             await stage.edges.settle()
         if stage.replicas is not None:
@@ -100,6 +104,7 @@ async def _run(stage: Stage) -> dict[str, Any]:
 
 
 async def _node(stage: Stage) -> None:
+    stage.exceptions.learn(load_app(stage.engine, stage.trial.app))  # It may be the old version.
     served = stage.edges.served() if stage.edges else ""
     await run_node(stage.engine, stage.trial.app, watch=stage.watch(socket.gethostname()), edge_maps=served)
 
@@ -125,8 +130,8 @@ async def _faults(stage: Stage, hosts: list[str], clients: list[str]) -> AsyncGe
         yield
 
 
-def _has_failed(clients: list[Client], observer: PromiseChecker) -> bool:
-    return observer.failed is not None or any(client.failed is not None for client in clients)
+def _has_failed(stage: Stage, clients: list[Client], observer: PromiseChecker) -> bool:
+    return any((stage.exceptions.failed, observer.failed, *(client.failed for client in clients)))
 
 
 async def _settle(stage: Stage, clients: list[Client]) -> None:
@@ -139,6 +144,7 @@ async def _settle(stage: Stage, clients: list[Client]) -> None:
         if all(client.ended or client.failed for client in clients):
             return
         await asyncio.sleep(0.1)
+    raise_failure(stage.exceptions.failed)
     world.check_processes()
     halfway_ns = round((began_s + stage.trial.settle_s / 2) * 1e9)
     for client in clients:
@@ -187,6 +193,8 @@ async def _judge_blocks(stage: Stage) -> Broken | None:
 async def _judge(stage: Stage, clients: list[Client], observer: PromiseChecker) -> None:
     """Raise the first broken promise. Those of the blocks come first, since the app's rest on them."""
     broken = await _judge_blocks(stage)
+    stage.exceptions.sweep()
+    raise_failure(stage.exceptions.failed)
     for client in clients:
         raise_failure(client.failed)
     observer.check()
@@ -202,7 +210,11 @@ def _statistics(stage: Stage, clients: list[Client], observer: PromiseChecker) -
         "calls": dict(Counter(call.outcome for call in book.calls)),
         "commits": len(book.commits),
         "runs": {client.name: client.runs for client in clients},
-        "tolerated": {client.name: client.tolerated for client in clients},
+        # A workload without an end has worked if it has got answers.
+        "worked": any(
+            each.runs or (not each.tolerated and book.got_answer(each.name, 0)) for each in clients
+        ),
+        "sometimes": {each.name: int(each.name in observer.occurred) for each in stage.app.occasions},
         "looks": observer.looks,
         "workflows": dict(observer.workflow_runs),
         "events": sum(len(each.offsets) for group in stage.events.effects.values() for each in group),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from ....engines.memory.watches import MemoryWatch
 from ....node import App
 from ....ports.store import Batch
@@ -9,8 +11,10 @@ from ..nodes import Watch
 from ..standin import StandIn
 from ..world import World
 from .aim import Aim
+from .coverage import Coverage
 from .edges import Edges
 from .events import EventLedger
+from .exceptions import Exceptions
 from .judge_actors import ActorJudge
 from .notebook import Notebook
 from .recording import Gate, recorded
@@ -36,6 +40,12 @@ class Stage:
         self.gate: Gate = Gate()
         self.aim: Aim = Aim(world)
         self.writes: Writes = Writes(world.loop.time)
+        self.exceptions: Exceptions = Exceptions(world, app, is_upgrade=bool(trial.old))
+        self.coverage: Coverage = Coverage()
+        self._parts = Watch(
+            observers=(self.exceptions, self.coverage),
+            forgives=partial(self.exceptions.judge, part="a lifespan"),
+        )
         self._holders = Holders(self.engine.memory.store.snapshot)
         self._changes = _Changes(self.engine, self.notebook.prefix)
         self.engine.memory.store.follow(self._changes)
@@ -49,7 +59,9 @@ class Stage:
             ReplicaLedger(world, self.notebook, trial.settle_s) if "replication" in app.features else None
         )
         self.edges: Edges | None = (
-            Edges(self.engine, trial, app, self.replicas) if trial.edges and self.replicas else None
+            Edges(self.engine, trial, app, self.replicas, self._parts)
+            if trial.edges and self.replicas
+            else None
         )
         self.actors: ActorJudge = ActorJudge(store, self.notebook)
         if "actors" in app.features:
@@ -71,8 +83,10 @@ class Stage:
                 self.events.observer(host),
                 self.actors,
                 *ledgers,
+                *self._parts.observers,
             ],
-            [*(each.block() for each in ledgers), workers_block(self.world, self.aim)],
+            [*(each.block() for each in ledgers), workers_block(self.world, self.aim, self.exceptions)],
+            self._parts.forgives,
         )
 
 

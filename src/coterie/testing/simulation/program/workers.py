@@ -6,6 +6,7 @@ import asyncio
 import copy
 import signal
 import socket
+from functools import partial
 
 from ....errors import Outcome, RemoteError
 from ....kernel import Block
@@ -18,6 +19,7 @@ from ....work.processes.template import reply_to
 from ..host.process import State
 from ..world import World
 from .aim import Aim
+from .exceptions import Exceptions
 
 __all__ = ["workers_block"]
 
@@ -25,7 +27,7 @@ _WORKERS = 4
 _DURING, _AFTER = "loses a worker process", "loses a worker process just before its reply"
 
 
-def workers_block(world: World, aim: Aim) -> type[Block]:
+def workers_block(world: World, aim: Aim, exceptions: Exceptions) -> type[Block]:
     """Return a block that gives its node simulated workers."""
 
     class SimulatedWorkersBlock(Block):
@@ -33,21 +35,21 @@ def workers_block(world: World, aim: Aim) -> type[Block]:
 
         async def open(self) -> None:
             if self.runtime.bindings.get(Workers) is not None:
-                self.runtime.bindings[Workers] = _SimulatedWorkers(world, aim)
+                self.runtime.bindings[Workers] = _SimulatedWorkers(world, aim, exceptions)
 
     return SimulatedWorkersBlock
 
 
 class _SimulatedWorkers(Workers):
-    def __init__(self, world: World, aim: Aim) -> None:
+    def __init__(self, world: World, aim: Aim, exceptions: Exceptions) -> None:
         super().__init__(_WORKERS, {})
-        self._world, self._aim = world, aim
+        self._world, self._aim, self._exceptions = world, aim, exceptions
 
     async def _call(self, job: Job, request: Request) -> Reply:
         host, name = socket.gethostname(), job.declared.name
         hit = self._aim.draw(host, f"the task {name}", (_DURING, _AFTER), brief=(_DURING, _AFTER))
         replies: list[Reply] = []
-        worker = self._world.spawn(host, _work, job, request, replies)
+        worker = self._world.spawn(host, _work, job, request, replies, self._exceptions)
         worker.signals[signal.SIGTERM] = signal.SIG_IGN  # It is in a session of its own.
         lives_s = None
         if hit is not None and hit.action == _DURING:
@@ -61,9 +63,10 @@ class _SimulatedWorkers(Workers):
         return replies[0]
 
 
-async def _work(job: Job, request: Request, replies: list[Reply]) -> None:
+async def _work(job: Job, request: Request, replies: list[Reply], exceptions: Exceptions) -> None:
     unlimited = copy.copy(job)
     unlimited.memory_mb = 0  # It would hold for the whole universe.
     # As in a real worker, handles find no node.
     CURRENT.set(Call("worker", Bindings({Presence: job.declared.presence}), work=request.step_key))
-    replies.append(await asyncio.to_thread(reply_to, unlimited, request))
+    judge = partial(exceptions.judge, part=f"the task {job.declared.name}", retried=True)
+    replies.append(await asyncio.to_thread(reply_to, unlimited, request, judge))

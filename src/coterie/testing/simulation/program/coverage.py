@@ -1,0 +1,87 @@
+"""Which parts of a program have run. A promise that was kept says nothing about the others."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from operator import attrgetter
+from types import ModuleType
+
+from ....kernel import Kind, Observer, Operation
+from ....node import App
+from ....state.coordination.leaders import LeaderFunction
+from ....work.schedules import Job
+from ....work.workflows import Workflow, step
+
+__all__ = ["PARTS", "Coverage", "parts_of"]
+
+PARTS: dict[Kind, str] = {
+    "serve": "method",
+    "message": "method",
+    "play": "workflow",
+    "step": "step",
+    "undo": "undo of",
+    "handle": "handler",
+    "run": "schedule",
+    "lead": "leader",
+}
+"""The operations in which the program's code runs, and what reports call that code."""
+
+
+class Coverage(Observer):
+    """Notes the parts that begin to run, under the names that `parts_of` gives them."""
+
+    kinds: frozenset[Kind] = frozenset(PARTS)
+
+    def __init__(self) -> None:
+        self.ran: set[str] = set()
+
+    def began(self, operation: Operation) -> None:
+        kind, name = operation.kind, operation.name
+        if kind in {"step", "undo"}:
+            self.ran |= {f"{kind} {_name_of(operation.subject)}", f"task {name}"}
+        else:
+            self.ran.add(f"{PARTS[kind]} {name}")
+
+
+def parts_of(app: App) -> list[str]:
+    """Return the parts of an app, such as `schedule nightly` and `undo refund`."""
+    workflows = app.workflows.values()
+    modules = dict.fromkeys(sys.modules.get(each.__module__) for each in workflows)
+    return [
+        *(f"schedule {name}" for name in app.declared(Job)),
+        *(f"task {each.base}" if each.kind == "task" else f"workflow {each.name}" for each in workflows),
+        *(part for module in modules if module is not None for part in _steps_in(module)),
+        *(f"handler {name}" for name in app.subscriptions),
+        *(f"leader {name}" for name in app.declared(LeaderFunction)),
+        *(f"method {each.target}" for service in app.services.values() for each in service.methods.values()),
+    ]
+
+
+def _steps_in(module: ModuleType) -> Iterator[str]:
+    """Yield the steps and undos that the source of a module names. Nothing else declares them."""
+
+    def value_of(node: ast.expr) -> object:
+        if isinstance(node, ast.Call) and node.args and value_of(node.func) is partial:
+            return value_of(node.args[0])
+        with suppress(AttributeError):
+            return attrgetter(ast.unparse(node))(module)
+        return None
+
+    with suppress(OSError, TypeError):  # It has no source.
+        for node in ast.walk(ast.parse(inspect.getsource(module))):
+            if isinstance(node, ast.Call) and node.args and value_of(node.func) is step:
+                undos = [("undo", each.value) for each in node.keywords if each.arg == "undo"]
+                for kind, named in (("step", node.args[0]), *undos):
+                    function = value_of(named)
+                    if _name_of(function) and (kind == "undo" or not isinstance(function, Workflow)):
+                        yield f"{kind} {_name_of(function)}"
+
+
+def _name_of(function: object) -> str:
+    function = function.func if isinstance(function, partial) else function
+    return str(getattr(function, "__qualname__", ""))

@@ -1,0 +1,223 @@
+"""Exceptions that leave the program's code. Each fails its universe, unless it is expected.
+
+Expected are the errors of Coterie, those that the app declares, and those that a fault explains. An observer
+sees what Coterie runs as an operation. The rest is found where it ends up: in the log of whoever has called
+the program, such as a web server, or with a task or a thread that nobody waits for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import gc
+import logging
+import threading
+import traceback
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from ....errors import CoterieError
+from ....kernel import Kind, Observer, Operation
+from ....kernel.executions import is_outage
+from ....kernel.telemetry.logs import exception_of
+from ....node import App
+from ....work.tables.connector import Trouble, trouble_of
+from ..errors import is_own, without_simulator
+from ..host.process import Process
+from ..loop.scope import SimulatedTask
+from ..universes.universe import Violation
+from ..world import World
+from .coverage import PARTS
+
+__all__ = ["Exceptions", "Failed", "described", "raise_failure"]
+
+_CALLS: frozenset[Kind] = frozenset({"serve", "message"})
+"""Coterie runs all other code again, so it does no harm there if a database rolls a transaction back."""
+_OF_FAULTS = frozenset({
+    "builtins.ConnectionError", "builtins.TimeoutError", "socket.gaierror", "ssl.SSLEOFError",
+    "asyncio.IncompleteReadError", "http.IncompleteRead",
+    "httpx.TimeoutException", "httpx.NetworkError", "httpx.RemoteProtocolError",
+    "aiohttp.ClientConnectionError", "aiohttp.ClientPayloadError",
+    "requests.ConnectionError", "requests.Timeout", "requests.ChunkedEncodingError",
+    "urllib3.TimeoutError", "urllib3.ProtocolError", "sqlalchemy.TimeoutError",
+})  # fmt: skip
+"""Base classes by package and name, so that none has to be imported."""
+_NUMBERS = frozenset({errno.EIO, errno.ENOSPC, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENOTCONN})
+_CODES = ("SQLITE_BUSY", "SQLITE_IOERR", "SQLITE_FULL", "55P03", "57014")
+"""A database has met a bad disk, or has waited too long for a host that is paused or cut off."""
+_UNAVAILABLE = (502, 503, 504)
+
+
+@dataclass(slots=True)
+class Failed:
+    """What went wrong in the program, kept until the universe is judged."""
+
+    promise: str
+    sentence: str
+    error: BaseException
+
+
+def raise_failure(failed: Failed | None) -> None:
+    """Raise a failure, if there is one, as a broken promise. Its traceback begins within the program."""
+    if failed is not None:
+        own = failed.error.__traceback__
+        while own is not None and not is_own(own.tb_frame.f_code.co_filename):
+            own = own.tb_next
+        lines = traceback.format_exception(None, failed.error, own or failed.error.__traceback__)
+        raise Violation(failed.sentence, promise=failed.promise, witness=without_simulator("".join(lines)))
+
+
+def described(error: BaseException) -> str:
+    """Return the type of an exception, and the first line of its message."""
+    text = str(error).strip().partition("\n")[0]
+    return f"{type(error).__name__}: {text}" if text else type(error).__name__
+
+
+class Exceptions(Observer):
+    """Judges the exceptions of all hosts, and keeps the first that is not expected."""
+
+    kinds: frozenset[Kind] = frozenset(PARTS)
+
+    def __init__(self, world: World, app: App, *, is_upgrade: bool) -> None:
+        self._world = world
+        self._is_upgrade = is_upgrade
+        self._failed: Failed | None = None
+        self._declared: set[tuple[str, str]] = set()
+        """By module and name, since each host has its own copy of a class."""
+        self.learn(app)
+
+    def learn(self, app: App) -> None:
+        """Expect what a version of the app declares."""
+        classes = (*(cls for _, cls, _ in app.errors.declared()), *app.expected_errors)
+        self._declared.update((cls.__module__, cls.__qualname__) for cls in classes)
+
+    def is_expected(self, error: BaseException, *, retried: bool = False) -> bool:
+        """Return whether `error` is no bug. With `retried`, the code that has raised it will run again."""
+        error = _carried(error)
+        if _is_ours(error) or isinstance(error, CoterieError | asyncio.CancelledError | GeneratorExit):
+            return True
+        if isinstance(error, BaseExceptionGroup):
+            return all(self.is_expected(each, retried=retried) for each in error.exceptions)
+        return (
+            any((cls.__module__, cls.__qualname__) in self._declared for cls in type(error).__mro__)
+            or (retried and trouble_of(error) is Trouble.CONTENTION)
+            or self.is_of_fault(error)
+        )
+
+    def is_of_fault(self, error: BaseException) -> bool:
+        """Return whether a fault has happened, and may have caused `error`."""
+        has_faults = self._is_upgrade or any(storm.fired for storm in self._world.storms)
+        return has_faults and any(map(_is_outage, _causes(error)))
+
+    def judge(self, error: BaseException, part: str, *, host: str = "", retried: bool = False) -> bool:
+        """Return whether what `part` of the program has raised is expected. If not, the universe fails."""
+        running = self._world.loop.environment
+        is_dead = isinstance(running, Process) and not running.alive  # It runs on until its next wait.
+        if is_dead or self.is_expected(error, retried=retried):
+            return True
+        error = _carried(error)
+        if self._world.loop.refusals:  # That fails the universe anyway, and is the likely cause.
+            return False
+        sentence = f"{part} on {host or self._world.loop.scope.name} has raised {described(error)}"
+        self._failed = self._failed or Failed(f"exception in {part}", sentence, error)
+        return False
+
+    def ended(self, operation: Operation) -> None:
+        error = operation.error or (operation.kind == "play" and operation.result)
+        if isinstance(error, BaseException):
+            part = f"the {PARTS[operation.kind]} {operation.name}"
+            self.judge(error, part, retried=operation.kind not in _CALLS)
+
+    @contextmanager
+    def listening(self) -> Generator[None, None, None]:
+        """Judge the exceptions that end threads, and those that others than the program catch and log."""
+        make, hook = logging.getLogRecordFactory(), threading.excepthook
+
+        def record(*arguments: Any, **options: Any) -> logging.LogRecord:
+            made = make(*arguments, **options)
+            error, is_ours = exception_of(made), (made.name or "").startswith("coterie")
+            if error is not None and (is_ours or made.levelno >= logging.ERROR) and _has_escaped(error):
+                self._stray(error, retried=is_ours)
+            return made
+
+        logging.setLogRecordFactory(record)
+        threading.excepthook = lambda ended: self._stray(ended.exc_value)
+        try:
+            yield
+        finally:
+            logging.setLogRecordFactory(make)
+            threading.excepthook = hook
+
+    def sweep(self) -> None:
+        """Report tasks that have failed unseen. A loop learns of those only once nothing refers to them."""
+        living = {process.scope for host in self._world.hosts.values() for process in host.running}
+        tasks = [each for each in gc.get_referrers(SimulatedTask) if isinstance(each, SimulatedTask)]
+        unseen = [task for task in tasks if task.scope in living and getattr(task, "_log_traceback", False)]
+        for task in sorted(unseen, key=asyncio.Task.get_name):
+            self._stray(task.exception(), host=task.scope.name)
+
+    @property
+    def failed(self) -> Failed | None:
+        """The first exception that was not expected."""
+        while unhandled := self._world.loop.unhandled:
+            context = unhandled.pop(0)
+            task = context.get("future")
+            host = task.scope.name if isinstance(task, SimulatedTask) else context["scope"]
+            self._stray(context.get("exception"), host=host)
+        return self._failed
+
+    def _stray(self, error: BaseException | None, *, host: str = "", retried: bool = False) -> None:
+        """Judge an exception outside of operations, and name it after the program's outermost function."""
+        if error is not None and not isinstance(error, SystemExit) and (own := _own_functions(error)):
+            kind = "method" if "." in own[0] else "function"
+            self.judge(error, f"the {kind} {own[0]}", host=host, retried=retried)
+
+
+def _is_ours(error: BaseException) -> bool:
+    """Return whether `error` is no `CoterieError`, but one with which a block steers itself."""
+    return type(error).__module__.startswith("coterie.") and not isinstance(error, CoterieError)
+
+
+def _carried(error: BaseException) -> BaseException:
+    """Return the program's exception that a block has wrapped in `error`, or else `error`."""
+    cause = error.__cause__
+    return cause if _is_ours(error) and cause is not None and _own_functions(cause) else error
+
+
+def _own_functions(error: BaseException) -> list[str]:
+    codes = (frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__))
+    return [code.co_qualname.rpartition("<locals>.")[2] for code in codes if is_own(code.co_filename)]
+
+
+def _has_escaped(error: BaseException) -> bool:
+    """Return whether others than the program have caught `error`. A traceback begins where that was."""
+    return error.__traceback__ is not None and not is_own(error.__traceback__.tb_frame.f_code.co_filename)
+
+
+def _causes(error: BaseException) -> list[BaseException]:
+    """Return `error` and its causes. What the program was handling is none: its `except` may have a bug."""
+    chain = [error]
+    while True:
+        cause, context = chain[-1].__cause__, chain[-1].__context__
+        if cause is None and context is not None and not _own_functions(context):
+            cause = context
+        if cause is None or cause in chain:
+            return chain
+        chain.append(cause)
+
+
+def _is_outage(error: BaseException) -> bool:
+    """Return whether `error` says that a connection, a server or a disk has failed, or was too slow."""
+    names = (f"{cls.__module__.partition('.')[0]}.{cls.__name__}" for cls in type(error).__mro__)
+    codes = (str(getattr(error, name, "")) for name in ("sqlite_errorname", "sqlstate", "pgcode"))
+    answer = getattr(error, "response", error)
+    return (
+        is_outage(error)
+        or not _OF_FAULTS.isdisjoint(names)
+        or (isinstance(error, OSError) and error.errno in _NUMBERS)
+        or trouble_of(error) is Trouble.AWAY
+        or any(code.startswith(_CODES) for code in codes)
+        or getattr(answer, "status_code", getattr(answer, "status", None)) in _UNAVAILABLE
+    )

@@ -1,0 +1,133 @@
+"""A simulation passes only if the program has worked, and has raised nothing that it does not expect."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from coterie import App
+from coterie.errors import InvalidConfiguration
+from coterie.testing.simulation import Request, Result, Verdict, run_forked
+from coterie.testing.simulation.program import Trial
+from coterie.testing.simulation.program.scenario import scenario
+
+PROGRAMS = Path(__file__).parent / "programs"
+PARTS = {
+    "method": "the method Desk.ask",
+    "stream": "the method Desk.tell",
+    "actor": "the method Guest.visit",
+    "hook": "the method Guest.on_passivate",
+    "body": "the workflow trip",
+    "step": "the step book",
+    "undo": "the undo of book",
+    "task": "the step mail",
+    "worker": "the task render",
+    "handler": "the handler readers/news",
+    "schedule": "the schedule often",
+    "leader": "the leader chief",
+    "lifespan": "a lifespan",
+    "kept task": "the function in_background",
+    "callback": "the function reach",
+    "thread": "the function reach",
+}
+
+
+@pytest.fixture(autouse=True)
+def _importable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(PROGRAMS)
+
+
+def universe(faults: tuple[str, ...] = (), duration_s: float = 4) -> Result:
+    trial = Trial(app="raising:app", nodes=1, duration_s=duration_s, faults=faults, intensity=10)
+    return run_forked(scenario(trial), Request(seed=1))
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_an_exception_fails_the_universe_wherever_it_is(part: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAISES", part)
+    result = universe()
+    assert (result.verdict, result.promise) == (Verdict.VIOLATED, f"exception in {PARTS[part]}")
+    assert result.message.startswith(f"{PARTS[part]} on node-1 has raised ZeroDivisionError")
+    assert "raising.py" in result.detail.splitlines()[1]
+    assert "_ = 1 // 0" in result.detail
+
+
+@pytest.mark.parametrize("error", ["declared", "handled"])
+def test_what_the_program_expects_is_no_failure(error: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAISES", "method,actor,hook,step,task,handler,leader,kept task,callback")
+    monkeypatch.setenv("ERROR", error)
+    result = universe()
+    assert result.verdict is Verdict.OK, result.detail
+
+
+@pytest.mark.parametrize(
+    ("error", "faults", "raised"),
+    [
+        ("of a fault", ("latency",), ""),
+        ("of a fault", (), "RuntimeError"),
+        ("while handling", ("latency",), "ZeroDivisionError"),
+        ("no table", ("latency",), "OperationalError"),
+    ],
+)
+@pytest.mark.parametrize("part", ["method", "workload"])
+def test_a_fault_excuses_only_what_it_can_cause(
+    part: str, error: str, faults: tuple[str, ...], raised: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAISES", part)
+    monkeypatch.setenv("ERROR", error)
+    result = universe(faults, duration_s=12)
+    assert result.verdict is (Verdict.VIOLATED if raised else Verdict.OK), result.detail
+    assert raised in result.message
+
+
+def simulate(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:
+    words = ("sim", str(PROGRAMS / "raising.py"), "--universes", "1", "--faults", "none", "--time", "4s")
+    return subprocess.run(
+        (sys.executable, "-m", "coterie", *words, *options),
+        cwd=folder,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
+def test_the_report_lists_what_never_ran(tmp_path: Path) -> None:
+    done = simulate(tmp_path, "--json")
+    facts = json.loads(done.stdout)
+    assert (done.returncode, facts["doubts"]) == (0, [])
+    assert facts["sometimes"] == {"a_user_came": 1, "it_is_possible": 1}
+    assert facts["never_ran"] == [
+        "schedule leap_day",
+        "task fax",
+        "step thank",
+        "undo refund",
+        "handler gossips/rumours",
+        "method Desk.close",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("environment", "doubt"),
+    [
+        ({"RAISES": "workload", "ERROR": "declared"}, "no run of a workload has ever succeeded"),
+        ({"IMPOSSIBLE": "1"}, "'it_is_possible' was never true."),
+    ],
+)
+def test_a_simulation_that_has_shown_too_little_does_not_pass(
+    environment: dict[str, str], doubt: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in environment.items():
+        monkeypatch.setenv(name, value)
+    done = simulate(tmp_path)
+    assert done.returncode == 3
+    assert done.stdout.splitlines()[-1].startswith(f"No promise was seen broken, but {doubt}")
+    assert "never ran: schedule leap_day, " in done.stdout
+
+
+def test_only_a_class_can_be_expected() -> None:
+    with pytest.raises(InvalidConfiguration, match="takes a subclass of Exception"):
+        App("shop").expected_error(ValueError())  # type: ignore[type-var]
