@@ -17,4 +17,6 @@ if not settings.configured and not os.environ.get(ENVIRONMENT_VARIABLE):
         hint=f"use manage.py coterie, and leave out {__name__}; or set {ENVIRONMENT_VARIABLE}",
     )
 django.setup()
-connections.close_all()  # What an app has opened while it was loaded must not cross a fork.
+for _each in connections.all(initialized_only=True):
+    if _each.connection is not None:  # What an app has opened while it was loaded must not cross a fork.
+        _each.close()

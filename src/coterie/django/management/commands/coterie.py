@@ -7,12 +7,14 @@ import sys
 from argparse import REMAINDER
 from typing import Any
 
-from django.core.management import BaseCommand, CommandError, CommandParser
+from django.core.management import BaseCommand, CommandParser
 
 from ....cli import main
 from ...project import TARGET
 
 __all__ = ["Command"]
+
+_SIMULATED = "coterie.django.simulation"
 
 
 class Command(BaseCommand):
@@ -24,8 +26,6 @@ class Command(BaseCommand):
         parser.add_argument("words", nargs=REMAINDER, help="the command and its arguments")
 
     def handle(self, *_: Any, **options: Any) -> None:
-        if options["words"][:1] == ["sim"]:
-            raise CommandError("the simulator cannot run a Django project: it would change the real database")
         # The nodes that `up` starts must find the project where manage.py has found it.
         os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
-        main(options["words"], target=TARGET)
+        main(options["words"], target=_SIMULATED if options["words"][:1] == ["sim"] else TARGET)

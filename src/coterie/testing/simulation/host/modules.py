@@ -2,7 +2,8 @@
 
 A host that runs a program by its name, `module:function`, executes each module of that program for itself,
 so that a cache or a registry at module level is not shared by accident. The program is every module that is
-not of the standard library, not installed and not Coterie's own. All hosts share the others.
+not of the standard library, not installed and not Coterie's own; and Django, see `djangos`. All hosts share
+the others.
 
 While a host imports, `sys.modules` holds its copies. At all other times it holds a `_Dispatcher` for each
 module that has copies, by which pickle, `typing` and others find the copy of the host that runs them.
@@ -13,13 +14,16 @@ from __future__ import annotations
 import builtins
 import contextlib
 import sys
-from collections.abc import Callable, Generator, Iterable
+import threading
+from collections.abc import Callable, Generator, Iterable, Mapping
 from operator import attrgetter
 from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeAlias, cast
 
 from ....errors import InvalidArgument
+from ..errors import refuse
+from . import djangos
 from .process import Host, Process
 
 __all__ = ["PrivateModules"]
@@ -48,6 +52,8 @@ class PrivateModules:
         """The copies of the world, and of hosts that run no program by its name."""
         self._mounted: Copies | None = None
         """The copies that `sys.modules` holds now."""
+        self._mounter = 0
+        """The thread that has put them there."""
         self._split = False
         """Whether some host has copies."""
 
@@ -64,6 +70,8 @@ class PrivateModules:
             module, path = getattr(target, "__module__", ""), getattr(target, "__qualname__", "")
             if "<" in path or not self._is_named(module):
                 return target
+        if not host.modules:
+            host.modules.update(djangos.take_spare())
         with self._mount(host.modules, host.path):
             return attrgetter(path)(self._import(module, fromlist=("__name__",)))
 
@@ -79,7 +87,7 @@ class PrivateModules:
             builtins.__import__ = before
             if self._split:
                 self._take()
-                sys.modules.update(self._shared)
+                _publish(self._shared)
 
     def _is_named(self, name: str) -> bool:
         return f"{name}.".startswith(self._named)
@@ -89,8 +97,8 @@ class PrivateModules:
         top = name.partition(".")[0]
         by_user = self._by_user.get(top)
         if by_user is None:
-            by_user = self._by_user[top] = _is_by_user(top, sys.modules.get(top))
-        return by_user or self._is_named(name)
+            by_user = self._by_user[top] = _is_by_user(top, sys.modules.get(top)) or djangos.uses_django(top)
+        return by_user or self._is_named(name) or f"{name}.".startswith(djangos.PACKAGES)
 
     def _import_for_host(
         self,
@@ -101,7 +109,8 @@ class PrivateModules:
         level: int = 0,
     ) -> Any:
         """Stand in for `__import__`."""
-        absolute = f"{(globals or {}).get('__package__') or ''}.{name}" if level else name
+        package = ((globals or {}).get("__package__") or "").rsplit(".", level - 1)[0] if level else ""
+        absolute = f"{package}.{name}".strip(".")
         process = self._current()
         host = process.host if isinstance(process, Process) else None
         if getattr(self._shared.get(absolute), "__dict__", None) is globals is not None:
@@ -127,7 +136,11 @@ class PrivateModules:
         if copies is self._mounted:
             yield
             return
-        outer, before = self._mounted, self._take()
+        if self._mounted is not None and self._mounter != threading.get_ident():
+            raise refuse(
+                "an import while another host waits in one", "let no module wait while it is imported"
+            )
+        outer, before, self._mounter = self._mounted, self._take(), threading.get_ident()
         if outer is None:
             self._shared.update(
                 {name: each for name, each in before.items() if type(each) is not _Dispatcher}
@@ -143,9 +156,7 @@ class PrivateModules:
             copies.update(self._take())
             self._mounted = outer
             names = before.keys() | copies.keys()
-            sys.modules.update(
-                {name: _Dispatcher(name, self.copy) for name in names} if outer is None else before
-            )
+            _publish({name: _Dispatcher(name, self.copy) for name in names} if outer is None else before)
 
     def _take(self) -> Copies:
         """Remove from `sys.modules` what hosts have copies of, and return it."""
@@ -176,6 +187,13 @@ class _Dispatcher(ModuleType):
 
     def __delattr__(self, attribute: str) -> None:
         delattr(_copy(self), attribute)
+
+
+def _publish(modules: Mapping[str, ModuleType]) -> None:
+    """Put modules into `sys.modules`. One of them may be an attribute of a package that hosts share."""
+    sys.modules.update(modules)
+    if f"{_OURS}.django" in modules:
+        vars(sys.modules[_OURS])["django"] = modules[f"{_OURS}.django"]
 
 
 def _copy(dispatcher: _Dispatcher) -> ModuleType:

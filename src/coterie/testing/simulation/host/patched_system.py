@@ -35,7 +35,7 @@ def patch(patches: Patches) -> None:
     if sys.version_info >= (3, 12):
         eagerly = asyncio.create_eager_task_factory(asyncio.Task)
         patches.replace(asyncio, "eager_task_factory", lambda _: eagerly)
-    patches.simulate(importlib, {"import_module": _import_module})
+    patches.simulate(importlib, {"import_module": _import_module, "reload": _reload})
     patches.simulate(os, _MACHINE)
     patches.simulate(platform, {"node": lambda here, _original: here.hostname, "processor": _on_the_machine})
     patches.simulate(platform, dict.fromkeys(("platform", "libc_ver"), _on_the_machine))
@@ -86,6 +86,12 @@ def _new_task(here: Environment, coro: Any, *, loop: Any = None, **options: Any)
 def _import_module(_here: Environment, _original: Any, name: str, package: str | None = None) -> Any:
     """Import as the statement does, which finds the host's own copy."""
     return builtins.__import__(importlib.util.resolve_name(name, package), fromlist=("__name__",))
+
+
+def _reload(_here: Environment, _original: Any, module: Any) -> Any:
+    """Execute the host's copy again. `importlib` would not, since that is not what `sys.modules` holds."""
+    module.__spec__.loader.exec_module(module)
+    return module
 
 
 def _getaddrinfo(  # noqa: PLR0917 - the order of its parameters

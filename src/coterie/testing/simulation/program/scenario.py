@@ -15,6 +15,7 @@ from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
+from ..host.djangos import import_spares
 from ..nodes import load_app, run_node
 from ..universes.universe import Inconclusive, Scenario, Violation
 from ..world import Members, World, swarm
@@ -39,12 +40,15 @@ __all__ = ["NETWORK_FAULTS", "scenario"]
 
 NETWORK_FAULTS = ("partition", "latency", "loss", "bandwidth", "fragment", "reset")
 """The classes of faults that hit clients too. They are never killed: what they know is the evidence."""
+_MORE_STARTS = 6
+"""How often hosts commonly start in a universe, besides nodes and clients at its beginning."""
 
 
 def scenario(trial: Trial) -> Scenario:
     """Return the scenario for an app; raise `InvalidConfiguration` if it has no workload."""
     app = find_app(trial.app)
     parts = parts_of(app)
+    import_spares(trial.nodes + sum(each.clients for each in app.workloads) + _MORE_STARTS)
 
     async def universe(world: World) -> dict[str, Any]:
         stage = Stage(world, trial, app)

@@ -1,0 +1,68 @@
+"""Each host of a Django program has its own Django, and its own copy of what builds on it."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+FILES = {
+    "site-packages/plugin/__init__.py": "",
+    "site-packages/plugin/signals.py": "from django.dispatch import Signal\nvisited = Signal()",
+    "site-packages/late.py": "from django.core.cache import cache",
+    "settings.py": """
+INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "coterie.django", "blog"]
+ROOT_URLCONF, ALLOWED_HOSTS, SECRET_KEY = "blog.views", ["*"], "secret"
+""",
+    "blog/__init__.py": "",
+    "blog/models.py": """
+from django.db import models
+class Post(models.Model):
+    author = models.ForeignKey("auth.User", models.CASCADE)
+""",
+    "blog/views.py": """
+import socket
+from django.http import HttpResponse
+from django.urls import path
+from late import cache
+urlpatterns = [path("", lambda request: HttpResponse(cache.get_or_set("host", socket.gethostname)))]
+""",
+    "blog/simulation.py": """
+import socket
+import coterie.django
+from django.test import Client
+from plugin.signals import visited
+from .models import Post
+
+app, HOST = coterie.django.app, socket.gethostname()
+visited.connect(lambda **_: HOST, weak=False)
+
+@app.task
+def look() -> None:
+    from django.apps import apps
+    assert apps.get_model("blog.Post") is Post and coterie.django.app is app
+    assert Client().get("/").content.decode() == HOST == socket.gethostname()
+    assert [answer for _, answer in visited.send(None)] == [HOST]
+
+@app.workload(clients=2)
+def reader() -> None:
+    look.function()
+""",
+}
+
+
+def test_hosts_share_no_cache_signal_or_model(tmp_path: Path) -> None:
+    for name, text in FILES.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    options = "--universes 1 --time 2s --nodes 1 --faults none --shrink 0"
+    ended = subprocess.run(
+        [sys.executable, "-m", "django", "coterie", "sim", *options.split()],
+        cwd=tmp_path,
+        env={**os.environ, "DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": "site-packages"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert ended.returncode == 0, ended.stdout + ended.stderr
