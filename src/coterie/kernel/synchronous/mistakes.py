@@ -35,9 +35,10 @@ def on_a_loop(method: F) -> F:
     def checked(self: object, /, *args: Any, **kwargs: Any) -> Any:
         if not has_loop() and not _awaits_or_hands_over(sys._getframe(1).f_code):  # noqa: SLF001 - the caller
             call = "" if method.__name__ == "__call__" else f".{method.__name__}"
+            name = name if isinstance(name := getattr(self, "name", None), str) else "handle"
             raise InvalidArgument(
-                f"{call}(...) of {self!r} is for async code, and would do nothing here",
-                hint=f"go through .sync: write {getattr(self, 'name', 'handle')}.sync{call}(...)",
+                f"{name}{call}(...) is for async code, and would do nothing here",
+                hint=f"go through .sync: write {name}.sync{call}(...)",
             )
         return method(self, *args, **kwargs)
 
