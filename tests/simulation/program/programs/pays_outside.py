@@ -1,12 +1,15 @@
 """A shop that pays through a provider with each HTTP client. OUTSIDE_BUG plants one mistake."""
 
+import asyncio
 import os
 import random
+import urllib.request
 import uuid
 from collections import Counter
 
 import aiohttp
 import httpx
+import requests
 from fastapi import FastAPI
 
 from coterie import App, Transaction, step, step_key
@@ -49,9 +52,17 @@ async def by_aiohttp(url: str) -> object:
         return await answer.json()
 
 
+def by_urllib(url: str) -> object:
+    with urllib.request.urlopen(url, b"", timeout=5) as answer:
+        return answer.read().decode().strip('"')
+
+
 CLIENTS = {
     "httpx": by_httpx,
     "aiohttp": by_aiohttp,
+    "plain-httpx": lambda url: asyncio.to_thread(lambda: httpx.post(url).json()),
+    "requests": lambda url: asyncio.to_thread(lambda: requests.post(url, timeout=5).json()),
+    "urllib": lambda url: asyncio.to_thread(by_urllib, url),
 }
 
 
