@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 import time
+from datetime import date, datetime
 from pathlib import Path
 from typing import Any
 
@@ -134,6 +135,14 @@ def test_worker_threads_of_anyio_take_turns() -> None:
         assert time.monotonic() - began == pytest.approx(1, abs=0.01)
 
     on_host(program)
+
+
+def test_today_is_the_date_of_the_host() -> None:
+    async def main(_world: World) -> None:
+        await asyncio.sleep(3 * 86400)
+        assert date.today() == datetime.today().date() == date.fromtimestamp(time.time())  # noqa: DTZ002, DTZ011, DTZ012
+
+    run(main)
 
 
 def test_the_machine_is_that_of_the_host() -> None:

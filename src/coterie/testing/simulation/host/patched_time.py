@@ -157,4 +157,4 @@ def _patch_datetime(patches: Patches) -> None:
 
     patch_method(dt.datetime, "now", _now)
     patch_method(dt.datetime, "utcnow", _utcnow)
-    patch_method(dt.date, "today", _now)
+    patch_method(dt.date, "today", lambda _here, cls: cls.fromtimestamp(time.time()))
