@@ -25,16 +25,22 @@ def test_a_program_that_is_right_bears_the_faults_of_outside_systems(program: st
 @pytest.mark.parametrize(
     ("program", "bug", "said"),
     [
-        ("pays_outside", "key", "nobody_pays_twice"),
+        pytest.param("pays_outside", "key", "nobody_pays_twice", marks=pytest.mark.engines),
         ("pays_outside", "webhook", "each_charge_is_credited_once"),
         ("pays_outside", "address", 'declare a stand-in for it with @app.outside("api.other.example")'),
+        pytest.param(
+            "pays_outside",
+            "stand-in",
+            "the stand-in on api.provider.example has raised AssertionError",
+            marks=pytest.mark.engines,
+        ),
         ("fake_mailer", "key", "nobody_is_welcomed_twice"),
     ],
 )
 def test_a_mistake_is_found(program: str, bug: str, said: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OUTSIDE_BUG", bug)
     result = found(f"{program}:app", 12, budget=0, **AIMED).result  # It repeats the universe, too.
-    assert said in result.message + result.detail
+    assert said in result.message
 
 
 @pytest.mark.parametrize(

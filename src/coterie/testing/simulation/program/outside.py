@@ -13,7 +13,7 @@ import inspect
 import socket
 import sys
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from contextlib import closing, contextmanager
 from functools import partial
 from types import ModuleType
@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from ....gateway import GatewayConfig
 from ....gateway.connection import Connections, HttpConnection
 from ....gateway.request import Message, Receive, Scope, Send
+from ....kernel.synchronous import as_async
 from ....ports.background import backoff_s
 from ....ports.context import CURRENT
 from ..errors import os_error, own_place, refuse
@@ -84,20 +85,18 @@ def _send_webhook(systems: dict[str, _System], deliver: partial[object]) -> None
 
 
 class _System:
-    """Serves one stand-in, and sends its webhooks. An exception in either ends its process."""
+    """Serves one stand-in, and sends its webhooks."""
 
     def __init__(self, stage: Stage, name: str) -> None:
         self.listening: asyncio.Future[None] = stage.world.loop.create_future()
-        self._failure: asyncio.Future[None] = stage.world.loop.create_future()
         self._stage = stage
         self._name = name
         self._webhooks: set[asyncio.Task[None]] = set()
 
     async def main(self, systems: dict[str, _System]) -> None:
         stage = self._stage
-        async with connected(
-            stage.engine, stage.trial.app, watch=stage.watch(self._name, client=True)
-        ) as app:
+        watch = stage.watch(self._name, client=True)
+        async with connected(stage.engine, stage.trial.app, watch=watch) as app:
             declared = app.stand_ins[self._name]
             self._asgi = declared.make()
             self._context = contextvars.copy_context()
@@ -105,19 +104,15 @@ class _System:
             for port in declared.ports:
                 await stage.world.loop.create_server(self._connection, self._name, port)
             self.listening.set_result(None)
-            await self._failure
-
-    def _fail(self, error: Exception) -> None:
-        if not self._failure.done():
-            self._failure.set_exception(error)
+            await asyncio.Event().wait()
 
     def _connection(self) -> HttpConnection:
         async def serve(scope: Scope, receive: Receive, send: Send) -> None:
             shared.time_s = time.time()
             try:
                 await self._serve(connection.transport, scope, receive, send)
-            except Exception as error:  # noqa: BLE001 - it fails the universe
-                self._fail(error)
+            except Exception as error:  # noqa: BLE001 - judged here
+                self._stage.exceptions.judge(error, "the stand-in")
 
         shared = Connections(GatewayConfig(), serve)
         connection = HttpConnection(shared)
@@ -171,20 +166,18 @@ class _System:
             self._webhooks.add(task)
             task.add_done_callback(self._webhooks.discard)
 
-    async def _deliver(self, deliver: Callable[[], object], delay_s: float) -> None:
+    async def _deliver(self, deliver: partial[object], delay_s: float) -> None:
         await asyncio.sleep(delay_s)
         for attempt in range(_WEBHOOK_ATTEMPTS):
             try:
-                result = await asyncio.to_thread(deliver)
-                if inspect.isawaitable(result):
+                result: object = as_async(deliver.func)(*deliver.args, **deliver.keywords)
+                if inspect.isawaitable(result):  # That of a lambda need not be.
                     await result
             except Exception as error:  # noqa: BLE001 - judged here
-                if not self._stage.exceptions.is_expected(error):
-                    return self._fail(error)
+                self._stage.exceptions.judge(error, "a webhook")
                 await asyncio.sleep(backoff_s(attempt, first_s=0.5, longest_s=4.0))
             else:
-                break
-        return None
+                return
 
 
 class _Fakes:

@@ -199,6 +199,7 @@ async def _judge(stage: Stage, clients: list[Client], observer: PromiseChecker) 
     broken = await _judge_blocks(stage)
     stage.exceptions.sweep()
     raise_failure(stage.exceptions.failed)
+    stage.world.check_processes()  # What was refused explains the promises that are broken after it.
     for client in clients:
         raise_failure(client.failed)
     observer.check()
