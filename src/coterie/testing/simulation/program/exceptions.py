@@ -39,6 +39,7 @@ _OF_FAULTS = frozenset({
     "builtins.ConnectionError", "builtins.TimeoutError", "socket.gaierror", "ssl.SSLEOFError",
     "asyncio.IncompleteReadError", "http.IncompleteRead",
     "httpx.TimeoutException", "httpx.NetworkError", "httpx.RemoteProtocolError",
+    "httpx2.TimeoutException", "httpx2.NetworkError", "httpx2.RemoteProtocolError",
     "aiohttp.ClientConnectionError", "aiohttp.ClientPayloadError",
     "requests.ConnectionError", "requests.Timeout", "requests.ChunkedEncodingError",
     "urllib3.TimeoutError", "urllib3.ProtocolError", "sqlalchemy.TimeoutError",
