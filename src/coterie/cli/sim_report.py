@@ -25,6 +25,7 @@ _FOLDER = Path(".coterie") / "sim"
 """Where recipes and diagrams are kept."""
 _EVERY_S = 15.0
 """How often a line is printed where there is no progress bar."""
+_WRITE = "at {at_s:.3f} s, {host}: {text}  {place}"
 
 
 class TextReport:
@@ -173,6 +174,7 @@ class JsonReport:
                 }
                 for fired in result.fired
             ],
+            "writes": _writes(result),
             "faults_before": len(finding.first.fired),
             "runs": finding.runs,
             "edits": json.loads(result.edits.to_json()),
@@ -247,8 +249,19 @@ def _parts(finding: Finding) -> Iterator[tuple[str, list[str]]]:
     if result.detail:
         title = "Witness" if result.verdict == "violated" else "Traceback"
         yield title, without_simulator(result.detail).splitlines()
+    if writes := _writes(result):
+        yield (
+            "Last writes",
+            [_WRITE.format_map(each).replace(f"{Path.cwd()}/", "").rstrip() for each in writes],
+        )
     if result.verdict == "crashed" and result.output:
         yield "Output", result.output.rstrip().splitlines()[-10:]
+
+
+def _writes(result: Result) -> list[dict[str, Any]]:
+    """Return the writes and SQL statements behind the broken promise, in order."""
+    events = (event for event in result.record if event.kind == "write")
+    return [{"at_s": round(event.time_s, 6), "host": event.host, **event.detail} for event in events]
 
 
 def save(target: str, trial: Trial, finding: Finding) -> dict[str, str]:

@@ -59,6 +59,7 @@ class Client:
             else:
                 sentence = f"the client {self.name} met with {described(error)}"
                 self.failed = Failed(f"workload {declared.name}", sentence, error)
+                self._stage.writes.mark(self.failed.promise)
         finally:
             self.running = False
 

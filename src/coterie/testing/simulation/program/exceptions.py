@@ -30,6 +30,7 @@ from ..loop.scope import SimulatedTask
 from ..universes.universe import Violation
 from ..world import World
 from .coverage import PARTS
+from .writes import Writes
 
 __all__ = ["Exceptions", "Failed", "described", "raise_failure"]
 
@@ -81,8 +82,9 @@ class Exceptions(Observer):
 
     kinds: frozenset[Kind] = frozenset(PARTS)
 
-    def __init__(self, world: World, app: App, *, is_upgrade: bool) -> None:
+    def __init__(self, world: World, app: App, writes: Writes, *, is_upgrade: bool) -> None:
         self._world = world
+        self._writes = writes
         self._is_upgrade = is_upgrade
         self._failed: Failed | None = None
         self._declared: set[tuple[str, str]] = set()
@@ -123,6 +125,7 @@ class Exceptions(Observer):
             return False
         sentence = f"{part} on {host or self._world.loop.scope.name} has raised {described(error)}"
         self._failed = self._failed or Failed(f"exception in {part}", sentence, error)
+        self._writes.mark(self._failed.promise)
         return False
 
     def ended(self, operation: Operation) -> None:

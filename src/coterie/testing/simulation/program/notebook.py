@@ -61,6 +61,9 @@ class Notebook:
         """Those of eventual and causal maps."""
         self.past: Callable[..., Any] = lambda *_: None
         """`ReplicaLedger.past`, if the app has such maps."""
+        self.reading: Callable[..., None] = lambda *_, **__: None
+        self.sending: Callable[[str, Commit], None] = lambda *_: None
+        """These two tell `Writes`, if the universe is recorded."""
         self.commits: list[Committed] = []
         self.seen: list[Seen] = []
         self.fenced: list[FencedWrite] = []

@@ -146,9 +146,10 @@ class PromiseChecker:
             "always" if declared in app.invariants else "eventually" if declared in app.goals else "sometimes"
         )
         try:
-            result: Any = as_async(declared.function)()
-            if inspect.isawaitable(result):
-                result = await result
+            with self._stage.writes.looking(OBSERVER, f"{kind} {declared.name}"):
+                result: Any = as_async(declared.function)()
+                if inspect.isawaitable(result):
+                    result = await result
         except (CoterieError, TimeoutError):
             raise
         except AssertionError as error:

@@ -97,6 +97,7 @@ class RecordedStore:
 
     async def _get(self, key: str) -> Entry | None:
         book = self._notebook
+        book.reading(self._host, book.name(key))
         noted = book.begin(self._host, "get", book.name(key))
         kept = book.keep(noted)
         try:
@@ -113,6 +114,7 @@ class RecordedStore:
     async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:
         if not prefix.startswith(self._notebook.prefix):
             return await self._inner.scan(prefix, after=after, limit=limit)
+        self._notebook.reading(self._host, self._notebook.name(prefix), is_prefix=True)
         page: Page = await self._guarded(lambda: self._inner.scan(prefix, after=after, limit=limit))
         return Page(tuple(self._notebook.saw(entry)[0] for entry in page.entries), page.revision, page.more)
 
@@ -131,6 +133,7 @@ class RecordedStore:
         book = self._notebook
         tagged, parts, whole = book.prepare(self._host, commit)
         whole.read(reads)
+        book.sending(self._host, tagged)
         try:
             revision = await self._inner.commit(tagged)
         except BaseException as error:

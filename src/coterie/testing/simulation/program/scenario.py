@@ -53,7 +53,11 @@ def scenario(trial: Trial) -> Scenario:
     async def universe(world: World) -> dict[str, Any]:
         stage = Stage(world, trial, app)
         try:
-            with stage.exceptions.listening(), outside_systems(stage):
+            with (
+                stage.exceptions.listening(),
+                stage.writes.explaining(stage.engine.memory.store),
+                outside_systems(stage),
+            ):
                 statistics = await _run(stage)
             return {**statistics, "parts": {part: int(part in stage.coverage.ran) for part in parts}}
         finally:

@@ -39,11 +39,11 @@ class Stage:
         self.notebook: Notebook = Notebook(app.name, lambda: round(world.time * 1e9))
         self.gate: Gate = Gate()
         self.aim: Aim = Aim(world)
-        self.writes: Writes = Writes(world.loop.time)
-        self.exceptions: Exceptions = Exceptions(world, app, is_upgrade=bool(trial.old))
+        self.writes: Writes = Writes(world, self.notebook)
+        self.exceptions: Exceptions = Exceptions(world, app, self.writes, is_upgrade=bool(trial.old))
         self.coverage: Coverage = Coverage()
         self._parts = Watch(
-            observers=(self.exceptions, self.coverage),
+            observers=(self.exceptions, self.coverage, *self.writes.observers),
             forgives=partial(self.exceptions.judge, part="a lifespan"),
         )
         self._holders = Holders(self.engine.memory.store.snapshot)
