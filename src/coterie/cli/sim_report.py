@@ -6,6 +6,7 @@ import contextlib
 import json
 import shlex
 import time
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -17,6 +18,7 @@ from ..testing.simulation import Result
 from ..testing.simulation.diagram import render
 from ..testing.simulation.errors import without_simulator
 from ..testing.simulation.program import Campaign, Finding, Progress, Trial
+from ..testing.simulation.universes.shrink import runs_of
 from .output import console, print_json, print_styled
 
 __all__ = ["JsonReport", "Report", "TextReport"]
@@ -174,6 +176,7 @@ class JsonReport:
                 }
                 for fired in result.fired
             ],
+            "workload": _runs(result),
             "writes": _writes(result),
             "faults_before": len(finding.first.fired),
             "runs": finding.runs,
@@ -246,6 +249,12 @@ def _parts(finding: Finding) -> Iterator[tuple[str, list[str]]]:
     shrunk = f", of {len(finding.first.fired)} after {finding.runs} runs" if more else ""
     faults = [str(fired) for fired in result.fired] or ["none is needed"]
     yield f"Faults ({len(result.fired)}{shrunk})", faults
+    if len(runs_of(result)) < len(runs_of(finding.first)):
+        runs = ", ".join(f"{count} of {client}" for client, count in _runs(result).items())
+        yield (
+            f"Runs of workloads ({len(runs_of(result))}, of {len(runs_of(finding.first))})",
+            [runs or "none is needed"],
+        )
     if result.detail:
         title = "Witness" if result.verdict == "violated" else "Traceback"
         yield title, without_simulator(result.detail).splitlines()
@@ -256,6 +265,10 @@ def _parts(finding: Finding) -> Iterator[tuple[str, list[str]]]:
         )
     if result.verdict == "crashed" and result.output:
         yield "Output", result.output.rstrip().splitlines()[-10:]
+
+
+def _runs(result: Result) -> Counter[str]:
+    return Counter(label.split("/")[1] for label in runs_of(result))
 
 
 def _writes(result: Result) -> list[dict[str, Any]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from itertools import count
 from typing import Any
 
 from ....kernel.synchronous import as_async
@@ -13,6 +14,9 @@ from .exceptions import Failed, described
 from .stage import Stage
 
 __all__ = ["Client"]
+
+_LEFT_OUT_S = 0.01
+"""How long a run takes that is left out. Time must pass, also for a workload without pauses."""
 
 
 class Client:
@@ -40,12 +44,20 @@ class Client:
             declared = next((each for each in app.workloads if each.name == self._workload), None)
             if declared is None:
                 return  # This host runs an old version of the program, which has no such users.
-            await asyncio.sleep(random.random() * declared.pause_s)  # noqa: S311 - the host's own
-            while not self._stopping:
-                await self._once(declared)
+            tape = stage.world.tape
+            for number in count():
+                # A seed for each run keeps it as it is when shrinking takes others away.
+                if (seed := tape.stream(f"pause/{self.name}/{number}").fraction()) is not None:
+                    random.seed(f"{stage.workload_seed}/{seed}")
+                    await asyncio.sleep(random.random() * (2 if number else 1) * declared.pause_s)  # noqa: S311
+                if self._stopping:
+                    return
+                if tape.stream(f"run/{self.name}/{number}").fraction() is None:
+                    await asyncio.sleep(_LEFT_OUT_S)
+                else:
+                    await self._once(declared)
                 if self.failed is not None:
                     return
-                await asyncio.sleep(random.random() * 2 * declared.pause_s)  # noqa: S311
 
     async def _once(self, declared: Workload) -> None:
         arguments: tuple[Any, ...] = (self._number,) if declared.numbered else ()

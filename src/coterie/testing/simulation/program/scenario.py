@@ -9,6 +9,7 @@ The hosts are `engine`, `node-1`, `node-2`, ..., one for each client of a worklo
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 from collections import Counter
 from collections.abc import AsyncGenerator
@@ -89,9 +90,13 @@ async def _run(stage: Stage) -> dict[str, Any]:
         hosts += stage.edges.names
     async with _faults(stage, hosts, [*(client.name for client in clients), *outside]):
         upgrading = asyncio.create_task(upgrade(stage)) if trial.old else None
-        end_s = world.time + trial.duration_s
-        while world.time < end_s and not _has_failed(stage, clients, observer):  # noqa: ASYNC110 - it ends
-            await asyncio.sleep(min(1.0, end_s - world.time))
+        for second in range(math.ceil(trial.duration_s)):
+            if (
+                _has_failed(stage, clients, observer)
+                or world.tape.stream(f"second/{second}").fraction() is None
+            ):
+                break
+            await asyncio.sleep(min(1.0, trial.duration_s - second))
         if upgrading is not None:
             if _has_failed(stage, clients, observer):
                 upgrading.cancel()

@@ -37,6 +37,7 @@ class Stage:
         """The app with its declarations. Hosts run copies of their own."""
         self.engine: StandIn = StandIn(world, weak=trial.weak)
         self.notebook: Notebook = Notebook(app.name, lambda: round(world.time * 1e9))
+        self.workload_seed: int = world.tape.stream("workload").seed()
         self.gate: Gate = Gate()
         self.aim: Aim = Aim(world)
         self.writes: Writes = Writes(world, self.notebook)

@@ -117,7 +117,7 @@ class Writes:
 
 
 class _Commits(MemoryWatch):
-    """Notes the writes to strong maps when the engine applies them, which may be long after they were sent."""
+    """Notes writes to strong maps when the engine applies them, which may be long after they were sent."""
 
     def __init__(
         self, writes: Writes, world: World, store: MemoryStore, notebook: Notebook, patches: Patches

@@ -1,9 +1,16 @@
-"""Makes a failing universe small: fewer faults and calmer draws that break the same promise.
+"""Makes a failing universe small: fewer faults, less work and calmer draws that break the same promise.
 
 Each step edits the tape, and keeps the edit if the universe still breaks the same promise. It removes
-faults first, by delta debugging (Zeller and Hildebrandt, 2002). Then it makes whole streams of noise calm,
-and then single draws of the faults that are left. At the end it removes faults together with the noise,
-because a fault may matter only through what the links drew after it.
+faults first, by delta debugging (Zeller and Hildebrandt, 2002), and then the runs of workloads. Then it makes
+whole streams of noise calm, and then single draws of the faults that are left. At the end it removes faults
+together with the noise, because a fault may matter only through what the links drew after it.
+
+The universes of an app offer their workload through these streams:
+
+    second/<n>            calm: the workload and the faults end after n seconds
+    run/<client>/<n>      calm: the client leaves that run out
+    pause/<client>/<n>    seeds the run and the pause before it; calm: there is no pause
+    workload              changes all those seeds
 """
 
 from __future__ import annotations
@@ -15,13 +22,16 @@ from dataclasses import dataclass
 from ..tape import Edit, Edits
 from .universe import Request, Result, Verdict
 
-__all__ = ["OnRun", "Runner", "Shrunk", "shrink"]
+__all__ = ["OnRun", "Runner", "Shrunk", "runs_of", "shrink"]
 
 Runner = Callable[[Request], Result]
 OnRun = Callable[[int, Result], object]
 
 _DRAWS_OF_A_FAULT = 8
 """How many draws of one fault are made calm; no class has more that matter."""
+
+_RUNS_FOR_ANOTHER_WORKLOAD = 25
+"""For so many runs of the budget, one goes to another workload without any faults."""
 
 _NOISE = ("link/*", "dns/*", "disk/*", "schedule")
 """The streams that are neither faults nor entropy."""
@@ -42,14 +52,14 @@ class Shrunk:
 class _Search:
     def __init__(self, run: Runner, failing: Result, budget: int, on_run: OnRun | None) -> None:
         self._run = run
-        self._budget = budget
+        self.budget = budget
         self._on_run = on_run
         self.best = failing
         self.runs = 0
 
     @property
     def exhausted(self) -> bool:
-        return self.runs >= self._budget
+        return self.runs >= self.budget
 
     def attempt(self, edits: Edits) -> bool:
         """Run with `edits`, and make it the best if it breaks the same promise."""
@@ -75,15 +85,78 @@ def shrink(run: Runner, failing: Result, *, budget: int = 200, on_run: OnRun | N
         return Shrunk(failing, 0)
     search = _Search(run, failing, budget, on_run)
     with suppress(KeyboardInterrupt):
+        _remove_all_faults(search)
+        _shorten(search, halving=False)
         _remove_faults(search)
+        _shorten(search)
+        _remove_runs(search)
         _calm_noise(search)
         _calm_draws(search)
         _remove_faults_with_noise(search)
+        _begin_earlier(search)
+        _shorten(search)
     return Shrunk(search.best, search.runs)
 
 
 def _labels_of_faults(result: Result) -> list[str]:
     return [fired.label for fired in result.fired]
+
+
+def runs_of(result: Result) -> list[str]:
+    """Return the labels of the runs of workloads that have begun, in order."""
+    labels = (label for label in result.labels if label.startswith("run/"))
+    return [label for label in labels if result.edits.find(label) != Edit()]
+
+
+def _remove_all_faults(search: _Search) -> None:
+    """Try without any fault. Faults move all that follows, so a race may then need another workload."""
+    if search.best.fired and "workload" in search.best.labels:
+        calm = search.best.edits.calm([*_labels_of_faults(search.best), "fault*", "aim/*"])
+        count = search.budget // _RUNS_FOR_ANOTHER_WORKLOAD
+        others = (calm.with_edit("workload", Edit(None, {0: number / count})) for number in range(count))
+        any(map(search.attempt, (calm, *others)))
+
+
+def _shorten(search: _Search, *, halving: bool = True) -> None:
+    """End the workload where the universe has failed, and then as early as bisection finds."""
+    low, high = 0, sum(label.startswith("second/") for label in search.best.labels)
+    if high and not halving:
+        search.attempt(search.best.edits.calm([f"second/{high}"]))
+    while halving and low + 1 < high:
+        middle = (low + high) // 2
+        low, high = (
+            (low, middle) if search.attempt(search.best.edits.calm([f"second/{middle}"])) else (middle, high)
+        )
+
+
+def _remove_runs(search: _Search) -> None:
+    """Remove whole clients, and then ever smaller groups of runs, with at most half of the budget left."""
+    edits, last_run = search.best.edits.calm(["run/*"]), (search.runs + search.budget) // 2
+
+    def remove(group: list[str]) -> bool:
+        runs, kept = runs_of(search.best), edits
+        for label in runs:
+            kept = kept if label in group else kept.with_edit(label, Edit(None))
+        return search.runs < last_run and not set(group).isdisjoint(runs) and search.attempt(kept)
+
+    for client in dict.fromkeys(label.split("/")[1] for label in runs_of(search.best)):
+        remove([label for label in runs_of(search.best) if label.split("/")[1] == client])
+    size = len(runs_of(search.best)) // 2
+    while size >= 1:
+        runs = runs_of(search.best)
+        removed = [remove(runs[start : start + size]) for start in range(0, len(runs), size)]
+        size = size // 2 or any(removed)
+
+
+def _begin_earlier(search: _Search) -> None:
+    """Take away the pauses before the runs that are left out: all, or those before the first that is left."""
+    labels, runs = search.best.labels, runs_of(search.best)
+    for end in (*runs[-1:], *runs[:1]):
+        idle = [
+            label for label in labels[: labels.index(end)] if label.startswith("run/") and label not in runs
+        ]
+        if search.attempt(search.best.edits.calm(label.replace("run/", "pause/", 1) for label in idle)):
+            return
 
 
 def _remove_faults(search: _Search) -> None:
