@@ -6,6 +6,7 @@
     curl localhost:8000/webhooks/payment --json '{"order": 1, "is_paid": true}'
     curl localhost:8000/orders/1                      "shipped"
     coterie run examples/fastapi_shop.py --http off   a further node
+    coterie sim examples/fastapi_shop.py              the books balance, whatever happens
 
 Kill any process at any time: no order is lost, and no stock is taken or given back twice.
 `DATABASE_URL` names the database. By default it is SQLite, in `shop.db`.
@@ -14,11 +15,13 @@ Kill any process at any time: no order is lost, and no stock is taken or given b
 from __future__ import annotations
 
 import os
+import random
+import time
 from collections.abc import Iterator
 from typing import Annotated
 
 from fastapi import Body, Depends, FastAPI, HTTPException
-from sqlalchemy import ForeignKey, String, create_engine, update
+from sqlalchemy import ForeignKey, String, create_engine, func, select, update
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from coterie import App, CoterieError, step, wait_for
@@ -61,13 +64,18 @@ db = app.sqlalchemy(engine, Base.metadata)
 payment = app.signal("payment", bool)
 
 
-@app.lifespan
-def database() -> Iterator[None]:
-    """Fill the shelves at the first start, and close the pool at the end. A real shop would use Alembic."""
+def fill_shelves() -> None:
+    """Create what is missing. A real shop would use Alembic."""
     Base.metadata.create_all(engine)
     with Session(engine) as session, session.begin():
         if session.get(Product, "tea") is None:
             session.add(Product(sku="tea", stock=100))
+
+
+@app.lifespan
+def database() -> Iterator[None]:
+    """Fill the shelves at the first start, and close the pool at the end."""
+    fill_shelves()
     yield
     engine.dispose()
 
@@ -166,3 +174,41 @@ def paid(session: RequestSession, order: Annotated[int, Body()], is_paid: Annota
         session.commit()
     elif (found := session.get(Order, order)) is None or found.is_paid != is_paid:
         raise HTTPException(409, "the order does not wait for a payment")
+
+
+# What follows is for `coterie sim` alone. It brings a database of its own, of the kind that the URL names.
+
+
+@app.simulated_database
+def schema(_url: str) -> None:
+    """Prepare the database before any node starts."""
+    fill_shelves()
+
+
+@app.workload(clients=3)
+def customer() -> None:
+    """Order some tea, and pay for it or not."""
+    with Session(engine) as session:
+        order = place(session, "tea", random.randint(1, 5))
+    time.sleep(1)
+    with Session(engine) as session:
+        if status(session, order) == "reserved":
+            paid(session, order, is_paid=random.random() < 0.7)
+
+
+@app.always
+def no_tea_is_lost() -> bool:
+    """What is not on the shelf belongs to an order."""
+    taken = select(func.coalesce(func.sum(Order.quantity), 0)).where(
+        Order.status.in_(("reserved", "shipped"))
+    )
+    with Session(engine) as session:
+        return session.scalar(select(Product.stock + taken.scalar_subquery())) == 100
+
+
+@app.eventually(within_s=60)
+def each_paid_order_has_one_parcel() -> bool:
+    """No payment is forgotten, and nothing is sent twice."""
+    with Session(engine) as session:
+        orders = session.scalars(select(Order.id).filter_by(is_paid=True))
+        return sorted(orders) == sorted(session.scalars(select(Parcel.order_id)))

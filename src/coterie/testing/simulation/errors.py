@@ -73,7 +73,8 @@ def refuse(what: str, hint: str) -> Refused:
 
     The universe remembers it, so that a program that catches it does not pass for right.
     """
-    error = Refused(f"{what} cannot be simulated, at {_call_site()}", hint=hint)
+    places = ", from ".join(filter(None, dict.fromkeys((_call_site(), own_place()))))
+    error = Refused(f"{what} cannot be simulated, at {places}", hint=hint)
     loop = running_loop()
     if loop is not None and loop.scope is not loop.world:
         loop.refusals.append(error)

@@ -17,6 +17,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 from ..host.djangos import import_spares
+from ..database.host import HOST
+from ..database.setup import make_template, own_database
 from ..nodes import load_app, run_node
 from ..universes.universe import Inconclusive, Scenario, Violation
 from ..world import Members, World, swarm
@@ -50,6 +52,7 @@ def scenario(trial: Trial) -> Scenario:
     app = find_app(trial.app)
     parts = parts_of(app)
     import_spares(trial.nodes + sum(each.clients for each in app.workloads) + _MORE_STARTS)
+    template = make_template(trial, app)
 
     async def universe(world: World) -> dict[str, Any]:
         stage = Stage(world, trial, app)
@@ -59,7 +62,8 @@ def scenario(trial: Trial) -> Scenario:
                 stage.writes.explaining(stage.engine.memory.store),
                 outside_systems(stage),
             ):
-                statistics = await _run(stage)
+                async with own_database(stage, template):
+                    statistics = await _run(stage)
             return {**statistics, "parts": {part: int(part in stage.coverage.ran) for part in parts}}
         finally:
             if world.trace.recording:
@@ -80,6 +84,8 @@ async def _run(stage: Stage) -> dict[str, Any]:
     begin_with_old(stage, [client.name for client in clients])
     await stage.engine.start()
     outside = await start_outside(stage)
+    if stage.database is not None:
+        outside = [*outside, HOST]  # Only the network fails for it, too.
     await members.start()
     for client in clients:
         await world.start(client.name, client.main)

@@ -7,6 +7,7 @@ from functools import partial
 from ....engines.memory.watches import MemoryWatch
 from ....node import App
 from ....ports.store import Batch
+from ..database.host import Database
 from ..nodes import Watch
 from ..standin import StandIn
 from ..world import World
@@ -47,6 +48,7 @@ class Stage:
             observers=(self.exceptions, self.coverage, *self.writes.observers),
             forgives=partial(self.exceptions.judge, part="a lifespan"),
         )
+        self.database: Database | None = None
         self._holders = Holders(self.engine.memory.store.snapshot)
         self._changes = _Changes(self.engine, self.notebook.prefix)
         self.engine.memory.store.follow(self._changes)
@@ -70,8 +72,8 @@ class Stage:
 
     @property
     def changes(self) -> int:
-        """How many commits the engine made to the maps."""
-        return self._changes.count
+        """A number that rises with each commit to the maps, or to the program's own database."""
+        return self._changes.count + (self.database.changes if self.database else 0)
 
     def watch(self, host: str, *, client: bool = False, quiet: bool = False) -> Watch:
         """Return what reports the operations of `host` to the notebook."""

@@ -1,0 +1,207 @@
+"""Leads asyncpg, psycopg and psycopg2 to the host `db`, whatever address they are given."""
+
+from __future__ import annotations
+
+import os
+import select
+from collections.abc import Collection, Generator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+from ..errors import own_place, refuse
+from ..host.environment import Environment
+from ..host.patches import Patches, current_environment, refused
+from ..host.seal import bridging
+from ..loop.threads import running_thread
+from ..network.sockets import SimulatedSocket
+from .bridge import Bridge
+from .host import ADDRESS, Database
+
+__all__ = ["DRIVERS", "Drivers", "refuse_others"]
+
+DRIVERS = ("asyncpg", "psycopg", "psycopg2")
+_CONNECTING = {
+    "aiomysql.connection": "Connection._connect",
+    "asyncmy": "connect",
+    "asyncpg.connect_utils": "_connect_addr",
+    "mysql.connector": "connect",
+    "pg8000.core": "CoreConnection.__init__",
+    "psycopg.connection": "conninfo_attempts",
+    "psycopg.connection_async": "conninfo_attempts_async",
+    "psycopg2": "_connect",
+    "pymysql.connections": "Connection.connect",
+}
+"""By module, what connects. The seal stops the drivers that are not here."""
+_KEPT = ("dbname", "user", "options", "application_name", "client_encoding")
+"""The parameters of libpq that do not say where the server is, or how to log in."""
+_SWEEP_S = 0.1
+
+
+class Drivers:
+    """Adapts the drivers that the program has imported, until `patches` is closed."""
+
+    def __init__(self, database: Database, patches: Patches) -> None:
+        self._database = database
+        self._patches = patches
+        self._bridges: list[Bridge] = []
+        for name, adapt in zip(DRIVERS, (self._asyncpg, self._psycopg, self._psycopg2), strict=True):
+            patches.when_imported(name, adapt)
+        patches.simulate(os, {"dup": _duplicate})
+
+    def _note_place(self, sock: SimulatedSocket) -> None:
+        self._database.places[sock.getsockname()] = own_place()
+
+    def _asyncpg(self, asyncpg: Any) -> None:
+        async def connect(here: Environment, original: Any, *, params: Any, **options: Any) -> Any:
+            self._database.places[here.stack.address] = own_place()
+            plain = params._replace(ssl=None, sslmode=type(params.sslmode).disable, password=None)
+            connection = await original(**options | {"addr": ADDRESS, "params": plain})
+            sock = here.descriptors.open[connection._transport.get_extra_info("socket").fileno()]  # noqa: SLF001 - no other way
+            send = sock.send
+
+            def noting(*args: Any) -> int:
+                self._note_place(sock)
+                return send(*args)
+
+            vars(sock)["send"] = noting
+            return connection
+
+        self._patches.simulate(asyncpg.connect_utils, {"_connect_addr": connect})
+
+    def _psycopg(self, psycopg: Any) -> None:
+        waiting, simulate = psycopg.waiting, self._patches.simulate
+
+        def start(_here: Environment, original: Any, conninfo: str) -> Any:
+            given = psycopg.conninfo.conninfo_to_dict(conninfo)
+            with bridging():
+                pgconn = original(psycopg.conninfo.make_conninfo(**self._rerouted(given)))
+            self._bridge(pgconn.socket)
+            return pgconn
+
+        def attempts(_here: Environment, _original: Any, given: Any) -> list[Any]:
+            _check_thread("psycopg")
+            if not hasattr(psycopg.generators, "connect_start"):
+                raise refuse(f"psycopg {psycopg.__version__}", "upgrade it")
+            return [given]
+
+        async def attempts_async(_here: Environment, _original: Any, given: Any) -> list[Any]:
+            return [given]
+
+        def connect(_here: Environment, _original: Any, *args: Any, **options: Any) -> None:
+            with self._naming_no_folder():
+                waiting.wait_connect_gen(*args, **options)
+
+        async def connect_async(_here: Environment, original: Any, *args: Any, **options: Any) -> None:
+            with self._naming_no_folder():
+                await original(*args, **options)
+
+        def wait(_here: Environment, _original: Any, *args: Any, **options: Any) -> Any:
+            _check_thread("psycopg")
+            return waiting.wait_select(*args, **options)
+
+        def cancel(_here: Environment, _original: Any, connection: Any, **_: Any) -> None:
+            if not connection.closed:
+                self._database.cancel(connection.pgconn.backend_pid)
+
+        async def cancel_async(*args: Any, **options: Any) -> None:
+            cancel(*args, **options)
+
+        simulate(psycopg.generators, {"connect_start": start})
+        simulate(psycopg.connection, {"conninfo_attempts": attempts})
+        simulate(psycopg.connection_async, {"conninfo_attempts_async": attempts_async})
+        simulate(waiting, {"wait": wait, "wait_connect": connect, "wait_connect_async": connect_async})
+        simulate(psycopg.BaseConnection, {"cancel": cancel})
+        simulate(psycopg.Connection, {"cancel_safe": cancel})
+        simulate(psycopg.AsyncConnection, {"cancel_safe": cancel_async})
+
+    def _psycopg2(self, psycopg2: Any) -> None:
+        extensions, starting = psycopg2.extensions, ExitStack()
+
+        def cancel(connection: Any) -> None:
+            self._database.cancel(connection.get_backend_pid())
+
+        def connect(_here: Environment, original: Any, dsn: str, connection_factory: Any, **more: Any) -> Any:
+            _check_thread("psycopg2")
+            if any(more.values()):
+                raise refuse("an asynchronous connection of psycopg2", "use psycopg or asyncpg")
+            made = connection_factory or extensions.connection
+            if isinstance(made, type):
+                made = type(made.__name__, (made,), {"cancel": cancel})
+            with self._naming_no_folder(), ExitStack() as own:
+                own.enter_context(bridging())
+                starting.push(own)
+                return original(extensions.make_dsn(**self._rerouted(extensions.parse_dsn(dsn))), made)
+
+        def wait(connection: Any) -> None:
+            _check_thread("psycopg2")
+            if connection.status == extensions.STATUS_SETUP:
+                starting.close()
+                self._bridge(connection.fileno())
+            while (state := connection.poll()) != extensions.POLL_OK:
+                select.select([connection], [connection] if state == extensions.POLL_WRITE else [], [])
+
+        self._patches.simulate(psycopg2, {"_connect": connect})
+        self._patches.on_close(extensions.set_wait_callback, extensions.get_wait_callback())
+        extensions.set_wait_callback(wait)
+
+    def _rerouted(self, given: dict[str, Any]) -> dict[str, Any]:
+        """Return parameters with which libpq gets a socket. Without the seal, it really has to connect."""
+        kept = {name: value for name, value in given.items() if name in _KEPT}
+        plain = dict.fromkeys(("sslmode", "gssencmode", "channel_binding"), "disable")
+        return kept | plain | {"host": str(self._database.server.folder), "hostaddr": "", "port": 5432}
+
+    @contextmanager
+    def _naming_no_folder(self) -> Generator[None, None, None]:
+        """Take the real folder, which differs from run to run, out of an error."""
+        try:
+            yield
+        except Exception as error:
+            folder = str(self._database.server.folder)
+            error.args = tuple(
+                each.replace(folder, "") if isinstance(each, str) else each for each in error.args
+            )
+            raise
+
+    def _bridge(self, descriptor: int) -> None:
+        here = current_environment()
+        assert here is not None  # noqa: S101 - only simulated code gets here
+        self._database.places[here.stack.address] = own_place()
+        if not self._bridges:
+            self._database.world.later(_SWEEP_S, self._sweep)
+        self._bridges.append(Bridge(here, descriptor, ADDRESS, self._note_place))
+
+    def _sweep(self) -> None:
+        """Find the connections that libpq has closed. It tells nobody."""
+        for bridge in self._bridges:
+            bridge.pump()
+        self._bridges = [each for each in self._bridges if each.fileno() != -1]
+        if self._bridges:
+            self._database.world.later(_SWEEP_S, self._sweep)
+
+
+def refuse_others(patches: Patches, adapted: Collection[str]) -> None:
+    """Refuse the drivers that are not `adapted`."""
+    hint = f"the simulator knows sqlite3, and {', '.join(DRIVERS)} if the program imports them at its top"
+
+    def adapt(module: Any) -> None:
+        *owner, name = _CONNECTING[module.__name__].split(".")
+        answer = refused(f"a connection by {module.__name__.partition('.')[0]}", hint)
+        patches.simulate(getattr(module, *owner) if owner else module, {name: answer})
+
+    for module in _CONNECTING:
+        if module.partition(".")[0] not in adapted:
+            patches.when_imported(module, adapt)
+
+
+def _duplicate(here: Environment, original: Any, descriptor: int) -> int:
+    """Let a copy of libpq's descriptor be watched as well."""
+    copy: int = original(descriptor)
+    if isinstance(bridge := here.descriptors.open.get(descriptor), Bridge):
+        bridge.alias(copy)
+    return copy
+
+
+def _check_thread(driver: str) -> None:
+    if running_thread() is None:
+        hint = "it would stop every host: use a plain `def`, asyncio.to_thread, or an asynchronous driver"
+        raise refuse(f"waiting for {driver} on the event loop", hint)

@@ -1,0 +1,94 @@
+"""The messages of PostgreSQL's wire protocol, version 3, as far as the simulator has to understand them."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from typing import NamedTuple
+
+__all__ = ["Greeting", "Message", "bound", "error", "query", "read_greeting", "read_request", "startup"]
+
+_CANCEL, _TLS, _GSS = 80877102, 80877103, 80877104
+_LAST_OF_REQUEST = b"QSHcfX"
+"""Query, Sync, Flush, CopyDone, CopyFail, Terminate. A client waits only after one of these."""
+
+
+class Message(NamedTuple):
+    """A message of either side. The first one of a client has no `kind`."""
+
+    kind: bytes
+    body: bytes = b""
+
+    def __bytes__(self) -> bytes:
+        return self.kind + struct.pack("!i", len(self.body) + 4) + self.body
+
+    def field(self, letter: bytes) -> str:
+        """Return a field of an error or a notice: `C` is the SQLSTATE, and `M` the text."""
+        found = (each[1:] for each in self.body.split(b"\0") if each.startswith(letter))
+        return next(found, b"").decode(errors="replace")
+
+
+class Greeting(NamedTuple):
+    """What a client says first. It either begins a session, or `cancels` the statement of another one."""
+
+    parameters: dict[bytes, bytes]
+    cancels: int = 0
+
+
+def startup(parameters: dict[bytes, bytes]) -> Message:
+    """Return the message that begins a session."""
+    pairs = b"".join(b"%s\0%s\0" % pair for pair in parameters.items())
+    return Message(b"", struct.pack("!hh", 3, 0) + pairs + b"\0")
+
+
+def query(sql: str) -> Message:
+    """Return the message that runs statements without parameters."""
+    return Message(b"Q", sql.encode() + b"\0")
+
+
+def error(state: str, text: str, severity: str = "ERROR") -> Message:
+    """Return an error with its SQLSTATE."""
+    return Message(b"E", f"S{severity}\0V{severity}\0C{state}\0M{text}\0\0".encode())
+
+
+def bound(bind: Message) -> tuple[bytes, list[str]]:
+    """Return the name of the statement that a Bind is for, and its values in words."""
+    _, name, body = bind.body.split(b"\0", 2)
+    at = 4 + 2 * int.from_bytes(body[:2])  # After the formats and the number of values.
+    values: list[str] = []
+    for _ in range(int.from_bytes(body[at - 2 : at])):
+        (size,) = struct.unpack_from("!i", body, at)
+        values.append("NULL" if size < 0 else _shown(body[at + 4 : at + 4 + min(size, 40)]))
+        at += 4 + max(size, 0)
+    return name, values
+
+
+def _shown(value: bytes) -> str:
+    """Guess what a value means. Only the server knows the types of those in binary form."""
+    text = value.decode(errors="replace")
+    if text.isprintable() and "\N{REPLACEMENT CHARACTER}" not in text[:-1]:
+        return repr(text)
+    number = int.from_bytes(value, signed=True)
+    return str(number) if abs(number) < 2**40 else f"0x{value.hex()}"
+
+
+async def read_greeting(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Greeting:
+    """Read the first message of a client, and decline encryption."""
+    while (code := int.from_bytes((body := await _read_body(reader))[:4])) in {_TLS, _GSS}:
+        writer.write(b"N")
+    if code == _CANCEL:
+        return Greeting({}, cancels=int.from_bytes(body[4:8]))
+    words = body[4:-2].split(b"\0")
+    return Greeting(dict(zip(words[::2], words[1::2], strict=False)))
+
+
+async def read_request(reader: asyncio.StreamReader) -> list[Message]:
+    """Read the messages that a client sends before it waits."""
+    request: list[Message] = []
+    while not request or request[-1].kind not in _LAST_OF_REQUEST:
+        request.append(Message(await reader.readexactly(1), await _read_body(reader)))
+    return request
+
+
+async def _read_body(reader: asyncio.StreamReader) -> bytes:
+    return await reader.readexactly(int.from_bytes(await reader.readexactly(4)) - 4)

@@ -1,0 +1,77 @@
+"""Gives the universes of a program their database, if it has imported a driver."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, closing
+
+from ....errors import InvalidConfiguration
+from ....node import App
+from ..errors import without_simulator
+from ..host.patches import Patches
+from ..nodes import load_app
+from ..program.stage import Stage
+from ..program.trial import Trial
+from ..universes.forks import run_forked
+from ..universes.universe import Request, Verdict
+from ..world import World
+from .drivers import DRIVERS, Drivers, refuse_others
+from .host import HOST, URL, Database
+from .schema import create_schema
+from .server import Server, Template
+
+__all__ = ["make_template", "own_database"]
+
+_SETUP = "setup"
+
+
+def make_template(trial: Trial, app: App) -> Template | None:
+    """Return the data with which universes begin, or None if the program needs no PostgreSQL.
+
+    The tables are created in a universe, so that the program's own connections lead to the template.
+    """
+    if app.databases:
+        raise InvalidConfiguration(
+            f"the database {min(app.databases)!r} of app.database cannot be simulated",
+            hint="two-phase commit is not; the tables of app.sqlalchemy and coterie.django are",
+        )
+    if sys.modules.keys().isdisjoint(DRIVERS):
+        return None
+    template = Template()
+
+    async def fill(world: World) -> None:
+        stage = Stage(world, trial, app)
+
+        async def create() -> None:
+            await create_schema(load_app(stage.engine, trial.app), URL)
+
+        async with own_database(stage, template, in_place=True):
+            await world.start(_SETUP, create)
+            await world.wait(_SETUP)
+        if world.loop.refusals:
+            raise world.loop.refusals[0]
+        if (error := world.host(_SETUP).processes[0].error) is not None:
+            raise error
+
+    result = run_forked(fill, Request(seed=0))
+    if result.verdict is not Verdict.OK:
+        trace = "" if result.promise == "Refused" else f"\n{without_simulator(result.detail)}"
+        raise InvalidConfiguration(f"the tables could not be created: {result.message}{trace}")
+    return template
+
+
+@asynccontextmanager
+async def own_database(
+    stage: Stage, template: Template | None, *, in_place: bool = False
+) -> AsyncGenerator[None, None]:
+    """Run the host `db` within the block, on a copy of `template`; or `in_place`, to fill that."""
+    with closing(Patches()) as patches:
+        refuse_others(patches, () if template is None else DRIVERS)
+        if template is not None:
+            server = Server(template, in_place=in_place)
+            stage.database = Database(stage.world, server, stage.aim, stage.writes)
+            patches.on_close(stage.database.close)
+            Drivers(stage.database, patches)
+            await stage.world.start(HOST, stage.database.main)
+        yield
