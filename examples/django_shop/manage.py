@@ -8,6 +8,7 @@ curl localhost:8000/orders/1/payment -d paid=yes
 curl localhost:8000/orders/1
 
 python manage.py test
+python manage.py coterie sim      # under faults, with a database of its own
 """
 
 import os

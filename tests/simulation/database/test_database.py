@@ -24,6 +24,7 @@ pytestmark = pytest.mark.servers("postgres")
 PROGRAMS = Path(__file__).with_name("programs")
 EXAMPLES = Path(__file__).parents[3] / "examples"
 PATH = (str(PROGRAMS), str(EXAMPLES), str(EXAMPLES / "django_shop"), *sys.path)
+DJANGO = "coterie.django.simulation:app"
 
 
 def explored(app: str, universes: int, **options: Any) -> Campaign:
@@ -86,14 +87,34 @@ def test_a_schema_that_fails_is_shown_and_two_phase_commit_is_refused(tmp_path: 
             next(campaign.run())
 
 
-@pytest.mark.parametrize("app", ["fastapi_shop:app"])
+@pytest.mark.parametrize("app", ["fastapi_shop:app", DJANGO])
 def test_the_examples_keep_their_promises(app: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DATABASE_URL", "postgresql+psycopg2://shop@production.example/shop")
     monkeypatch.setenv("PGDATABASE", "shop")
-    campaign = explored(app, 2, duration_s=8)
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
+    campaign = explored(app, 2, nodes=2, duration_s=6)
     assert campaign.failing is None, campaign.failing and campaign.failing.message
     assert campaign.progress.verdicts == {Verdict.OK: 2}
     assert campaign.progress.workflows
+
+
+@pytest.mark.engines
+@pytest.mark.parametrize(
+    ("bug", "promise"),
+    [
+        ("lost_update", "always balances_match_deposits"),
+        ("check_then_insert", "always a_coupon_is_used_once"),
+        ("not_idempotent", "always an_order_is_paid_once"),
+        ("before_commit", "eventually every_order_is_confirmed"),
+        ("on_commit", "eventually every_order_is_confirmed"),
+    ],
+)
+def test_a_common_bug_of_django_is_found(bug: str, promise: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("BUG", bug)
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "bank.settings")
+    failing = explored(DJANGO, 20, nodes=2, duration_s=10).failing
+    assert failing is not None
+    assert failing.promise == promise
 
 
 @pytest.mark.engines

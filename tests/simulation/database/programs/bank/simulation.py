@@ -1,18 +1,15 @@
 """A Django project with five bugs that are common. The environment variable BUG switches one of them on."""
 
-import os
 import random
 import time
 
-os.environ["DJANGO_SETTINGS_MODULE"] = "bank.settings"
-
-from coterie.django.setup import app
-
-# isort: split
-from bank.models import Account, Coupon, Order, Payout
 from django.core.management import call_command
 from django.db.models import Count, F, Sum
 from django.test import Client
+
+from coterie.django import app
+
+from .models import Account, Coupon, Order, Payout
 
 
 @app.simulated_database
