@@ -123,7 +123,7 @@ def test_nothing_is_left_when_the_command_is_ended(
     number: int, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     folder = tmp_path_factory.mktemp("t")  # The path of a socket must be short.
-    command = [sys.executable, "-m", "coterie", "sim", str(PROGRAMS / "sql_contention.py"), "--jobs", "2"]
+    command = [sys.executable, "-m", "coterie", "sim", str(PROGRAMS / "sql_contention.py"), "--time", "3s"]
     with subprocess.Popen(command, env={**os.environ, "TMPDIR": str(folder)}, cwd=folder.parent) as process:
         while not any(folder.glob("*/[0-9]*/clock-*")):
             assert process.poll() is None

@@ -105,7 +105,7 @@ class Backend:
             self.sleeps_until = float(answer.field(b"M"))
             return
         elif kind == b"E":
-            answer, self._reason = self._reason or answer, None
+            answer = self._reason or answer
             self._is_skipping = awaited in {b"P", b"B", b"C", b"D", b"E"}  # As the server does, up to a Sync.
         self._answers.append(answer)
         if kind in _ENDS[awaited]:
@@ -148,6 +148,7 @@ class Backend:
         posix.kill(self.pid, signal.SIGINT)
         self.resume()
         self.work(PATIENCE_S)
+        self._reason = None
 
     def close(self) -> None:
         """Return when the process has ended, and so holds no lock. It must not be waiting."""

@@ -39,7 +39,7 @@ class Database:
         self.world = world
         self.server = server
         self.places: dict[object, str] = {}
-        """The program's line that has last sent, by the address of a socket; or connected, by that of a host."""
+        """By the address of a socket, the line that has last sent; by that of a host, last connected."""
         self._around = Surroundings(world, aim, writes, Locks(server.monitor), listeners=[])
         self._sessions: dict[int, Session] = {}
         self._numbers = itertools.count(1)

@@ -22,6 +22,8 @@ __all__ = ["Session", "Surroundings"]
 
 _LOST, _LATE = "loses the answer to its commit", "has its commit held up"
 _KILLED_BEFORE, _KILLED_AFTER = "is killed before its commit", "is killed after its commit"
+_IDLE = ("idle_session_timeout", "57P05", "idle-session")
+_IDLE_IN_TRANSACTION = ("idle_in_transaction_session_timeout", "25P03", "idle-in-transaction")
 _ORDINARY = frozenset({"SELECT", "INSERT", "UPDATE", "DELETE", "BEGIN", "SAVEPOINT", "RELEASE"})
 """These change no timeout, unless they name one."""
 
@@ -68,7 +70,7 @@ class Session:
         """Answer requests until the connection ends."""
         backend, key = self._backend, Message(b"K", self.number.to_bytes(4) + bytes(4))
         self._reply([key if each.kind == b"K" else each for each in backend.greeting])
-        if not backend.is_open:
+        if not backend.is_ready:  # The server has not let it in.
             return
         backend.ask(f"SELECT setseed({self._around.world.tape.stream('sql/random').uniform(0, 1)})")
         self._read_timeouts()
@@ -92,15 +94,14 @@ class Session:
 
     async def _next(self, reader: asyncio.StreamReader) -> list[Message]:
         """Return the next request, or nothing if the client says goodbye or has been idle for too long."""
-        name, state = ("session", "57P05") if self._backend.status == b"I" else ("in_transaction", "25P03")
-        limit_s = self._timeouts.get(f"idle_{name}_session_timeout".replace("session_session", "session"))
+        name, state, words = _IDLE if self._backend.status == b"I" else _IDLE_IN_TRANSACTION
+        idling = asyncio.timeout(self._timeouts.get(name))
         try:
-            async with asyncio.timeout(limit_s) as idling:
+            async with idling:
                 request = await read_request(reader)
         except TimeoutError:
             if idling.expired():
-                text = f"terminating connection due to idle-{name.replace('_', '-')} timeout"
-                self._reply([error(state, text, "FATAL")])
+                self._reply([error(state, f"terminating connection due to {words} timeout", "FATAL")])
             return []
         return [] if request[-1].kind == b"X" else request
 

@@ -16,9 +16,9 @@ from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
-from ..host.djangos import import_spares
 from ..database.host import HOST
 from ..database.setup import make_template, own_database
+from ..host.djangos import import_spares
 from ..nodes import load_app, run_node
 from ..universes.universe import Inconclusive, Scenario, Violation
 from ..world import Members, World, swarm
