@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import platform
 import signal
 import subprocess
 import sys
@@ -54,6 +55,14 @@ def test_clocks_timeouts_cancellations_and_notifications_are_in_virtual_time() -
     assert campaign.failing is None, campaign.failing and campaign.failing.detail
     assert len(campaign.progress.runs) == 5
     assert campaign.progress.idle() == []
+
+
+@pytest.mark.engines
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="it poses as i686, for which there is no seal")
+def test_the_drivers_need_no_seal(tmp_path: Path) -> None:
+    options = ("--universes", "1", "--time", "4s", "--nodes", "1", "--faults", "none")
+    command = ["linux32", sys.executable, "-m", "coterie", "sim", str(PROGRAMS / "sql_features.py"), *options]
+    subprocess.run(command, cwd=tmp_path, check=True)
 
 
 @pytest.mark.parametrize("seeds", [1, pytest.param(6, marks=pytest.mark.engines)])

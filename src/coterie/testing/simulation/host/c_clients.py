@@ -8,7 +8,7 @@ from types import ModuleType
 from typing import Any
 
 from .patches import Patches, current_environment
-from .seal import is_sealed, note_attempt
+from .seal import is_bridging, is_sealed, note_attempt
 
 __all__ = ["patch"]
 
@@ -41,7 +41,7 @@ def patch(patches: Patches, *, always: bool = False) -> None:
         function = original.__new__ if isinstance(original, type) else original
 
         def checked(*args: Any, **options: Any) -> Any:
-            if always or current_environment() is not None:
+            if (always or current_environment() is not None) and not is_bridging():
                 raise note_attempt(f"{client}{'' if is_sealed() else ' (this process has no seal)'}")
             return function(args[0]) if function is object.__new__ else function(*args, **options)
 

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 from ..errors import Refused, os_error, own_place
 
-__all__ = ["bridging", "connect_own", "is_sealed", "keeping_in", "note_attempt", "seal"]
+__all__ = ["bridging", "connect_own", "is_bridging", "is_sealed", "keeping_in", "note_attempt", "seal"]
 
 
 class _Machine(NamedTuple):
@@ -82,6 +82,11 @@ _state = _State()
 def is_sealed() -> bool:
     """Return whether the kernel keeps this process from connecting to anything."""
     return _state.is_sealed
+
+
+def is_bridging() -> bool:
+    """Return whether a driver connects now that the simulator leads to a database of its own."""
+    return _state.is_bridging
 
 
 def seal() -> None:
