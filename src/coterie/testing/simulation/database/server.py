@@ -66,17 +66,7 @@ class Template:
         reading, self._alive = os.pipe()
         self._remover = _start(["sh", "-c", _REMOVE, self.folder], stdin=reading, log=Path(os.devnull))
         os.close(reading)
-        options = (
-            "-U",
-            "postgres",
-            "-A",
-            "trust",
-            "-E",
-            "UTF8",
-            "--locale=C",
-            "--no-sync",
-            "--wal-segsize=1",
-        )
+        options = ("--username=postgres", "-Atrust", "-EUTF8", "--locale=C", "--no-sync", "--wal-segsize=1")
         if self.start(self.binary.beside("initdb"), *options, self.data).wait():
             raise SimulationError(f"initdb has failed\n{tail(self.folder / 'log')}")
         with (self.data / "postgresql.conf").open("a") as file:

@@ -83,9 +83,7 @@ async def _run(stage: Stage) -> dict[str, Any]:
     observer = PromiseChecker(stage)
     begin_with_old(stage, [client.name for client in clients])
     await stage.engine.start()
-    outside = await start_outside(stage)
-    if stage.database is not None:
-        outside = [*outside, HOST]  # Only the network fails for it, too.
+    outside = [*await start_outside(stage), *({HOST} & world.hosts.keys())]
     await members.start()
     for client in clients:
         await world.start(client.name, client.main)
