@@ -28,7 +28,7 @@ MAY_ASK_THE_MACHINE += ("kernel/telemetry/log_output.py",)  # Its thread serves 
 EXTRAS = ["aiormq", "asyncpg", "confluent_kafka", "grpc", "nats", "redis", "sqlite3"]
 EXTRAS += ["click", "cryptography", "httpx", "opentelemetry", "pydantic", "rich", "uvloop"]
 EXTRAS += ["django", "sqlalchemy"]
-NEED_A_PROJECT = {f"coterie.django.{name}" for name in ("backend", "models", "setup")}
+NEED_A_PROJECT = {f"coterie.django.{name}" for name in ("backend", "models", "setup", "simulation")}
 
 
 @functools.cache
