@@ -48,6 +48,7 @@ Kind: TypeAlias = Literal[
     "stamp",  # an event gets the context of its publisher's causal session; result: the `Record`
     "inherit",  # a handler's causal session begins with the contexts of its events; subject: the events
     "handle",  # a handler runs, until its transaction has committed if it has one; subject: the `Delivery`
+    "fire",  # a view closes windows, or makes a call that had to wait
     "message",  # an actor handles a call, a reminder or a timer, until it is saved; subject: the `Turn`
     "divert",  # events go to the outbox after all, behind others of their keys; subject: the records
     "dead_letter",  # a group gives an event up; subject: the `Delivery`

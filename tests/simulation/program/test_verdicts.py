@@ -27,6 +27,7 @@ PARTS = {
     "task": "the step mail",
     "worker": "the task render",
     "handler": "the handler readers/news",
+    "window": "the view headlines",
     "schedule": "the schedule often",
     "leader": "the leader chief",
     "lifespan": "a lifespan",
@@ -49,7 +50,7 @@ def universe(faults: tuple[str, ...] = (), duration_s: float = 4) -> Result:
 @pytest.mark.parametrize("part", PARTS)
 def test_an_exception_fails_the_universe_wherever_it_is(part: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAISES", part)
-    result = universe()
+    result = universe(duration_s=20)  # It ends with the first exception.
     assert (result.verdict, result.promise) == (Verdict.VIOLATED, f"exception in {PARTS[part]}")
     assert result.message.startswith(f"{PARTS[part]} on node-1 has raised ZeroDivisionError")
     assert "raising.py" in result.detail.splitlines()[1]

@@ -246,7 +246,7 @@ class Coordinator:
         """Fire timers in their order; return whether all could. The calls of one that fails are set apart."""
         while timers:
             size = self._batch + self._extra
-            while isinstance(fired := await _tried(self._fire, timers[:size], held), BaseException):
+            while isinstance(fired := await self._tried(self._fire, timers[:size], held), BaseException):
                 self._extra //= 2
                 if min(size, len(timers)) == 1 or isinstance(fired, TimeoutError):
                     fired = await self._fire_apart(timers[:size], held)
@@ -262,7 +262,7 @@ class Coordinator:
         """Fire timers without making their calls. One that fails even so is dropped, and reported."""
         self._calls_at = 0.0
         for each in timers:
-            fired = await _tried(partial(self._fire, apart=True), [each], held)
+            fired = await self._tried(partial(self._fire, apart=True), [each], held)
             if isinstance(fired, BaseException):
                 if is_outage(fired) or type(fired) in {Conflict, TimeoutError}:
                     raise fired
@@ -286,7 +286,7 @@ class Coordinator:
         waiting = [item async for item in self._tables.calls.scan(limit=_MAX_TIMERS)]
         self._calls_at = now if waiting else now + _CALLS_S
         for name, call in ((item.key, call) for item in waiting for call in item.value):
-            if call.key in held or (error := await _tried(self._call_first, name, None)) is True:
+            if call.key in held or (error := await self._tried(self._call_first, name, None)) is True:
                 continue
             if error is False or is_outage(error) or type(error) is Conflict:
                 held.add(call.key)
@@ -415,16 +415,18 @@ class Coordinator:
                     await view.call(txn, calls)
         return True
 
-
-async def _tried(transaction: Callable[..., Awaitable[bool]], *arguments: object) -> bool | BaseException:
-    """Run a transaction that calls the program; return its result, or its error."""
-    try:
-        async with asyncio.timeout(_TIMEOUT_S):
-            return await Transactional(transaction)(*arguments)
-    except BaseException as error:
-        if is_cancelled() or isinstance(error, GeneratorExit | KeyboardInterrupt):
-            raise
-        return error
+    async def _tried(
+        self, transaction: Callable[..., Awaitable[bool]], *arguments: object
+    ) -> bool | BaseException:
+        """Run a transaction that calls the program; return its result, or its error."""
+        try:
+            async with asyncio.timeout(_TIMEOUT_S):
+                with self._runtime.operations.begin("fire", self._view.name):
+                    return await Transactional(transaction)(*arguments)
+        except BaseException as error:
+            if is_cancelled() or isinstance(error, GeneratorExit | KeyboardInterrupt):
+                raise
+            return error
 
 
 async def _batches(table: StrongMap[Any], prefix: str, size: int) -> AsyncIterator[list[str]]:

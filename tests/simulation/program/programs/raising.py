@@ -12,11 +12,11 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass
 
-from coterie import Actor, App, Lease, Retry, step
+from coterie import Actor, App, Lease, Retry, Tumbling, step
 
 app = App("raising")
 seen = app.map("seen", int)
-news = app.topic("news", str)
+news = app.topic("news", str, partitions=1)
 kept: list[asyncio.Task[None]] = []
 
 
@@ -140,6 +140,17 @@ async def fax() -> None: ...
 @news.subscribe(group="readers", retry=Retry(attempts=2))
 async def read(text: str) -> None:
     reach("handler")
+
+
+app.view(
+    news,
+    into=app.map("headlines", int),
+    fold=lambda count, _: count + 1,
+    initial=0,
+    key=lambda text: text,
+    window=Tumbling(1),
+    then=lambda *_: reach("window"),
+)
 
 
 @app.topic("rumours", str).subscribe(group="gossips")

@@ -26,6 +26,7 @@ PARTS: dict[Kind, str] = {
     "step": "step",
     "undo": "undo of",
     "handle": "handler",
+    "fire": "view",
     "run": "schedule",
     "lead": "leader",
 }
