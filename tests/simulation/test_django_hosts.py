@@ -14,6 +14,7 @@ FILES = {
     "settings.py": """
 INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "coterie.django", "blog"]
 ROOT_URLCONF, ALLOWED_HOSTS, SECRET_KEY = "blog.views", ["*"], "secret"
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "blog.sqlite3"}}
 """,
     "blog/__init__.py": "",
     "blog/models.py": """
@@ -31,6 +32,7 @@ urlpatterns = [path("", lambda request: HttpResponse(cache.get_or_set("host", so
     "blog/simulation.py": """
 import socket
 import coterie.django
+from django.contrib.auth.models import User
 from django.test import Client
 from plugin.signals import visited
 from .models import Post
@@ -47,7 +49,9 @@ def look() -> None:
 
 @app.workload(clients=2)
 def reader() -> None:
+    Post.objects.create(author=User.objects.get_or_create(username="ann")[0])
     look.function()
+    look.sync()
 """,
 }
 
@@ -56,7 +60,7 @@ def test_hosts_share_no_cache_signal_or_model(tmp_path: Path) -> None:
     for name, text in FILES.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    options = "--universes 1 --time 2s --nodes 1 --faults none --shrink 0"
+    options = "--universes 1 --time 5s --nodes 2 --faults kill --intensity 3 --shrink 0"
     ended = subprocess.run(
         [sys.executable, "-m", "django", "coterie", "sim", *options.split()],
         cwd=tmp_path,
@@ -66,3 +70,5 @@ def test_hosts_share_no_cache_signal_or_model(tmp_path: Path) -> None:
         check=False,
     )
     assert ended.returncode == 0, ended.stdout + ended.stderr
+    assert " done)" in ended.stdout
+    assert not (tmp_path / "blog.sqlite3").exists()

@@ -388,7 +388,6 @@ def test_every_source_of_randomness_is_the_hosts_own_and_repeatable() -> None:
         lambda: os.fork(),  # noqa: PLW0108 - the substitute is what has to be found
         lambda: socket.create_connection(("a", 80)),
         lambda: socket.socketpair(),  # noqa: PLW0108
-        lambda: __import__("sqlite3").connect("file.db"),
     ],
 )
 def test_what_escapes_is_refused_with_the_line_that_does_it(do: Any) -> None:

@@ -131,7 +131,7 @@ async def run_edge(
 ) -> None:
     """Run an edge node of the hosts `centre`, as `coterie run --edge` does. It never talks to the engine.
 
-    Its maps are on the host's disk. SQLite is not simulated, so its schedules start over with each process.
+    Its maps are on the host's disk. Its engine is in memory, so its schedules start over with each process.
     """
     name, urls = socket.gethostname(), ",".join(f"ws://{host}:{_EDGE_PORT}" for host in centre)
     config = NodeConfig(

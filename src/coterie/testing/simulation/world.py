@@ -30,6 +30,7 @@ from .host.install import installed
 from .host.modules import PrivateModules
 from .host.process import Host, Main, Process, State, freeze
 from .host.seal import keeping_in
+from .host.sqlite_files import SqliteFiles
 from .loop.scope import Scope
 from .loop.tasks import pending_tasks
 from .network.fabric import Fabric
@@ -72,6 +73,7 @@ class World:
         self.network: Fabric = self.loop.fabric
         self.hosts: dict[str, Host] = {}
         self.modules: PrivateModules = PrivateModules(private, lambda: self.loop.environment)
+        self.sqlite: SqliteFiles = SqliteFiles(self.loop)
         self.engine_faults: dict[str, Callable[[Stream], Injected | None]] = {}
         """Faults of the class `engine`, by the name of the engine."""
         self.members: Members | None = None
@@ -376,6 +378,7 @@ class World:
         for task in pending_tasks(self.loop):
             freeze(task)
         self.loop.close()
+        self.sqlite.close()
 
 
 class Members:

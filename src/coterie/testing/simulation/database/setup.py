@@ -1,14 +1,17 @@
-"""Gives the universes of a program their database, if it has imported a driver."""
+"""Gives the universes of a program their SQLite files, and PostgreSQL if it has imported a driver."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, closing
+from typing import NamedTuple
 
 from ....errors import InvalidConfiguration
 from ....node import App
+from ....work.tables import BaseTables
 from ..errors import without_simulator
+from ..host import sqlite_files
 from ..host.patches import Patches
 from ..nodes import load_app
 from ..program.stage import Stage
@@ -20,14 +23,23 @@ from .drivers import DRIVERS, Drivers, refuse_others
 from .host import HOST, URL, Database
 from .schema import create_schema
 from .server import Server, Template
+from .sqlite import attach
 
 __all__ = ["make_template", "own_database"]
 
 _SETUP = "setup"
 
 
-def make_template(trial: Trial, app: App) -> Template | None:
-    """Return the data with which universes begin, or None if the program needs no PostgreSQL.
+class Templates(NamedTuple):
+    """The data with which universes begin."""
+
+    postgres: Template | None
+    """None if the program needs no PostgreSQL."""
+    sqlite: dict[str, bytes]
+
+
+def make_template(trial: Trial, app: App) -> Templates:
+    """Create the program's tables.
 
     The tables are created in a universe, so that the program's own connections lead to the template.
     """
@@ -36,15 +48,17 @@ def make_template(trial: Trial, app: App) -> Template | None:
             f"the database {min(app.databases)!r} of app.database cannot be simulated",
             hint="two-phase commit is not; the tables of app.sqlalchemy and coterie.django are",
         )
-    if sys.modules.keys().isdisjoint(DRIVERS):
-        return None
-    template = Template()
+    template = Templates(None if sys.modules.keys().isdisjoint(DRIVERS) else Template(), {})
+    if not (template.postgres or app.schema or app.declared(BaseTables) or "django.apps" in sys.modules):
+        return template
 
-    async def fill(world: World) -> None:
+    async def fill(world: World) -> dict[str, bytes]:
         stage = Stage(world, trial, app)
 
         async def create() -> None:
-            await create_schema(load_app(stage.engine, trial.app), URL)
+            await create_schema(
+                load_app(stage.engine, trial.app), URL if template.postgres else sqlite_files.URL
+            )
 
         async with own_database(stage, template, in_place=True):
             await world.start(_SETUP, create)
@@ -53,23 +67,25 @@ def make_template(trial: Trial, app: App) -> Template | None:
             raise world.loop.refusals[0]
         if (error := world.host(_SETUP).processes[0].error) is not None:
             raise error
+        return world.sqlite.contents()
 
     result = run_forked(fill, Request(seed=0))
     if result.verdict is not Verdict.OK:
         trace = "" if result.promise == "Refused" else f"\n{without_simulator(result.detail)}"
         raise InvalidConfiguration(f"the tables could not be created: {result.message}{trace}")
-    return template
+    return template._replace(sqlite=result.value)
 
 
 @asynccontextmanager
 async def own_database(
-    stage: Stage, template: Template | None, *, in_place: bool = False
+    stage: Stage, template: Templates, *, in_place: bool = False
 ) -> AsyncGenerator[None, None]:
     """Run the host `db` within the block, on a copy of `template`; or `in_place`, to fill that."""
+    attach(stage, template.sqlite)
     with closing(Patches()) as patches:
-        refuse_others(patches, () if template is None else DRIVERS)
-        if template is not None:
-            server = Server(template, in_place=in_place)
+        refuse_others(patches, () if template.postgres is None else DRIVERS)
+        if template.postgres is not None:
+            server = Server(template.postgres, in_place=in_place)
             stage.database = Database(stage.world, server, stage.aim, stage.writes)
             patches.on_close(stage.database.close)
             Drivers(stage.database, patches)

@@ -15,6 +15,7 @@ from . import (
     patched_system,
     patched_threads,
     patched_time,
+    sqlite_files,
 )
 from .patches import Patches
 from .seal import keeping_in, seal
@@ -35,6 +36,7 @@ def installed() -> Generator[None, None, None]:
         patched_locks.patch(patches)
         patched_select.patch(patches)
         c_clients.patch(patches)
+        sqlite_files.patch(patches)
         patches.replace_imported()
         yield
     finally:
@@ -47,4 +49,6 @@ def importing() -> Generator[None, None, None]:
     seal()
     with closing(Patches()) as patches, keeping_in():
         c_clients.patch(patches, always=True)
+        sqlite_files.patch(patches, always=True)
+        patches.replace_imported()
         yield

@@ -9,7 +9,6 @@ import importlib.util
 import os
 import platform
 import socket
-import sqlite3
 import subprocess
 import sys
 from typing import Any
@@ -42,7 +41,6 @@ def patch(patches: Patches) -> None:
     patches.simulate(ctypes.util, {"find_library": _on_the_machine})
     patches.simulate(socket, _NETWORK)
     patches.simulate_class(socket, "socket", _new_socket, SimulatedSocket)
-    patches.simulate(sqlite3, {"connect": _sqlite})
     processes = ("fork", "forkpty", "system", "popen", "posix_spawn", "posix_spawnp", "execv", "execve")
     patches.simulate(os, {name: refused(f"os.{name}", _PROCESS) for name in processes})
     patches.simulate(subprocess.Popen, {"__init__": refused("a subprocess", _PROCESS)})
@@ -134,9 +132,3 @@ def _new_socket(
     family = socket.AF_INET if family == -1 else family
     kind = socket.SOCK_STREAM if type == -1 else type
     return SimulatedSocket(here.descriptors, here.stack, family, kind, max(0, proto))
-
-
-def _sqlite(here: Environment, original: Any, database: Any, *args: Any, **options: Any) -> Any:
-    if database != ":memory:":
-        raise refuse(f"the SQLite file {database!r}", "use :memory:, or an engine's stand-in")
-    return original(database, *args, **options)

@@ -73,7 +73,9 @@ class Stage:
     @property
     def changes(self) -> int:
         """A number that rises with each commit to the maps, or to the program's own database."""
-        return self._changes.count + (self.database.changes if self.database else 0)
+        return (
+            self._changes.count + self.world.sqlite.changes + (self.database.changes if self.database else 0)
+        )
 
     def watch(self, host: str, *, client: bool = False, quiet: bool = False) -> Watch:
         """Return what reports the operations of `host` to the notebook."""

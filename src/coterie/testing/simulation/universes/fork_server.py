@@ -35,6 +35,7 @@ from ..errors import SimulationError
 from ..host import patched_locks
 from ..host.install import importing
 from ..host.patches import Patches
+from ..host.sqlite_files import remove_folders
 from . import stable_hash
 from .forks import explore, how_it_ended
 from .universe import Request, Result, Scenario, Settings
@@ -167,6 +168,7 @@ class ForkServer:
             process.stdin.close()
         process.stdout.close()
         process.wait()
+        remove_folders(process.pid)
 
 
 _FIRST_CODE = f"""

@@ -1,0 +1,360 @@
+"""The SQLite files of a universe. All hosts share them, and none is the real file of that name.
+
+They are real files in a folder of their own, so locks and journals behave as they always do. SQLite itself
+never waits: a thread that meets a lock sleeps in virtual time, and tries again.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shutil
+import sqlite3
+import tempfile
+import weakref
+from _thread import get_ident
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from functools import cache, partial
+from pathlib import Path
+from typing import Any, Self, TypeAlias, TypeVar
+from urllib.parse import parse_qs, unquote, urlsplit
+
+from ..errors import own_place, refuse
+from ..loop.threads import running_thread
+from ..network.loop import SimulationLoop
+from .environment import Environment
+from .patches import Patches, current_environment, outside
+from .process import Process
+from .sqlite_functions import make_repeatable
+
+__all__ = ["URL", "SqliteFiles", "patch", "remove_folders"]
+
+T = TypeVar("T")
+_Touched = tuple[frozenset[str], frozenset[str]]
+"""The tables that a statement uses, and those that it changes."""
+_NOTHING: _Touched = (frozenset(), frozenset())
+
+_DEFAULT = "simulated.sqlite3"
+URL = f"sqlite:///{_DEFAULT}"
+"""Names the database as a copy of which every other one begins."""
+_PARAMETERS = (
+    "timeout",
+    "detect_types",
+    "isolation_level",
+    "check_same_thread",
+    "factory",
+    "cached_statements",
+)
+_WRITES = frozenset({sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE})
+_RETRY_S = (0.001, 0.002, 0.005, 0.01, 0.015, 0.02, 0.025, 0.025, 0.025, 0.05, 0.05)
+"""The pauses of SQLite's own busy handler. All later ones take 0.1 s."""
+
+_Connection: TypeAlias = sqlite3.Connection
+_Cursor: TypeAlias = sqlite3.Cursor
+_of_loop: dict[object, SqliteFiles] = {}
+
+
+def patch(patches: Patches, *, always: bool = False) -> None:
+    """Lead simulated code to the files of its universe. With `always`, other code gets empty databases."""
+
+    def connect(original: Any, database: Any, *args: Any, **options: Any) -> Any:
+        options.update(zip((*_PARAMETERS, "uri"), args, strict=False))
+        here, name = current_environment(), _name_of(os.fsdecode(database), options)
+        if here is not None:
+            return _of_loop[here.loop].connect(here, name, database, options)
+        if name is None or not always:
+            return original(database, **options)
+        return original(f"file:{name.encode().hex()}?mode=memory&cache=shared", **options | {"uri": True})
+
+    patches.replace(sqlite3, "connect", lambda original: partial(connect, original))
+    patches.simulate_class(
+        sqlite3, "Connection", lambda _, *args, **more: connect(None, *args, **more), _Connection
+    )
+
+
+def _name_of(database: str, options: dict[str, Any]) -> str | None:
+    """Return the path that a connection is to, or None if it changes no file."""
+    query: dict[str, list[str]] = {}
+    if database.startswith("file:") and options.get("uri"):
+        database, query = unquote(urlsplit(database).path), parse_qs(urlsplit(database).query)
+    if database in {"", ":memory:"} or query.get("mode") == ["memory"] or query.get("immutable") == ["1"]:
+        return None
+    return _DEFAULT if database.endswith(_DEFAULT) else os.path.abspath(database)  # noqa: PTH100 - not on disk
+
+
+def _folders() -> Path:
+    return Path("/dev/shm" if os.access("/dev/shm", os.W_OK) else tempfile.gettempdir())  # noqa: S108 - by mkdtemp
+
+
+def remove_folders(group: int) -> None:
+    """Remove what the universes of a process group have left, since they were killed."""
+    for folder in _folders().glob(f"coterie-sqlite-{group}-*"):
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+class SqliteFiles:
+    """The files of one universe, by the paths that the program has for them."""
+
+    def __init__(self, loop: SimulationLoop) -> None:
+        self.template: Mapping[str, bytes] = {}
+        """What the files begin with."""
+        self.changes: int = 0
+        """How many commits have changed something."""
+        self.on_statement: Callable[[str, frozenset[str], str, str], None] = lambda *_: None
+        """Called with the host, the tables, the text and the program's line."""
+        self.around_commit: Callable[[str, str, bool], AbstractContextManager[None]]
+        self.around_commit = lambda *_: nullcontext()
+        """Called with the host, the tables that it has changed, and whether the commit is done already."""
+        self.touched: dict[str, _Touched] = {}
+        """By the text of a statement. SQLite says so only when it prepares one."""
+        self._loop = loop
+        self._folder: Path | None = None
+        self._paths: dict[str, Path] = {}
+        self._numbers = itertools.count(1)
+        self._open: weakref.WeakValueDictionary[int, _Simulated] = weakref.WeakValueDictionary()
+        _of_loop[loop] = self
+
+    def connect(self, here: Environment, name: str | None, given: Any, options: dict[str, Any]) -> Any:
+        """Return a connection to the file `name`; or, without one, to the database in memory `given`."""
+        factory, timeout_s = options.pop("factory", _Connection), options.pop("timeout", 5.0)
+        if name is None:
+            with outside():
+                connection = factory(given, **options)
+        else:
+            only_thread = get_ident() if options.pop("check_same_thread", True) else None
+            session = _Session(self, here, next(self._numbers), timeout_s, only_thread)
+            options |= {"timeout": 0, "check_same_thread": False}
+            kind = _mixed(_Simulated, factory)
+            connection = self._open[session.number] = kind.__new__(kind)
+            connection.session = session  # The program's own `__init__` may run statements.
+            connection.__init__(self._path(name), **options)
+            connection.set_authorizer(session.authorize)
+        make_repeatable(connection, here)
+        return connection
+
+    def _path(self, name: str) -> Path:
+        if name not in self._paths:
+            with outside():
+                prefix = f"coterie-sqlite-{os.getpgrp()}-{os.getpid()}-"
+                self._folder = self._folder or Path(tempfile.mkdtemp(prefix=prefix, dir=_folders()))
+                content = self.template.get(name) or self._content(_DEFAULT)
+                self._paths[name] = self._folder / str(len(self._paths))
+                self._paths[name].write_bytes(content)
+        return self._paths[name]
+
+    def _content(self, name: str) -> bytes:
+        if name not in self._paths:
+            return self.template.get(name, b"")
+        connection = _Connection(self._paths[name], timeout=0)
+        try:
+            return connection.serialize() if connection.execute("PRAGMA page_count").fetchone()[0] else b""
+        finally:
+            connection.close()
+
+    def contents(self) -> dict[str, bytes]:
+        """Return what has been committed, as a template for other universes."""
+        self._close(lambda _: True)
+        return {name: self._content(name) for name in self._paths}
+
+    def close_dead(self) -> bool:
+        """Close the connections of processes that have ended, which rolls back. Return whether any had."""
+        running = self._loop.environment
+        return self._close(lambda here: isinstance(here, Process) and not here.alive and here is not running)
+
+    def _close(self, whose: Callable[[Environment], bool]) -> bool:
+        numbers = [number for number, connection in self._open.items() if whose(connection.session.here)]
+        for number in numbers:
+            _Connection.close(self._open.pop(number))
+        return bool(numbers)
+
+    def close(self) -> None:
+        """Remove the files."""
+        self._close(lambda _: True)
+        _of_loop.pop(self._loop, None)
+        if self._folder is not None:
+            shutil.rmtree(self._folder, ignore_errors=True)
+
+
+class _Session:
+    """What the simulator knows of a connection. It does not refer to that, which is closed when dropped."""
+
+    def __init__(
+        self, files: SqliteFiles, here: Environment, number: int, timeout_s: float, only_thread: int | None
+    ) -> None:
+        self.here, self.number = here, number
+        self._files, self._timeout_s, self._only_thread = files, timeout_s, only_thread
+        self._sql = ""
+        self._used: frozenset[str] = frozenset()
+        """The tables of the open transaction."""
+        self._written: frozenset[str] = frozenset()
+
+    def authorize(self, action: int, first: str | None, second: str | None, *_: object) -> int:
+        """Hear what a statement will do, while SQLite prepares it."""
+        if action == sqlite3.SQLITE_ATTACH and first not in {"", ":memory:"}:
+            refuse("ATTACH or VACUUM INTO with a file", "open a connection for each file")
+            return sqlite3.SQLITE_DENY
+        if action == sqlite3.SQLITE_PRAGMA and second and str(first).lower() == "busy_timeout":
+            self._timeout_s = float(second) / 1000
+            return sqlite3.SQLITE_IGNORE
+        if first and (action in _WRITES or action == sqlite3.SQLITE_READ):
+            used, written = self._files.touched.get(self._sql, _NOTHING)
+            self._files.touched[self._sql] = (
+                used | {first},
+                written | {first} if action in _WRITES else written,
+            )
+        return sqlite3.SQLITE_OK
+
+    def run(self, connection: sqlite3.Connection, sql: str, act: Callable[[], T], values: object = ()) -> T:
+        """Carry out a statement, which `act` does."""
+        if self._only_thread not in {None, get_ident()}:
+            raise sqlite3.ProgrammingError(
+                "SQLite objects created in a thread can only be used in that thread"
+            )
+        verb = sql.lstrip()[:8].upper()
+        is_commit, is_rollback = (
+            verb.startswith(("COMMIT", "END")),
+            verb == "ROLLBACK" and " TO " not in sql.upper(),
+        )
+        self._take_time(verb)
+        changes = connection.total_changes
+        try:
+            with self._committing(self._written if is_commit else frozenset(), is_done=False):
+                result = self._when_unlocked(sql, act, may_wait=is_commit or not self._used)
+                used, written = self._note(sql, values)
+                self._files.changes += is_commit and bool(self._written)
+        except sqlite3.Error as error:
+            self._note(sql, values, f": {error}")
+            raise
+        finally:
+            if not connection.in_transaction:
+                self._used = self._written = frozenset()
+        if is_commit or is_rollback:
+            self._used = self._written = frozenset()
+        elif connection.in_transaction:
+            self._used, self._written = self._used | used, self._written | written
+        elif connection.total_changes != changes:
+            with self._committing(written, is_done=True):
+                self._files.changes += 1
+        return result
+
+    def _committing(self, tables: frozenset[str], *, is_done: bool) -> AbstractContextManager[None]:
+        names = ", ".join(sorted(tables))
+        return self._files.around_commit(self.here.hostname, names, is_done) if names else nullcontext()
+
+    def _take_time(self, verb: str) -> None:
+        """Let others come between two statements, unless they could only wait for this writer."""
+        if (thread := running_thread()) and not self._written and not verb.startswith(("PRAGMA", "ROLLBACK")):
+            stream = self.here.fabric.tape.stream(f"sql/latency/{self.here.hostname}")
+            thread.wait(stream.spread(0.005, 0.3, calm=0.005) if stream.chance(0.1) else 0.0002)
+
+    def _when_unlocked(self, sql: str, act: Callable[[], T], *, may_wait: bool) -> T:
+        """A transaction that has read may not wait to write, since two of them would wait for each other."""
+        pauses, left_s = (
+            itertools.chain(_RETRY_S, itertools.repeat(0.1)),
+            self._timeout_s if may_wait else 0.0,
+        )
+        while True:
+            self._sql = sql
+            try:
+                return act()
+            except sqlite3.OperationalError as error:
+                if getattr(error, "sqlite_errorcode", 0) & 0xFF != sqlite3.SQLITE_BUSY:
+                    raise
+                if self._files.close_dead():
+                    continue
+                if left_s <= 0:
+                    raise
+            if (thread := running_thread()) is None:
+                raise refuse("waiting for a lock of SQLite on the event loop", "use a thread, or aiosqlite")
+            thread.wait(pause_s := min(next(pauses), left_s))
+            left_s -= pause_s
+
+    def _note(self, sql: str, values: object, failure: str = "") -> _Touched:
+        touched = self._files.touched.get(sql, _NOTHING)
+        if tables := touched[0] or self._written:
+            given = f" with {values!r:.200}" if values else ""
+            text = f"[{self.number}] {' '.join(sql[:1000].split())}{given}{failure}"
+            self._files.on_statement(self.here.hostname, tables, text, own_place())
+        return touched
+
+
+class _Simulated(_Connection):
+    """A connection whose statements go through its session."""
+
+    session: _Session
+
+    def cursor(self, factory: Any = _Cursor) -> Any:
+        return super().cursor(_mixed(_SimulatedCursor, factory))
+
+    def execute(self, sql: str, parameters: Any = (), /) -> Any:
+        return self.cursor().execute(sql, parameters)
+
+    def executemany(self, sql: str, parameters: Any, /) -> Any:
+        return self.cursor().executemany(sql, parameters)
+
+    def executescript(self, script: str, /) -> Any:
+        return self.cursor().executescript(script)
+
+    def commit(self) -> None:
+        if self.in_transaction:
+            self.session.run(self, "COMMIT", super().commit)
+
+    def rollback(self) -> None:
+        if self.in_transaction:
+            self.session.run(self, "ROLLBACK", super().rollback)
+
+    def __exit__(self, kind: object, *_: object) -> Any:
+        try:
+            (self.commit if kind is None else self.rollback)()
+        except sqlite3.Error:
+            self.rollback()
+            raise
+
+
+class _SimulatedCursor(_Cursor):
+    """Fetches all rows at once. So it holds no lock, and only `execute` can meet one."""
+
+    _rows: Iterator[Any] = iter(())
+
+    def _run(self, sql: str, act: Callable[[], object], values: object = ()) -> Self:
+        def fetch() -> list[Any]:
+            act()
+            return _Cursor.fetchall(self)
+
+        connection: Any = self.connection
+        self._rows = iter(connection.session.run(connection, sql, fetch, values))
+        return self
+
+    def execute(self, sql: str, parameters: Any = (), /) -> Self:
+        return self._run(sql, partial(_Cursor.execute, self, sql, parameters), parameters)
+
+    def executemany(self, sql: str, parameters: Any, /) -> Self:
+        rows = list(parameters)
+        return self._run(sql, partial(_Cursor.executemany, self, sql, rows), rows)
+
+    def executescript(self, script: str, /) -> Self:
+        def act() -> None:
+            _Connection.rollback(self.connection)  # What an attempt has left that met a lock.
+            _Cursor.executescript(self, script)
+
+        self.connection.commit()
+        return self._run(script, act)
+
+    def __next__(self) -> Any:
+        return next(self._rows)
+
+    def fetchone(self) -> Any:
+        return next(self._rows, None)
+
+    def fetchmany(self, size: int | None = None) -> list[Any]:
+        return list(itertools.islice(self._rows, self.arraysize if size is None else size))
+
+    def fetchall(self) -> list[Any]:
+        return list(self._rows)
+
+
+@cache
+def _mixed(ours: type, theirs: type) -> Any:
+    """Return a class with the program's methods on top of ours."""
+    return ours if issubclass(ours, theirs) else type(theirs)(theirs.__name__, (theirs, ours), {})
