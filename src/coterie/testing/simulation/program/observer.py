@@ -127,6 +127,7 @@ class PromiseChecker:
         """Return how a promise is broken. Retry while it cannot be checked or, with `again`, is broken."""
         loop = asyncio.get_running_loop()
         while True:
+            changes = self._stage.changes
             try:
                 async with asyncio.timeout_at(max(end_s, loop.time() + _POLL_S)):
                     problem = await self._broken(app, declared)
@@ -135,7 +136,7 @@ class PromiseChecker:
                 problem = Failed(f"{declared.name}", sentence, error)
                 retry = True
             else:
-                retry = again
+                retry = again or changes != self._stage.changes  # A commit came between two of its reads.
             if problem is None or not retry or loop.time() + _POLL_S >= end_s:
                 return problem
             await asyncio.sleep(_POLL_S)
