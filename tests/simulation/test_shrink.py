@@ -6,6 +6,8 @@ from collections.abc import Callable
 
 from coterie.testing.simulation import Edits, Request, Result, Shrunk, Verdict, shrink
 from coterie.testing.simulation.storms import Fired
+from coterie.testing.simulation.tape import Edit, Tape
+from coterie.testing.simulation.universes.shrink import runs_of
 
 FAULTS = ("fault/0", "fault/1", "fault/2", "fault/3")
 NOISE = ("link/a>b", "link/b>a", "disk/a")
@@ -52,3 +54,20 @@ def test_a_fault_that_only_moves_what_links_draw_is_removed_with_the_links_noise
 def test_the_budget_holds_to_the_end() -> None:
     for budget in range(30):
         assert shrunk_by(lambda active: "fault/2" in active, budget).runs <= budget
+
+
+def test_an_aimed_fault_moves_up_when_the_runs_before_it_are_removed() -> None:
+    def run(request: Request) -> Result:
+        """Each run visits one site. It breaks if a long fault hits the run 20."""
+        tape, visits, fired = Tape(request.seed, request.edits), 0, list[Fired]()
+        for number in range(30):
+            if tape.stream(f"run/clerk/{number}").fraction() is not None:
+                visits += 1
+                stream = tape.stream(f"aim/commit/{visits}")
+                if stream.chance(0.01) and stream.uniform(0, 8) > 7.9 and number == 20:
+                    fired.append(Fired(f"aim/commit/{visits}", "aimed", 0.0, 8.0, "late"))
+        verdict = Verdict.VIOLATED if fired else Verdict.OK
+        return Result(seed=1, edits=request.edits, verdict=verdict, fired=tuple(fired), labels=tape.labels)
+
+    failing = run(Request(seed=1, edits=Edits({"aim/commit/21": Edit(None, {0: 0.0, 1: 0.999})})))
+    assert runs_of(shrink(run, failing).result) == ["run/clerk/20"]

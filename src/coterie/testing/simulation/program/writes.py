@@ -28,9 +28,9 @@ from .recording import SERVED
 __all__ = ["Write", "Writes"]
 
 _KEPT = 20_000
-_SHOWN = 16
+_SHOWN, _FEW = 20, 4
 _LATE_S = 0.1
-"""A write that took longer to arrive is shown with the time at which it was sent."""
+"""A write that took longer to arrive is shown whatever its key, with the time at which it was sent."""
 _WHOLE = "\0"
 """Ends a subject that was read, unless it is the prefix of a scan."""
 
@@ -45,6 +45,7 @@ class Write(NamedTuple):
     text: str
     place: str
     """The program's own line, as `file:line in function`."""
+    is_late: bool
 
 
 class Writes:
@@ -60,12 +61,14 @@ class Writes:
         self._looker = ""
         self._read: set[str] = set()
 
-    def add(self, host: str, subjects: frozenset[str], text: str, place: str) -> None:
+    def add(
+        self, host: str, subjects: frozenset[str], text: str, place: str, *, is_late: bool = False
+    ) -> None:
         """Note what `host` has just done. What the observer does says which subjects a promise rests on."""
         if host == self._looker:
             self._read.update(each + _WHOLE for each in subjects)
         elif self._world.trace.recording:
-            self._kept.append(Write(self._world.time, host, subjects, text, place))
+            self._kept.append(Write(self._world.time, host, subjects, text, place, is_late))
 
     def read(self, host: str, subject: str, *, is_prefix: bool = False) -> None:
         """Note a read, if a promise makes it, itself or through a call."""
@@ -112,7 +115,8 @@ class Writes:
             if any(words.intersection(subject.split("/")[1:]) for subject in write.subjects):
                 named.append(number)
         behind = behind or [number for number, write in before.items() if write.place]
-        shown = {*named[-_SHOWN:], *behind[-(_SHOWN // 4 if named else _SHOWN) :]}
+        late = [number for number, write in before.items() if write.is_late]
+        shown = {*named[-_SHOWN:], *behind[-(_FEW if named else _SHOWN) :], *late[-_FEW:]}
         return [before[number] for number in sorted(shown)]
 
 
@@ -150,7 +154,7 @@ class _Commits(MemoryWatch):
             host, sent_s, place = self._sent.pop((change.key, change.value), ("engine", now_s, ""))
             text = f"put {name} = {text_of(change.value[:-TAG_BYTES])}" if change.value else f"delete {name}"
             late = f", sent at {sent_s:.3f} s" if now_s - sent_s > _LATE_S else ""
-            self._writes.add(host, frozenset({name}), text + late, place)
+            self._writes.add(host, frozenset({name}), text + late, place, is_late=bool(late))
 
 
 class _Updates(Observer):

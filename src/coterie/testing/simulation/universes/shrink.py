@@ -15,11 +15,12 @@ The universes of an app offer their workload through these streams:
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from ..tape import Edit, Edits
+from ..tape import Edit, Edits, Tape
 from .universe import Request, Result, Verdict
 
 __all__ = ["OnRun", "Runner", "Shrunk", "runs_of", "shrink"]
@@ -89,6 +90,7 @@ def shrink(run: Runner, failing: Result, *, budget: int = 200, on_run: OnRun | N
         _shorten(search, halving=False)
         _remove_faults(search)
         _shorten(search)
+        _remove_first_runs(search)
         _remove_runs(search)
         _calm_noise(search)
         _calm_draws(search)
@@ -127,6 +129,27 @@ def _shorten(search: _Search, *, halving: bool = True) -> None:
         low, high = (
             (low, middle) if search.attempt(search.best.edits.calm([f"second/{middle}"])) else (middle, high)
         )
+
+
+def _remove_first_runs(search: _Search) -> None:
+    """Remove the runs before the first aimed fault, but for a few.
+
+    An aimed fault is `aim/<site>/<n>`: it hits the n-th visit of its site. So it has to move up.
+    """
+    best, runs = search.best, runs_of(search.best)
+    aimed = [label for label in _labels_of_faults(best) if label.startswith("aim/")]
+    before = [label for label in best.labels[: best.labels.index(aimed[0])] if label in runs] if aimed else []
+    for kept in (count for count in (1, 2, 3, 4, 6, 9, 14) if count < len(before)):
+        gone = best.labels[: best.labels.index(before[-kept])]
+        visits = Counter(label.rpartition("/")[0] for label in gone)
+        edits = best.edits.calm([*before[:-kept], *aimed])
+        for label in aimed:
+            site, _, number = label.rpartition("/")
+            stream = Tape(best.seed, best.edits).stream(label)
+            draws = {index: stream.fraction() for index in range(_DRAWS_OF_A_FAULT)}
+            edits = edits.with_edit(f"{site}/{int(number) - visits[site]}", Edit(None, draws))
+        if search.attempt(edits):
+            return
 
 
 def _remove_runs(search: _Search) -> None:
@@ -197,7 +220,7 @@ def _calm_draws(search: _Search) -> None:
     for label in _labels_of_faults(search.best):
         for index in range(1, _DRAWS_OF_A_FAULT):
             edit = search.best.edits.find(label) or Edit(None)
-            if edit.calm_from == 0 or index in edit.values:
+            if edit.calm_from == 0 or edit.values.get(index, 0.0) is None:
                 continue
             values = {**edit.values, index: None}
             search.attempt(search.best.edits.with_edit(label, Edit(edit.calm_from, values)))
