@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Self, TypeAlias, TypeVar
 from urllib.parse import parse_qs, unquote, urlsplit
 
+from ....kernel.settings.config import DEFAULT_URL
 from ..errors import own_place, refuse
 from ..loop.threads import running_thread
 from ..network.loop import SimulationLoop
@@ -36,7 +37,7 @@ _Touched = tuple[frozenset[str], frozenset[str]]
 _NOTHING: _Touched = (frozenset(), frozenset())
 
 _DEFAULT = "simulated.sqlite3"
-URL = f"sqlite:///{_DEFAULT}"
+URL = f"{urlsplit(DEFAULT_URL).scheme}:///{_DEFAULT}"
 """Names the database as a copy of which every other one begins."""
 _PARAMETERS = (
     "timeout",
