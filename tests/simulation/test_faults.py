@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from coterie.testing.simulation import Conditions, World, run
-from coterie.testing.simulation.host.environment import EPOCH_S
+from coterie.testing.simulation.loop.loop import EPOCH_S
 from coterie.testing.simulation.tape import Edits, Tape
 from coterie.testing.simulation.world import CLASSES
 

@@ -18,7 +18,7 @@ import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, cast
 
 from ...engines.memory.engine import MemoryEngine
 from ...engines.tcp import TcpWire, WireConfig
@@ -27,6 +27,7 @@ from ...kernel import Block, Observer
 from ...node import App, Node, NodeConfig, Ports, connect
 from ...ports.system import SystemClock, SystemEntropy
 from .host.process import Process
+from .network.loop import SimulationLoop
 from .standin import StandIn
 
 __all__ = ["WIRE_PORT", "Watch", "connected", "load_app", "open_ports", "run_client", "run_edge", "run_node"]
@@ -81,7 +82,8 @@ async def open_ports(engine: StandIn | None) -> AsyncGenerator[Ports, None]:
     clock, entropy = SystemClock(), SystemEntropy()
     # Without TLS: it would slow every universe down, and change nothing that a program can see.
     wire = TcpWire(entropy=entropy, config=WireConfig(cluster_key=_CLUSTER_KEY, mesh=True))
-    client = MemoryEngine(clock=clock) if engine is None else engine.open()
+    here = cast("SimulationLoop", asyncio.get_running_loop()).environment
+    client = MemoryEngine(clock=here.clock.without_jumps()) if engine is None else engine.open()
     try:
         yield Ports(
             clock=clock, entropy=entropy, store=client.store, log=client.log, wire=wire, engines=(client,)

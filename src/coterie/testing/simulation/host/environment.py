@@ -6,16 +6,14 @@ import itertools
 import random
 from typing import Any, NamedTuple
 
+from ....ports.system import SystemClock
 from ..loop.loop import VirtualLoop
 from ..network.fabric import Fabric
 from ..network.sockets import Descriptors
 from ..network.stack import Stack
 from .files import Files
 
-__all__ = ["EPOCH_S", "Environment", "HostClock", "Stretch"]
-
-EPOCH_S = 1_767_225_600.0
-"""When every universe begins by true time: 2026-01-01 00:00:00 UTC, in seconds since 1970."""
+__all__ = ["Environment", "HostClock", "Stretch"]
 
 _identities = itertools.count(1)
 
@@ -47,15 +45,18 @@ class HostClock:
         "_past",
         "_rate",
         "offset_s",
+        "was_read",
     )
 
     def __init__(self, loop: VirtualLoop) -> None:
         self._loop = loop
         self.offset_s: float = 0.0
+        self.was_read: bool = False
+        """Whether the program has asked for the date or the time of day."""
         self._rate = 1.0
         self._base_s = 0.0
         self._base_monotonic_s = 0.0
-        self._base_wall_s = EPOCH_S
+        self._base_wall_s = 0.0
         self._past: list[Stretch] = []
         self._began = (0.0, 0.0)
         """When the stretch that lasts began, and how far the wall clock was ahead then."""
@@ -66,23 +67,32 @@ class HostClock:
 
     def wall(self) -> float:
         """Return seconds since 1970-01-01 UTC, as this machine believes."""
-        return self._base_wall_s + (self._loop.time() - self._base_s) * self._rate + self.offset_s
+        return self._loop.epoch_s + self._since_epoch_s() + self.offset_s
+
+    def _since_epoch_s(self) -> float:
+        return self._base_wall_s + (self._loop.time() - self._base_s) * self._rate
 
     def monotonic(self) -> float:
         """Return seconds since the universe began, by this machine's oscillator."""
         return self._base_monotonic_s + (self._loop.time() - self._base_s) * self._rate
+
+    def without_jumps(self) -> SystemClock:
+        """Return a clock for an engine on this machine, by which no lease runs out when the time jumps."""
+        clock = SystemClock()
+        clock.monotonic = lambda: self.monotonic() - self._loop.jumped_s
+        return clock
 
     def set(self, *, offset_s: float | None = None, drift_ppm: float | None = None) -> None:
         """Jump the wall clock to an offset from true time, or change the rate from here on."""
         self._past.append(self._stretch())
         if drift_ppm is not None:
             now = self._loop.time()
-            wall = self.wall() - self.offset_s
+            wall = self._since_epoch_s()
             self._base_monotonic_s, self._base_wall_s, self._base_s = self.monotonic(), wall, now
             self._rate = 1.0 + drift_ppm / 1e6
         if offset_s is not None:
             # Setting a clock also removes what its drift has added up to.
-            self._base_wall_s = EPOCH_S + self._base_s
+            self._base_wall_s = self._base_s
             self._base_wall_s += (self._loop.time() - self._base_s) * (1.0 - self._rate)
             self.offset_s = offset_s
         self._began = (self._loop.time(), self._ahead_s())
@@ -96,7 +106,7 @@ class HostClock:
         return Stretch(begin_s, self._loop.time(), ahead_s, self._ahead_s())
 
     def _ahead_s(self) -> float:
-        return self.wall() - EPOCH_S - self._loop.time()
+        return self._since_epoch_s() + self.offset_s - self._loop.time()
 
 
 class Environment:

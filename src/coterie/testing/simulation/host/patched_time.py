@@ -8,6 +8,7 @@ import gc
 import os
 import random
 import ssl
+import sys
 import time
 import uuid
 from collections.abc import Callable
@@ -41,6 +42,12 @@ def _reads_ns(clock: Callable[[Environment], float]) -> Answer:
 
 
 def _wall(here: Environment) -> float:
+    """Return the time of day, and note whether it is the program that asks."""
+    if not here.clock.was_read:
+        frame = sys._getframe(1)  # noqa: SLF001 - documented
+        while (module := frame.f_globals.get("__name__", "")).startswith(__package__) and frame.f_back:
+            frame = frame.f_back
+        here.clock.was_read = not module.startswith(("coterie.", "logging"))
     return here.clock.wall()
 
 
@@ -54,7 +61,7 @@ def _clock(here: Environment, _original: Any, clock: int) -> float:
 
 
 def _broken_down(here: Environment, original: Any, seconds: float | None = None) -> Any:
-    return original(here.clock.wall() if seconds is None else seconds)
+    return original(_wall(here) if seconds is None else seconds)
 
 
 def _formatted(here: Environment, original: Any, *args: Any) -> Any:
@@ -126,7 +133,7 @@ def _rising_uuid(here: Environment, original: Any, *args: Any, **options: Any) -
 
 
 def _now(here: Environment, cls: Any, tz: dt.tzinfo | None = None) -> Any:
-    return cls.fromtimestamp(here.clock.wall(), tz)
+    return cls.fromtimestamp(_wall(here), tz)
 
 
 def _utcnow(here: Environment, cls: Any) -> Any:

@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
+import math
 import selectors
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
@@ -28,14 +29,16 @@ from typing import Any, TypeVar, TypeVarTuple
 from ..errors import BudgetExhausted, Deadlock, Refused
 from ..tape import Stream
 from ..trace import Trace
-from .scope import ARGS, CALLBACK, CONTEXT, ORDER, SCOPE, Handle, Scope, SimulatedTask, TimerHandle
+from .scope import ARGS, CALLBACK, CONTEXT, ORDER, SCOPE, WHEN, Handle, Scope, SimulatedTask, TimerHandle
 from .tasks import describe_waiting
 
-__all__ = ["PASS_S", "VirtualLoop"]
+__all__ = ["EPOCH_S", "PASS_S", "VirtualLoop"]
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
+EPOCH_S = 1_767_225_600.0
+"""When a universe begins unless its date is drawn: 2026-01-01 00:00:00 UTC, in seconds since 1970."""
 PASS_S = 10e-6
 """The virtual seconds that one pass over the ready callbacks takes."""
 
@@ -66,6 +69,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self.max_events = max_events
         self.end_s: float = float("inf")
         """The virtual time at which the run is over; `BudgetExhausted` beyond it."""
+        self.epoch_s: float = EPOCH_S
+        """What true wall clocks show at the time 0."""
+        self.jumped_s: float = 0.0
+        """How much of the time has passed in jumps."""
         self.schedule: Stream | None = None
         """Interleaves scopes at random when it is set."""
         self.unhandled: list[dict[str, Any]] = []
@@ -115,6 +122,26 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             context = context.copy()
             context.run(SCOPE.set, self.scope)
         return self.call_soon(callback, *args, context=context)
+
+    def jump(self, seconds: float) -> None:
+        """Let `seconds` pass at once. Timers that are overdue then fire soon, but not all at the same moment.
+
+        They keep their order, and the next tenth of a second stays as it was: so no answer that is on its way
+        comes after its timeout. One that was ten minutes away fires after a second.
+        """
+        began = self._now
+        self._now += seconds
+        self.end_s += seconds
+        self.jumped_s += seconds
+        for timer in self._scheduled:
+            in_s = timer[WHEN] - began
+            soon_s = in_s if in_s < 0.1 else 0.1 * (1 + math.log(10 * in_s))
+            timer[WHEN] = max(timer[WHEN], self._now + soon_s)
+        heapify(self._scheduled)
+
+    def timers(self) -> list[TimerHandle]:
+        """Return the timers that have yet to fire."""
+        return [timer for timer in self._scheduled if not timer.cancelled()]
 
     def call_later(
         self,

@@ -10,11 +10,13 @@ from typing import NamedTuple
 from ..storms import Storm
 from ..world import CLASSES, World
 
-__all__ = ["AIMED", "FAULTS", "Aim", "Hit"]
+__all__ = ["AIMED", "FAULTS", "TIME", "Aim", "Hit"]
 
 AIMED = "aimed"
 """The name of this class of faults."""
-FAULTS = (*CLASSES, AIMED)
+TIME = "time"
+"""The date of a universe and its jumps in time count as a class too."""
+FAULTS = (*CLASSES, AIMED, TIME)
 """All classes of faults in the universes of an app."""
 
 

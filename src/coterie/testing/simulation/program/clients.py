@@ -50,6 +50,7 @@ class Client:
                 if (seed := tape.stream(f"pause/{self.name}/{number}").fraction()) is not None:
                     random.seed(f"{stage.workload_seed}/{seed}")
                     await asyncio.sleep(random.random() * (2 if number else 1) * declared.pause_s)  # noqa: S311
+                await stage.rest.passed()
                 if self._stopping:
                     return
                 if tape.stream(f"run/{self.name}/{number}").fraction() is None:

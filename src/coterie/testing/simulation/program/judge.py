@@ -6,7 +6,8 @@
 * A write with the token of a lease is refused once one with a later token was accepted.
 * A request reaches its handler at most once, and never when its caller was told that it did not.
 * The items of a stream come in order, without a gap, and all of them if it comes to its end.
-* An idempotent method gives all calls with one key the same reply, and does not run again after it.
+* An idempotent method gives all calls with one key the same reply, and does not run again after it, for
+  as long as replies are kept.
 * What an idempotent call or a scheduled run changes is changed once, whichever node dies when.
 * A scan finds every entry once and in order: see `judge_scans`.
 * Locks, sequences and schedules: see `judge_coordination`. Rate limits: see `judge_rates`.
@@ -17,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
+from ....kernel import NodeConfig
 from ...history import MODELS
 from .appends import as_appends
 from .broken import Broken
@@ -159,18 +161,18 @@ def _streams(streams: Iterable[Streamed]) -> Iterator[Broken]:
 
 
 def _idempotent(method: str, key: str, kept: Keyed) -> Iterator[Broken]:
-    told = sorted(kept.replies, key=lambda reply: reply[0].end)
-    first, body = told[0]
+    first, body = min(kept.replies, key=lambda reply: reply[0].end)
+    kept_until_ns = kept.runs[0].start_ns + NodeConfig().replies_s * 1e9
     runs = [ran.interval() for ran in kept.runs]
-    for call, other in told[1:]:
-        if other != body:
+    for call, other in sorted(kept.replies, key=lambda reply: reply[0].end):
+        if other != body and (call.end_ns or 0) < kept_until_ns:
             yield Broken(
                 "idempotent",
                 f"{first.host} and {call.host} had different replies to one key of {method}: {key!r}",
                 (first.interval(), call.interval(), *runs),
             )
     for ran in kept.runs:
-        if ran.start > first.end:
+        if ran.start > first.end and ran.start_ns < kept_until_ns:
             yield Broken(
                 "idempotent",
                 f"{method} ran again on {ran.host}, after {first.host} had the reply to its key {key!r}",

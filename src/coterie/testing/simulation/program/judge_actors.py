@@ -69,6 +69,8 @@ class ActorJudge(MemoryWatch, Observer):
             turn.changed
             and turn.method.deduplicated
             and self._changes.setdefault(turn.id, noted) is not noted
+            and noted.start_ns
+            < self._changes[turn.id].start_ns + turn.actor.resources.runtime.config.replies_s * 1e9
         ):
             self._break("applied one message twice", self._changes[turn.id], noted)
         elif (shown := place or versions.index(turn.read, oldest)) > self._newest.get(key, (0,))[0]:

@@ -19,7 +19,8 @@ from msgspec.structs import replace
 
 from ....errors import CoterieError, NotFound
 from ....events import Subscription
-from ....events.events import NUMBER, TIME
+from ....events.events import ID, NUMBER, TIME, header
+from ....events.publishing import IDS_S
 from ....node import App
 from ....ports import Log
 from ....ports.log import Record
@@ -40,6 +41,8 @@ class _Event(NamedTuple):
     stream: str
     """Events of one stream are in order."""
     label: str
+    first_ns: int = 0
+    """When it was first published."""
 
 
 async def drain_groups(app: App, ledger: EventLedger) -> None:
@@ -108,6 +111,7 @@ async def _read(log: Log, topic: str, partitions: int) -> _Stored | None:
 def _judge_group(group: Subscription[Any], ledger: EventLedger, stored: _Stored) -> Iterator[Broken]:
     events, publishes = _publishes(ledger, group.topic.name)
     effects: dict[str, list[tuple[str, Handled]]] = defaultdict(list)
+    places: dict[_Event, tuple[int, int]] = {}
     for effect in ledger.effects[group.name]:
         for place in _places(effect):
             if (record := stored.get(place)) is not None:  # Otherwise it is newer than what was read.
@@ -116,7 +120,11 @@ def _judge_group(group: Subscription[Any], ledger: EventLedger, stored: _Stored)
                     or events.get(_content(record))
                     or _Event("", text_of(record.value))
                 )
-                effects[event.stream].append((event.label, effect))
+                is_copy = places.setdefault(event, place) != place
+                if not (
+                    is_copy and header(record, ID) and effect.noted.start_ns > event.first_ns + IDS_S * 1e9
+                ):
+                    effects[event.stream].append((event.label, effect))  # Else its id had been forgotten.
     drain = ledger.drains.get(group.name)
     for stream in publishes | effects:
         labels = [label for label, _ in effects[stream]]
@@ -147,7 +155,9 @@ def _publishes(ledger: EventLedger, topic: str) -> tuple[dict[Hashable, _Event],
             identity = id(record) if route == "direct" else _content(record)
             if identity not in events and id(record) not in ledger.diverted:
                 stream = f"{record.key} ({route})" if record.key and route != "delayed" else ""
-                events[identity] = _Event(stream, f"#{len(events) + 1} {text_of(record.value)}")
+                events[identity] = _Event(
+                    stream, f"#{len(events) + 1} {text_of(record.value)}", noted.start_ns
+                )
                 labels[stream].append(events[identity].label)
         for stream, argument in labels.items():
             operations[stream].append(replace(noted.interval(), key=stream, argument=argument))

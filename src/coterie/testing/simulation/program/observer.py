@@ -52,6 +52,7 @@ class PromiseChecker:
         async with connected(stage.engine, stage.trial.app, watch=stage.watch(OBSERVER, quiet=True)) as app:
             while not self._final.is_set() and self.failed is None:
                 await wait_at_most(self._final, _EVERY_S)
+                await stage.rest.passed()
                 if not self._final.is_set():
                     await self._look(app)
                     await self._look_for_occasions(app)

@@ -36,6 +36,10 @@ class Gate:
     def __init__(self) -> None:
         self._open: asyncio.Future[None] | None = None
 
+    @property
+    def is_closed(self) -> bool:
+        return self._open is not None
+
     def close(self) -> None:
         self._open = self._open or asyncio.get_running_loop().create_future()
 

@@ -21,7 +21,7 @@ from ..database.setup import make_template, own_database
 from ..host.djangos import import_spares
 from ..nodes import load_app, run_node
 from ..universes.universe import Inconclusive, Scenario, Violation
-from ..world import Members, World, swarm
+from ..world import CLASSES, Members, World, swarm
 from .aim import AIMED
 from .broken import Broken
 from .clients import Client
@@ -30,6 +30,7 @@ from .exceptions import raise_failure
 from .judge import judge
 from .judge_rates import not_judged
 from .judge_topics import judge_topics
+from .jumps import Jumps
 from .observer import OBSERVER, PromiseChecker
 from .outside import outside_systems, start_outside
 from .record import write_down
@@ -56,14 +57,16 @@ def scenario(trial: Trial) -> Scenario:
 
     async def universe(world: World) -> dict[str, Any]:
         stage = Stage(world, trial, app)
+        jumps = Jumps(stage)
         try:
             with (
                 stage.exceptions.listening(),
                 stage.writes.explaining(stage.engine.memory.store),
                 outside_systems(stage),
+                jumps.prepared(),
             ):
                 async with own_database(stage, template):
-                    statistics = await _run(stage)
+                    statistics = await _run(stage, jumps)
             return {**statistics, "parts": {part: int(part in stage.coverage.ran) for part in parts}}
         finally:
             if world.trace.recording:
@@ -72,7 +75,7 @@ def scenario(trial: Trial) -> Scenario:
     return universe
 
 
-async def _run(stage: Stage) -> dict[str, Any]:
+async def _run(stage: Stage, jumps: Jumps) -> dict[str, Any]:
     world, trial = stage.world, stage.trial
     members = world.members = Members(world, trial.nodes, _node, stage)
     clients = [
@@ -108,6 +111,7 @@ async def _run(stage: Stage) -> dict[str, Any]:
                 await upgrading
     for name in members.first:
         world.revive(name)
+    await _pass_time(stage, jumps, clients, observer)
     if not _has_failed(stage, clients, observer):
         await _settle(stage, clients)
     if not _has_failed(stage, clients, observer):
@@ -130,7 +134,9 @@ async def _node(stage: Stage) -> None:
 async def _faults(stage: Stage, hosts: list[str], clients: list[str]) -> AsyncGenerator[None, None]:
     """Inject faults into the cluster, and those of the network into the clients as well."""
     world, trial = stage.world, stage.trial
-    on = swarm(world.tape) if trial.faults is None else tuple(name for name in trial.faults if name != AIMED)
+    on = (
+        swarm(world.tape) if trial.faults is None else tuple(name for name in trial.faults if name in CLASSES)
+    )
     near = tuple(name for name in on if name in NETWORK_FAULTS)
     async with AsyncExitStack() as stack:
         if on:
@@ -149,6 +155,15 @@ async def _faults(stage: Stage, hosts: list[str], clients: list[str]) -> AsyncGe
 
 def _has_failed(stage: Stage, clients: list[Client], observer: PromiseChecker) -> bool:
     return any((stage.exceptions.failed, observer.failed, *(client.failed for client in clients)))
+
+
+async def _pass_time(stage: Stage, jumps: Jumps, clients: list[Client], observer: PromiseChecker) -> None:
+    if jumps.most():
+        if stage.app.subscriptions:  # Once retention has deleted events, their topic cannot be judged.
+            await _judge_blocks(stage)
+        await jumps.run(
+            lambda: any(each.running for each in clients), lambda: _has_failed(stage, clients, observer)
+        )
 
 
 async def _settle(stage: Stage, clients: list[Client]) -> None:

@@ -21,7 +21,7 @@ from .notebook import Notebook
 from .recording import Gate, recorded
 from .replicas import ReplicaLedger
 from .trial import Trial
-from .watching import Holders, Journal, Schedules, recorders
+from .watching import Holders, Journal, Schedules, UnderWay, recorders
 from .workers import workers_block
 from .writes import Writes
 
@@ -40,6 +40,9 @@ class Stage:
         self.notebook: Notebook = Notebook(app.name, lambda: round(world.time * 1e9))
         self.workload_seed: int = world.tape.stream("workload").seed()
         self.gate: Gate = Gate()
+        self.rest: Gate = Gate()
+        """While it is closed, no run of a workload begins, and no look at promises."""
+        self.under_way: UnderWay = UnderWay(world.loop)
         self.aim: Aim = Aim(world)
         self.writes: Writes = Writes(world, self.notebook)
         self.exceptions: Exceptions = Exceptions(world, app, self.writes, is_upgrade=bool(trial.old))
@@ -87,6 +90,7 @@ class Stage:
                 *recorders(host, self.notebook, self._holders),
                 self.events.observer(host),
                 self.actors,
+                self.under_way,
                 *ledgers,
                 *self._parts.observers,
             ],

@@ -15,10 +15,12 @@ from ....ports.store import Batch
 from ....state.coordination.lock_machine import Mode
 from ....work.schedules import RunStatus
 from ....work.schedules.machine import read_record
+from ..loop.loop import VirtualLoop
+from ..loop.scope import Scope, drop
 from .evidence import Acquired, Noted, Passed, Ran, Rated, Reserved, Scanned
 from .notebook import Notebook
 
-__all__ = ["Holders", "Journal", "Schedules", "Snapshot", "recorders"]
+__all__ = ["Holders", "Journal", "Schedules", "Snapshot", "UnderWay", "recorders"]
 
 Snapshot: TypeAlias = Callable[[str], Batch]
 """Returns all entries under a prefix as the engine itself has them at this moment."""
@@ -190,6 +192,25 @@ class _Units(Observer):
         if operation.error is None and operation.result:
             self._notebook.ok(noted)
             self._notebook.let_through(rated, Passed(noted, operation.subject[2]))
+
+
+class UnderWay(Observer):
+    """Knows which ticks, handlers and messages of actors are running."""
+
+    kinds: frozenset[Kind] = frozenset({"run", "handle", "message"})
+
+    def __init__(self, loop: VirtualLoop) -> None:
+        self._loop = loop
+        self._scopes: dict[Operation, Scope] = {}
+
+    def is_any(self) -> bool:
+        return any(scope.gate is not drop for scope in self._scopes.values())
+
+    def began(self, operation: Operation) -> None:
+        self._scopes[operation] = self._loop.scope
+
+    def ended(self, operation: Operation) -> None:
+        del self._scopes[operation]
 
 
 class Journal(MemoryWatch):

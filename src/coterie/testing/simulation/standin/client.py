@@ -98,7 +98,7 @@ class StandInStore:
 
     async def grant(self, ttl_s: float) -> int:
         validate_ttl(ttl_s, self.guarantees)
-        return await self._connection.call(lambda: self._inner.grant(ttl_s), writes=True)
+        return await self._connection.call(lambda: self._server.grant(ttl_s), writes=True)
 
     async def renew(self, lease: int) -> None:
         await self._connection.call(lambda: self._inner.renew(lease), writes=True)

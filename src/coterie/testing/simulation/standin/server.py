@@ -11,15 +11,16 @@ from ....engines.memory.engine import MemoryEngine
 from ....engines.memory.watches import MemoryWatch
 from ....errors import CoterieError
 from ....ports.store import Batch, Commit, Entry, Put
-from ....ports.system import SystemClock
 from ..host.process import Host, Process
 from ..loop.scope import Scope
 from ..storms import Injected
 from ..tape import Stream
 from ..world import World
 
-__all__ = ["StandInServer", "Weakness"]
+__all__ = ["SHORT_LEASE_S", "StandInServer", "Weakness"]
 
+SHORT_LEASE_S = 10.0
+"""A lease of up to this length is kept alive by heartbeats, so it does not age when the time jumps."""
 _TICK_S = 0.1
 """How often expired leases are looked for, as in real engines."""
 
@@ -59,7 +60,9 @@ class StandInServer:
         self.lag_s = lag_s
         """How far the replica of a weak engine lags behind."""
         self.host: Host = world.add_host(name)
-        self.memory: MemoryEngine = MemoryEngine(clock=SystemClock())
+        self.memory: MemoryEngine = MemoryEngine(clock=self.host.clock.without_jumps())
+        self.long_leases: dict[int, float] = {}
+        """When the leases that are not short end, by true time."""
         self.terms: int = 0
         """Counts the leaders. A write that began under an earlier leader gets no answer."""
         self.process: Process | None = None
@@ -108,6 +111,19 @@ class StandInServer:
         if Weakness.STALE_READS in self.weak:
             return self._history.before(self.world.time - self.lag_s).get(key)
         return entry
+
+    async def grant(self, ttl_s: float) -> int:
+        """Grant a lease."""
+        lease = await self.memory.store.grant(ttl_s)
+        if ttl_s > SHORT_LEASE_S:
+            self.long_leases[lease] = self.world.time + ttl_s
+        return lease
+
+    async def end_long_leases(self) -> None:
+        """End the leases whose time has run out in a jump."""
+        for lease in [lease for lease, end_s in self.long_leases.items() if end_s <= self.world.time]:
+            del self.long_leases[lease]
+            await self.memory.store.revoke(lease)
 
     # Faults.
 

@@ -1,0 +1,122 @@
+"""What is due later in a universe, as its engine and its event loop have it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from ....kernel.names import unquoted
+from ....ports.ranges import DAY_S
+from ....ports.store import Commit, Put
+from ....work.actors.records import read_reminder
+from ....work.schedules.cron import Cron, Every
+from ....work.schedules.job import Job
+from ....work.schedules.machine import ScheduleRecord, read_record
+from ....work.schedules.stored import Schedules, StoredJob
+from ..loop.scope import TimerHandle
+from .stage import Stage
+
+__all__ = ["HOUR_S", "Dues"]
+
+HOUR_S = 3600.0
+_POLLS_S = 660.0
+"""A shorter wait in memory may be Coterie's own. Only its housekeeping waits longer, and for an hour."""
+_HORIZON_S = 5 * 366 * DAY_S
+"""A later time stands for never."""
+_TIME_IN_KEY = re.compile(r"/0*(\d{10})(?:\.\d{6})?/")
+"""As in the timers of workflows, delayed events, expiring entries and windows."""
+
+
+class Dues:
+    """All times are in seconds from now."""
+
+    def __init__(self, stage: Stage) -> None:
+        self.is_far: bool = False
+        """Whether the jump is so long that it cannot stop each hour."""
+        self._stage = stage
+        self._loop = stage.world.loop
+        self._store = stage.engine.memory.store
+        self._long: set[TimerHandle] = set()
+
+    @property
+    def _now(self) -> float:
+        return self._loop.epoch_s + self._loop.time()
+
+    def stops(self) -> list[float]:
+        """Return what has to happen on time, and what is just overdue."""
+        app, timers = self._stage.app.name, self._timers()
+        self._long = {each for each, in_s in timers.items() if in_s > HOUR_S or each in self._long}
+        times = [
+            job.schedule.next_after(self._now) for _, job, _ in self._jobs() if not self._is_frequent(job)
+        ]
+        times += [at for key, at in self._keys() if "/expiry/" not in key]  # Readers delete what has expired.
+        for change in self._store.snapshot(f"{app}/actor/reminder/").changes:
+            reminder = read_reminder(change.value or b"")
+            if not reminder.parked and not self._is_skipped(reminder.every_s or DAY_S):
+                times.append(reminder.next_attempt)
+        found = [*(at - self._now for at in times), *(timers[each] for each in self._long)]
+        return [in_s for in_s in found if -60 < in_s < _HORIZON_S]
+
+    def goals(self) -> list[float]:
+        """Return what is worth a jump: the stops, and all else that ends or repeats after over a minute."""
+        found = [*self.stops(), *(in_s for in_s in self._timers().values() if in_s > _POLLS_S)]
+        found += [at - self._now for _, at in self._keys()]
+        found += [
+            job.schedule.next_after(self._now + 60) - self._now
+            for _, job, _ in self._jobs()
+            if _gap_s(job) > 60
+        ]
+        return [in_s for in_s in found if 60 < in_s < _HORIZON_S]
+
+    def retentions(self) -> list[float]:
+        """Return when the engine has just forgotten replies, runs or ids."""
+        return [end_s + 60 - self._loop.time() for end_s in self._stage.engine.long_leases.values()]
+
+    def frequent(self) -> list[Job]:
+        """Return the schedules that have too many ticks to stop at each."""
+        return [job for _, job, _ in self._jobs() if self._is_frequent(job)]
+
+    async def skip_ticks(self) -> None:
+        """Leave only the latest tick to each frequent schedule, as if it had been paused until then."""
+        for key, job, record in list(self._jobs()):
+            if self._is_frequent(job) and record.tick < (tick := self._now - _gap_s(job)):
+                await self._store.commit(Commit((Put(key, msgpack.encode(replace(record, tick=tick))),)))
+
+    def _is_frequent(self, job: Job) -> bool:
+        return self._is_skipped(_gap_s(job), is_each_wanted=job.policy.missed == "all")
+
+    def _is_skipped(self, gap_s: float, *, is_each_wanted: bool = False) -> bool:
+        return gap_s < (6 * HOUR_S if self.is_far and not is_each_wanted else HOUR_S / 2)
+
+    def _timers(self) -> dict[TimerHandle, float]:
+        """Return the timers in the memory of the program's processes."""
+        hosts = [host for host in self._stage.world.hosts.values() if host is not self._stage.engine.host]
+        scopes = {process.scope for host in hosts for process in host.running}
+        return {each: each.when() - self._loop.time() for each in self._loop.timers() if each.scope in scopes}
+
+    def _keys(self) -> Iterator[tuple[str, float]]:
+        for change in self._store.snapshot("").changes:
+            if found := _TIME_IN_KEY.search(change.key):
+                yield change.key, int(found[1]) + 1
+
+    def _jobs(self) -> Iterator[tuple[str, Job, ScheduleRecord]]:
+        """Yield the schedules that are not paused, each with the key of its record and the record."""
+        app = self._stage.app
+        for change in self._store.snapshot(f"{app.name}/schedule").changes:
+            if change.key.endswith("/record") and not (record := read_record(change.value or b"")).paused:
+                name = unquoted(change.key.split("/")[2])
+                if record.definition and (stored := app.declared(Schedules).get(name)):
+                    yield change.key, StoredJob(stored.workflow, "id", record.definition), record
+                elif name in app.jobs:
+                    yield change.key, app.jobs[name], record
+
+
+def _gap_s(job: Job) -> float:
+    """Return the mean time between the ticks of a day."""
+    schedule = job.schedule
+    if isinstance(schedule, Cron):
+        return DAY_S / len(schedule.sets[0]) / len(schedule.sets[1])
+    return schedule.seconds if isinstance(schedule, Every) else DAY_S
