@@ -23,7 +23,7 @@ def patch(patches: Patches) -> None:
     """Let all locks and simple queues that are made from now on be ours."""
     if threading.RLock is not RLock:  # type: ignore[comparison-overlap]
         patches.replace(threading, "RLock", lambda _: RLock)
-        patches.replace(queue, "SimpleQueue", lambda _: SimpleQueue)
+        patches.replace(queue, "SimpleQueue", lambda _: _SimpleQueue)
         for name in ("Lock", "_allocate_lock"):  # Not where they are imported by name: `import` uses them.
             patches.on_close(setattr, threading, name, getattr(threading, name))
             setattr(threading, name, Lock)
@@ -126,7 +126,7 @@ class RLock(Lock):
         return call
 
 
-class SimpleQueue(queue._PySimpleQueue):  # type: ignore[name-defined, misc]  # noqa: SLF001 - the one made of locks
+class _SimpleQueue(queue._PySimpleQueue):  # type: ignore[name-defined, misc]  # noqa: SLF001 - the one made of locks
     """`queue.SimpleQueue`, at which the threads of pools wait for work."""
 
     def get(self, block: bool = True, timeout: float | None = None) -> Any:
