@@ -16,7 +16,8 @@ import pytest
 
 from coterie.errors import InvalidConfiguration
 from coterie.testing.simulation import Verdict, World
-from coterie.testing.simulation.program import Campaign, Trial, scenario
+from coterie.testing.simulation.program import Campaign, Trial
+from coterie.testing.simulation.program.scenario import scenario
 from coterie.testing.simulation.universes.fork_server import Target, explore_pinned
 from coterie.testing.simulation.universes.universe import Request, Result, Scenario
 

@@ -21,3 +21,9 @@ def test_a_worker_cannot_use_handles(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PLAIN_BUG", "handle")
     result = found("plain_tasks:app", 1, budget=0, faults=(), duration_s=2.0).result
     assert "each_photo_counts_once" in result.message
+
+
+def test_a_node_that_refuses_to_start_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PLAIN_BUG", "start")
+    result = found("plain_tasks:app", 1, budget=0, faults=(), duration_s=2.0).result
+    assert "the album is missing" in result.message

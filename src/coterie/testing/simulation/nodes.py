@@ -47,6 +47,8 @@ class Watch:
     blocks: Sequence[type[Block]] = ()
     forgives: Callable[[Exception], bool] = lambda _: False
     """Whether a node starts again after this exception of a lifespan, rather than failing its process."""
+    fatal: tuple[type[CoterieError], ...] = (Unsupported,)
+    """The errors at a start after which no other attempt can succeed."""
 
 
 _CLUSTER_KEY = "the hosts of one universe"
@@ -157,8 +159,8 @@ async def _run(engine: StandIn, app: App | str, config: NodeConfig, watch: Watch
             )
             try:
                 await node.start()
-            except Unsupported:
-                raise  # No other attempt can succeed.
+            except watch.fatal:
+                raise
             except CoterieError:
                 await asyncio.sleep(_RESTART_S)
                 continue
@@ -198,7 +200,7 @@ async def connected(
             )
             try:
                 await caller.__aenter__()
-            except Unsupported:
+            except watch.fatal:
                 raise
             except CoterieError:  # The engine is not there yet, or just not there.
                 await asyncio.sleep(_RESTART_S)

@@ -1,6 +1,6 @@
 """A synchronous program: a plain workload, plain tasks, one of them in a worker process, and plain promises.
 
-With `PLAIN_BUG=handle`, the worker uses a handle, which a real one cannot.
+With `PLAIN_BUG=handle`, the worker uses a handle, which a real one cannot. With `start`, no node can start.
 """
 
 from __future__ import annotations
@@ -9,11 +9,20 @@ import os
 import random
 import time
 import uuid
+from collections.abc import Iterator
 
 import coterie
+from coterie.errors import InvalidConfiguration
 
 app = coterie.App("photos")
 resized, total = app.map("resized", int), app.counter("total")
+
+
+@app.lifespan
+def album() -> Iterator[None]:
+    if os.environ.get("PLAIN_BUG") == "start":
+        raise InvalidConfiguration("the album is missing")
+    yield
 
 
 @app.task(process=True)

@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ...lab.binaries import locate
+from ...lab.binaries import Binary, locate
 from ...lab.linux import shed_root
 from ...lab.postgres import Postgres
 from ...lab.process import tail
@@ -59,7 +59,7 @@ class Template:
     """The data with which each universe begins. They last as long as this process and its forks."""
 
     def __init__(self) -> None:
-        self.binary = locate(Postgres.name, Postgres.recipe, tls=False)
+        self.binary: Binary = locate(Postgres.name, Postgres.recipe, tls=False)
         place = None if len(tempfile.gettempdir()) < 50 else "/tmp"  # noqa: S108 - a socket needs a short path
         self.folder: Path = Path(tempfile.mkdtemp(prefix=f"coterie-{os.getpid()}-", dir=place))
         self.data: Path = self.folder / "template"

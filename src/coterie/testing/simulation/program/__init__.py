@@ -5,8 +5,7 @@ the clients. What its blocks do is recorded and checked by `coterie.testing.hist
 """
 
 from .campaign import Campaign, Finding, Progress
-from .scenario import scenario
 from .target import importable
 from .trial import Trial
 
-__all__ = ["Campaign", "Finding", "Progress", "Trial", "importable", "scenario"]
+__all__ = ["Campaign", "Finding", "Progress", "Trial", "importable"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from ....engines.memory.watches import MemoryWatch
+from ....errors import InvalidConfiguration, Unsupported
 from ....node import App
 from ....ports.store import Batch
 from ..database.host import Database
@@ -96,6 +97,8 @@ class Stage:
             ],
             [*(each.block() for each in ledgers), workers_block(self.world, self.aim, self.exceptions)],
             self._parts.forgives,
+            # During an upgrade, one version may have to wait until the other has gone.
+            (Unsupported,) if self.trial.old else (Unsupported, InvalidConfiguration),
         )
 
 
