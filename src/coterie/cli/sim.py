@@ -23,7 +23,7 @@ from ..testing.simulation.standin import Weakness
 from ..testing.simulation.universes.forks import run_sealed
 from . import generator
 from .check import old_program
-from .generator import Length, Terminal, comma_separated
+from .generator import Terminal, comma_separated
 from .options import as_json, load
 from .sim_report import JsonReport, Report, TextReport
 
@@ -56,7 +56,7 @@ def command(
     edges: Annotated[int, Meta(ge=0, le=100)] = 0,
     sync: tuple[str, ...] = (),
     faults: _Faults = None,
-    duration_s: Length = 60,
+    duration_s: Annotated[float | None, Cli("--time", time=("1s", "24h"))] = None,
     intensity: Annotated[int, Meta(ge=1, le=100)] = 1,
     weak: _Weaknesses = (),
     old: Annotated[str | None, Cli("--from")] = None,
@@ -81,10 +81,9 @@ def command(
         --nodes: Nodes in each universe.
         --edges: Edge nodes, which run the schedules.
         --sync MAP=PREFIX: What each edge syncs; {name} is its name. Repeatable.
-        --faults CLASS,...: Only these classes of faults (or none); by default all, about half of them in each
-            universe.
-        --time: How long faults happen in a universe, in virtual time.
-        --intensity: Inject this many times as many faults.
+        --faults CLASS,...: Only these classes of faults (or none); by default each universe draws some.
+        --time: How long faults happen in a universe, in virtual time; by default each draws 8s to 1m.
+        --intensity: Inject at least this many times as many faults at random times.
         --weak WEAKNESS,...: Let the engine break its guarantees: stale-reads, lost-writes, repeated-writes.
         --from OLD: Upgrade from this version in each universe: its file, or git:REVISION for TARGET in that
             revision.
@@ -111,7 +110,8 @@ def command(
             nodes=nodes,
             edges=edges,
             sync=synced,
-            duration_s=duration_s,
+            duration_s=duration_s or 60.0,
+            is_length_drawn=duration_s is None,
             intensity=intensity,
             faults=faults,
             weak=weak,

@@ -303,7 +303,7 @@ def _options(trial: Trial) -> Iterator[str]:
         yield from ("--edges", str(trial.edges), "--sync", trial.sync)
     if trial.faults != default.faults:
         yield from ("--faults", ",".join(trial.faults or ()) or "none")
-    if trial.duration_s != default.duration_s:
+    if not trial.is_length_drawn:
         yield from ("--time", f"{trial.duration_s:g}s")
     if trial.intensity != default.intensity:
         yield from ("--intensity", str(trial.intensity))

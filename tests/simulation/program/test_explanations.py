@@ -18,7 +18,7 @@ def test_a_race_is_left_with_two_runs_no_fault_and_its_writes(tmp_path: Path) ->
         "--faults",
         "latency,reset",
         "--intensity",
-        "5",
+        "10",
         "--shrink",
         "60",
         "--jobs",

@@ -26,7 +26,7 @@ def overridden(value: T, changes: Mapping[str, Any], *, where: str) -> T:
     `InvalidConfiguration` with `where`, the place in the file, at its beginning.
     """
     try:
-        return _overridden(value, changes)
+        return _overridden(value, changes) if changes else value
     except InvalidConfiguration as error:
         raise InvalidConfiguration(f"{where}: {error.message}", hint=error.hint) from None
 

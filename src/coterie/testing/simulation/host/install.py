@@ -11,6 +11,7 @@ from . import (
     patched_files,
     patched_locks,
     patched_select,
+    patched_sets,
     patched_signals,
     patched_system,
     patched_threads,
@@ -37,6 +38,7 @@ def installed() -> Generator[None, None, None]:
         patched_select.patch(patches)
         c_clients.patch(patches)
         sqlite_files.patch(patches)
+        patched_sets.patch(patches)
         patches.replace_imported()
         yield
     finally:

@@ -49,7 +49,10 @@ class Client:
                 # A seed for each run keeps it as it is when shrinking takes others away.
                 if (seed := tape.stream(f"pause/{self.name}/{number}").fraction()) is not None:
                     random.seed(f"{stage.workload_seed}/{seed}")
-                    await asyncio.sleep(random.random() * (2 if number else 1) * declared.pause_s)  # noqa: S311
+                    now_s, chance = stage.world.time, random.random()  # noqa: S311 - the host's own
+                    await asyncio.sleep(
+                        stage.beat.pause_s(now_s, declared.pause_s, chance, is_first=not number)
+                    )
                 await stage.rest.passed()
                 if self._stopping:
                     return

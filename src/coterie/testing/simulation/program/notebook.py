@@ -6,6 +6,7 @@ shows which one it saw. The program never sees the numbers.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -20,6 +21,7 @@ from ....state.strong.deadlines import without_deadline
 from ...history import Interval
 from ...history.operations import show
 from ..host.environment import Stretch
+from ..loop.scope import SCOPE, Scope, drop
 from .evidence import (
     Acquired,
     Call,
@@ -92,10 +94,9 @@ class Notebook:
         """The operations that show the broken promise, if there is one."""
         self.full_at: int | None = None
         """The position at which the notebook became full."""
-        self.busy: int = 0
-        """How many operations of clients and nodes are pending."""
         self.activity: int = 0
-        """Counts their begins and ends."""
+        """Counts the begins and ends of the operations of clients and nodes."""
+        self._pending: Counter[Scope] = Counter()
         self._clock = clock
         self._limit = limit
         self._position = 0
@@ -233,14 +234,19 @@ class Notebook:
         """Note that a scan came to the end of the map."""
         scan.whole, scan.until = True, self._position
 
+    @property
+    def busy(self) -> bool:
+        """Whether an operation of the program is pending. Those of a killed process never end."""
+        return any(count and scope.gate is not drop for scope, count in self._pending.items())
+
     def enter(self) -> None:
         """Note that an operation of the program begins."""
-        self.busy += 1
+        self._pending[SCOPE.get()] += 1
         self.activity += 1
 
     def leave(self) -> None:
         """Note that it has ended."""
-        self.busy -= 1
+        self._pending[SCOPE.get()] -= 1
         self.activity += 1
 
     def got_answer(self, host: str, since_ns: int) -> bool:

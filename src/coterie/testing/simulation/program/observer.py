@@ -23,8 +23,8 @@ from .stage import Stage
 __all__ = ["OBSERVER", "PromiseChecker"]
 
 OBSERVER = "observer"
-_EVERY_S = 5.0
-"""How long the clients run between two checks."""
+_EVERY_S = (4.0, 2.0, 1.0)
+"""How long the clients run between two checks. Many checks see what soon mends itself; few disturb less."""
 _QUIET_S = 1.0
 """How long to hold the clients back until nothing is under way."""
 _CHECK_TIMEOUT_S = 2.0
@@ -49,9 +49,10 @@ class PromiseChecker:
     async def main(self) -> None:
         """The main coroutine of its host."""
         stage = self._stage
+        every_s = stage.world.tape.stream("swarm/looks").choose(_EVERY_S)
         async with connected(stage.engine, stage.trial.app, watch=stage.watch(OBSERVER, quiet=True)) as app:
             while not self._final.is_set() and self.failed is None:
-                await wait_at_most(self._final, _EVERY_S)
+                await wait_at_most(self._final, every_s)
                 await stage.rest.passed()
                 if not self._final.is_set():
                     await self._look(app)

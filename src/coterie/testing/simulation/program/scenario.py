@@ -19,9 +19,10 @@ from typing import Any
 from ..database.host import HOST
 from ..database.setup import make_template, own_database
 from ..host.djangos import import_spares
+from ..host.patched_sets import compile_ahead
 from ..nodes import load_app, run_node
 from ..universes.universe import Inconclusive, Scenario, Violation
-from ..world import CLASSES, Members, World, swarm
+from ..world import CLASSES, Members, World
 from .aim import AIMED
 from .broken import Broken
 from .clients import Client
@@ -36,6 +37,7 @@ from .outside import outside_systems, start_outside
 from .record import write_down
 from .runs import SETTLE_S
 from .stage import Stage
+from .swarm import faults_of, with_length
 from .target import find_app
 from .trial import Trial
 from .upgrade import begin_with_old, upgrade
@@ -54,9 +56,10 @@ def scenario(trial: Trial) -> Scenario:
     parts = parts_of(app)
     import_spares(trial.nodes + sum(each.clients for each in app.workloads) + _MORE_STARTS)
     template = make_template(trial, app)
+    compile_ahead()
 
     async def universe(world: World) -> dict[str, Any]:
-        stage = Stage(world, trial, app)
+        stage = Stage(world, with_length(trial, app, world.tape), app)
         jumps = Jumps(stage)
         try:
             with (
@@ -134,21 +137,20 @@ async def _node(stage: Stage) -> None:
 async def _faults(stage: Stage, hosts: list[str], clients: list[str]) -> AsyncGenerator[None, None]:
     """Inject faults into the cluster, and those of the network into the clients as well."""
     world, trial = stage.world, stage.trial
-    on = (
-        swarm(world.tape) if trial.faults is None else tuple(name for name in trial.faults if name in CLASSES)
-    )
+    faults, intensity = faults_of(trial, world.tape)
+    on = tuple(name for name in faults if name in CLASSES)
     near = tuple(name for name in on if name in NETWORK_FAULTS)
     async with AsyncExitStack() as stack:
         if on:
-            most = max(1, round(trial.intensity * trial.duration_s / 5))
+            most = max(1, round(intensity * trial.duration_s / 5))
             storm = world.storm(trial.duration_s, classes=on, hosts=hosts, most=most, use_swarm=False)
             await stack.enter_async_context(storm)
         if near:
-            most = max(1, round(trial.intensity * trial.duration_s / 20))
+            most = max(1, round(intensity * trial.duration_s / 20))
             everybody = [*hosts, *clients]
             storm = world.storm(trial.duration_s, classes=near, hosts=everybody, most=most, use_swarm=False)
             await stack.enter_async_context(storm)
-        if world.tape.stream(f"swarm/{AIMED}").chance(0.7) if trial.faults is None else AIMED in trial.faults:
+        if AIMED in faults:
             await stack.enter_async_context(stage.aim.active())
         yield
 

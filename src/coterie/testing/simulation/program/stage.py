@@ -13,6 +13,7 @@ from ..nodes import Watch
 from ..standin import StandIn
 from ..world import World
 from .aim import Aim
+from .aimed_ports import aimed
 from .coverage import Coverage
 from .edges import Edges
 from .events import EventLedger
@@ -21,6 +22,7 @@ from .judge_actors import ActorJudge
 from .notebook import Notebook
 from .recording import Gate, recorded
 from .replicas import ReplicaLedger
+from .swarm import Beat
 from .trial import Trial
 from .watching import Holders, Journal, Schedules, UnderWay, recorders
 from .workers import workers_block
@@ -45,6 +47,7 @@ class Stage:
         """While it is closed, no run of a workload begins, and no look at promises."""
         self.under_way: UnderWay = UnderWay(world.loop)
         self.aim: Aim = Aim(world)
+        self.beat: Beat = Beat(world.tape)
         self.writes: Writes = Writes(world, self.notebook)
         self.exceptions: Exceptions = Exceptions(world, app, self.writes, is_upgrade=bool(trial.old))
         self.coverage: Coverage = Coverage()
@@ -86,7 +89,9 @@ class Stage:
         gate = self.gate if client else None
         ledgers = [self.replicas] if self.replicas else []
         return Watch(
-            lambda ports: recorded(ports, self.notebook, host, gate=gate, quiet=quiet),
+            lambda ports: recorded(
+                ports if quiet else aimed(ports, self.aim, host), self.notebook, host, gate=gate, quiet=quiet
+            ),
             [
                 *recorders(host, self.notebook, self._holders),
                 self.events.observer(host),

@@ -19,12 +19,14 @@ class Trial:
     """What each edge subscribes to. `{name}` stands for its name."""
     duration_s: float = 60.0
     """How long faults happen, in virtual seconds."""
+    is_length_drawn: bool = False
+    """Whether each universe draws how much of `duration_s` it takes."""
     intensity: int = 1
-    """How many times as many faults as usual."""
+    """How many times as many faults at random times as usual. Without `faults`, a universe may draw more."""
     settle_s: float = 60.0
     """How long pending operations may take to end after the faults."""
     faults: tuple[str, ...] | None = None
-    """The classes of faults; None for all, of which about half are on in each universe."""
+    """The classes of faults; None lets each universe draw some."""
     weak: tuple[str, ...] = ()
     """The weaknesses of the engine; see `standin.Weakness`."""
     old: tuple[str, ...] = ()

@@ -34,7 +34,7 @@ _DRAWS_OF_A_FAULT = 8
 _RUNS_FOR_ANOTHER_WORKLOAD = 25
 """For so many runs of the budget, one goes to another workload without any faults."""
 
-_NOISE = ("link/*", "dns/*", "disk/*", "schedule")
+_NOISE = ("link/*", "dns/*", "disk/*", "schedule", "collide/*")
 """The streams that are neither faults nor entropy."""
 
 
@@ -86,6 +86,7 @@ def shrink(run: Runner, failing: Result, *, budget: int = 200, on_run: OnRun | N
         return Shrunk(failing, 0)
     search = _Search(run, failing, budget, on_run)
     with suppress(KeyboardInterrupt):
+        _pin_aimed_faults(search)
         _remove_all_faults(search)
         _shorten(search, halving=False)
         _remove_faults(search)
@@ -180,6 +181,16 @@ def _begin_earlier(search: _Search) -> None:
         ]
         if search.attempt(search.best.edits.calm(label.replace("run/", "pause/", 1) for label in idle)):
             return
+
+
+def _pin_aimed_faults(search: _Search) -> None:
+    """Let the aimed faults that happened happen for sure, and no others, however the timing changes."""
+    edits = search.best.edits
+    aimed = [label for label in _labels_of_faults(search.best) if label.startswith("aim/")]
+    for label in aimed:
+        edits = edits.with_edit(label, edits.find(label) or Edit(None, {0: 0.0}))
+    if any(label.startswith("aim/") for label in search.best.labels):
+        search.attempt(edits.calm(["aim/*"]))
 
 
 def _remove_faults(search: _Search) -> None:

@@ -1,0 +1,140 @@
+"""Each process walks through sets in an order of its own, and has its own `hash()` of a string.
+
+Real processes do, because Python salts the hashes of strings. All hosts here share one interpreter, and so
+one salt. Instead, a host compiles the program's own modules so that they ask this module wherever they walk
+through something. The sets stay what they are, whoever has made them. A library that walks through a set, or
+prints it, finds the same order on every host.
+"""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import dataclasses
+import datetime as dt
+import enum
+import sys
+from collections.abc import Callable
+from functools import lru_cache, partial
+from importlib.machinery import SourceFileLoader
+from types import BuiltinMethodType, CodeType, ModuleType
+from typing import Any
+
+import msgspec
+
+from ..errors import is_own
+from .environment import Environment
+from .patches import Patches, current_environment
+
+__all__ = ["compile_ahead", "patch"]
+
+_WALK, _CALL = "__coterie_walk__", "__coterie_call__"
+_WALKERS = {
+    each.__name__: each for each in (list, tuple, iter, enumerate, zip, map, filter, sorted, min, max)
+}
+_METHODS = frozenset({"join", "extend", "pop"})
+_SALTED = frozenset(each.__hash__ for each in (str, bytes, enum.Enum, dt.date, dt.datetime))
+
+
+def patch(patches: Patches) -> None:
+    """Let hosts compile the modules of the program in this way."""
+    patches.simulate(SourceFileLoader, {"get_code": _get_code})
+    for name, function in ((_WALK, _walk), (_CALL, _call)):
+        setattr(builtins, name, function)
+        patches.on_close(delattr, builtins, name)
+
+
+def compile_ahead() -> None:
+    """Compile what has been imported of the program, so that the universes of later forks need not."""
+    for module in list(sys.modules.values()):
+        loader = vars(module).get("__loader__") if type(module) is ModuleType else None
+        if type(loader) is SourceFileLoader and is_own(loader.path):
+            _compiled(loader.get_data(loader.path), loader.path)
+
+
+def _get_code(here: Environment, original: Any, loader: SourceFileLoader, name: str) -> Any:
+    if here.files is None or not is_own(loader.path):  # The world's modules outlive the simulation.
+        return original(loader, name)
+    return _compiled(loader.get_data(loader.path), loader.path)
+
+
+@lru_cache(maxsize=4096)
+def _compiled(source: bytes, file: str) -> CodeType:
+    return compile(_Rewriter().visit(ast.parse(source, file)), file, "exec", dont_inherit=True)
+
+
+class _Rewriter(ast.NodeTransformer):
+    """Puts `_walk` around what is walked through, and `_call` around functions that may walk."""
+
+    def visit(self, node: ast.AST) -> Any:
+        if isinstance(node, ast.FunctionDef) and node.name == "__hash__":
+            return node  # It may have to agree with the hash of a string.
+        self.generic_visit(node)
+        match node:
+            case ast.For() | ast.comprehension(is_async=0):
+                node.iter = _around(_WALK, node.iter)
+            case ast.YieldFrom() | ast.Assign(targets=[ast.Tuple()]):
+                node.value = _around(_WALK, node.value)
+            case ast.Call() | ast.List(ctx=ast.Load()) | ast.Tuple(ctx=ast.Load()):
+                for item in node.args if isinstance(node, ast.Call) else node.elts:
+                    if isinstance(item, ast.Starred):
+                        item.value = _around(_WALK, item.value)
+        match node:
+            case ast.Call(func=ast.Name(id=name) | ast.Attribute(attr=name)):
+                if name in _WALKERS or name in _METHODS or name == "hash":
+                    node.func = _around(_CALL, node.func)
+        return node
+
+
+def _around(helper: str, node: ast.expr) -> ast.expr:
+    return ast.copy_location(
+        ast.Call(ast.copy_location(ast.Name(helper, ast.Load()), node), [node], []), node
+    )
+
+
+def _walk(items: Any) -> Any:
+    """Return `items`, or if it is a set whose order would depend on the process, an iterator over it."""
+    if type(items) not in {set, frozenset} or not any(map(_is_salted, items)):
+        return items
+    # Beside the set itself, which raises if it is changed meanwhile.
+    return (item for _, item in zip(items, sorted(items, key=_salted_hash), strict=False))
+
+
+def _call(function: Any) -> Any:
+    """Return what to call in place of `function`, which may only have the name of a built-in one."""
+    name = getattr(function, "__name__", "") if type(function) in {type, BuiltinMethodType} else ""
+    if function is hash:
+        return lambda value: _salted_hash(value) if _is_salted(value) else hash(value)
+    if name == "pop":
+        return partial(_pop, function.__self__) if type(function.__self__) is set else function
+    if _WALKERS.get(name) is function or (name in _METHODS and type(function.__self__) in {str, bytes, list}):
+        return partial(_walking, function)
+    return function
+
+
+def _walking(function: Callable[..., object], /, *args: object, **options: object) -> object:
+    are_compared = function in (min, max) and len(args) > 1
+    return function(*(args if are_compared else map(_walk, args)), **options)
+
+
+def _pop(items: set[object]) -> object:
+    if not any(map(_is_salted, items)):
+        return items.pop()
+    items.remove(first := min(items, key=_salted_hash))
+    return first
+
+
+def _is_salted(value: object) -> bool:
+    """Return whether real processes differ in the hash of `value`. They agree on that of a number."""
+    if isinstance(value, msgspec.Struct):
+        value = msgspec.structs.astuple(value)
+    elif dataclasses.is_dataclass(value) and not isinstance(value, type):
+        value = tuple(getattr(value, field.name) for field in dataclasses.fields(value) if field.compare)
+    if isinstance(value, tuple | frozenset):
+        return any(map(_is_salted, value))
+    return type(value).__hash__ in _SALTED
+
+
+def _salted_hash(value: object) -> int:
+    here = current_environment()
+    return hash(value if here is None else (here.fabric.tape.seed, here.pid, value))
