@@ -1,4 +1,4 @@
-"""`coterie sim`, as a person and as a machine use it; and every command in docs/sim.md."""
+"""`coterie sim`, as a person and as a machine use it; and every command in its docs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from coterie.testing.simulation.program import Campaign, Trial
 
 ROOT = Path(__file__).parents[3]
 PROGRAMS = Path(__file__).parent / "programs"
-PAGE = (ROOT / "docs" / "sim.md").read_text()
+PAGES = "".join((ROOT / "docs" / name).read_text() for name in ("simulator.md", "simulator-reference.md"))
 BLOCK = re.compile(r"(?:<!-- exits with (\d) -->\n)?^```console\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 
 
@@ -37,7 +37,7 @@ class Shown:
 
 def shown() -> list[Shown]:
     found = []
-    for code, text in BLOCK.findall(PAGE):
+    for code, text in BLOCK.findall(PAGES):
         command, *lines = text.splitlines()
         found.append(
             Shown(tuple(shlex.split(command.removeprefix("$ coterie "))), tuple(lines), int(code or 0))
