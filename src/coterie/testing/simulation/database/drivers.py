@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import os
 import select
+import time
 from collections.abc import Collection, Generator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -71,17 +73,15 @@ class Drivers:
     def _psycopg(self, psycopg: Any) -> None:
         waiting, simulate = psycopg.waiting, self._patches.simulate
 
-        def start(_here: Environment, original: Any, conninfo: str) -> Any:
-            given = psycopg.conninfo.conninfo_to_dict(conninfo)
+        def start(conninfo: str) -> Any:
+            rerouted = self._rerouted(psycopg.conninfo.conninfo_to_dict(conninfo))
             with bridging():
-                pgconn = original(psycopg.conninfo.make_conninfo(**self._rerouted(given)))
+                pgconn = psycopg.pq.PGconn.connect_start(psycopg.conninfo.make_conninfo(**rerouted).encode())
             self._bridge(pgconn.socket)
             return pgconn
 
         def attempts(_here: Environment, _original: Any, given: Any) -> list[Any]:
             _check_thread("psycopg")
-            if not hasattr(psycopg.generators, "connect_start"):
-                raise refuse(f"psycopg {psycopg.__version__}", "upgrade it")
             return [given]
 
         async def attempts_async(_here: Environment, _original: Any, given: Any) -> list[Any]:
@@ -106,7 +106,12 @@ class Drivers:
         async def cancel_async(*args: Any, **options: Any) -> None:
             cancel(*args, **options)
 
-        simulate(psycopg.generators, {"connect_start": start})
+        def connect_in_steps(_here: Environment, _original: Any, conninfo: str, timeout: float = 0) -> Any:
+            with self._naming_no_folder():
+                return (yield from _polled(psycopg, start(conninfo), timeout or math.inf))
+
+        starting = {"connect_start": lambda _here, _original, conninfo: start(conninfo)}
+        simulate(psycopg.generators, starting | {"connect": connect_in_steps})
         simulate(psycopg.connection, {"conninfo_attempts": attempts})
         simulate(psycopg.connection_async, {"conninfo_attempts_async": attempts_async})
         simulate(waiting, {"wait": wait, "wait_connect": connect, "wait_connect_async": connect_async})
@@ -191,6 +196,19 @@ def refuse_others(patches: Patches, adapted: Collection[str]) -> None:
     for module in _CONNECTING:
         if module.partition(".")[0] not in adapted:
             patches.when_imported(module, adapt)
+
+
+def _polled(psycopg: Any, pgconn: Any, timeout_s: float) -> Generator[tuple[int, int], int, Any]:
+    """Complete a connection for the versions of psycopg that begin and complete it in one function."""
+    states, end_s = psycopg.pq.PollingStatus, time.monotonic() + timeout_s
+    while (state := pgconn.connect_poll()) != states.OK:
+        if state == states.FAILED:
+            raise psycopg.OperationalError(f"connection failed: {pgconn.error_message.decode()}")
+        while not (yield pgconn.socket, psycopg.waiting.Wait["R" if state == states.READING else "W"]):
+            if time.monotonic() > end_s:
+                raise psycopg.errors.ConnectionTimeout("connection timeout expired")
+    pgconn.nonblocking = 1
+    return pgconn
 
 
 def _duplicate(here: Environment, original: Any, descriptor: int) -> int:
