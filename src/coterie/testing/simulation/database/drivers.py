@@ -134,7 +134,7 @@ class Drivers:
                 made = type(made.__name__, (made,), {"cancel": cancel})
             with self._naming_no_folder(), ExitStack() as own:
                 own.enter_context(bridging())
-                starting.push(own)
+                starting.push(own)  # The bridging ends with the first wait.
                 return original(extensions.make_dsn(**self._rerouted(extensions.parse_dsn(dsn))), made)
 
         def wait(connection: Any) -> None:

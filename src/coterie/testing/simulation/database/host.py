@@ -107,7 +107,8 @@ class Database:
         finally:
             del self._sessions[session.number]
             if backend.is_open and backend.is_ready:
-                backend.ask("ROLLBACK")
+                if backend.status != b"I":
+                    backend.ask("ROLLBACK")
                 backend.ask("DISCARD ALL")
                 backend.take()
                 spare.append(backend)

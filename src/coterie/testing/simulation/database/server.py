@@ -44,7 +44,7 @@ _SETTINGS = {
     "shared_buffers": "32MB",
     "dynamic_shared_memory_type": "mmap",
     "timezone": "UTC",
-    "log_min_error_statement": "panic",
+    "log_min_messages": "fatal",
     # Nothing has to last.
     **dict.fromkeys(("fsync", "full_page_writes", "wal_recycle", "wal_init_zero"), "off"),
     # Nothing may happen by itself, or at the same time as something else.
