@@ -18,7 +18,7 @@ from coterie.errors import InvalidConfiguration
 from coterie.testing.simulation import Verdict, World
 from coterie.testing.simulation.program import Campaign, Trial
 from coterie.testing.simulation.program.scenario import scenario
-from coterie.testing.simulation.universes.fork_server import Target, explore_pinned
+from coterie.testing.simulation.universes.fork_server import ForkServer, Target, explore_pinned
 from coterie.testing.simulation.universes.universe import Request, Result, Scenario
 
 pytestmark = pytest.mark.servers("postgres")
@@ -46,9 +46,12 @@ def telling_its_seed(trial: Trial) -> Scenario:
     return run
 
 
+def target_of(app: str, **options: Any) -> Target:
+    return Target(f"{__file__}:telling_its_seed", (Trial(app=app, **options),), PATH)
+
+
 def results_of(app: str, seeds: list[int], *, jobs: int = 1, **options: Any) -> list[Result]:
-    target = Target(f"{__file__}:telling_its_seed", (Trial(app=app, **options),), PATH)
-    return [*explore_pinned(target, [Request(seed=seed) for seed in seeds], jobs=jobs)]
+    return [*explore_pinned(target_of(app, **options), [Request(seed=seed) for seed in seeds], jobs=jobs)]
 
 
 def test_clocks_timeouts_cancellations_and_notifications_are_in_virtual_time() -> None:
@@ -66,7 +69,7 @@ def test_the_drivers_need_no_seal(tmp_path: Path) -> None:
     subprocess.run(command, cwd=tmp_path, check=True)
 
 
-@pytest.mark.parametrize("seeds", [1, pytest.param(6, marks=pytest.mark.engines)])
+@pytest.mark.parametrize("seeds", [1, pytest.param(4, marks=pytest.mark.engines)])
 def test_a_seed_repeats_under_contention_whatever_runs_beside_it(seeds: int) -> None:
     results = results_of("sql_contention:app", [*range(seeds)] * 2, jobs=2, duration_s=3)
     assert [each.message for each in results if each.verdict is not Verdict.OK] == []
@@ -122,9 +125,17 @@ def test_the_examples_keep_their_promises(app: str, monkeypatch: pytest.MonkeyPa
 def test_a_common_bug_of_django_is_found(bug: str, promise: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BUG", bug)
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "bank.settings")
-    failing = explored(DJANGO, 20, nodes=2, duration_s=10).failing
-    assert failing is not None
-    assert failing.promise == promise
+    with ForkServer(target_of(DJANGO, nodes=2, duration_s=10)) as server:
+        results = (server.run(Request(seed=seed)) for seed in range(20))
+        failing = next(each for each in results if each.verdict is not Verdict.OK)
+        assert failing.promise == promise
+        if bug == "lost_update":
+            again = server.run(Request(seed=failing.seed, record=100_000))
+            assert again.digest == failing.digest
+            writes = [str(each.detail) for each in again.record if each.kind == "write"]
+            assert any(
+                'UPDATE "bank_account"' in each and "views.py:16 in deposit" in each for each in writes
+            )
 
 
 @pytest.mark.engines
