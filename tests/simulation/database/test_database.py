@@ -27,6 +27,8 @@ PROGRAMS = Path(__file__).with_name("programs")
 EXAMPLES = Path(__file__).parents[3] / "examples"
 PATH = (str(PROGRAMS), str(EXAMPLES), str(EXAMPLES / "django_shop"), *sys.path)
 DJANGO = "coterie.django.simulation:app"
+BRIEF = ("aimed", "kill", "crash", "pause", "partition", "reset")
+"""Faults that let no weeks pass."""
 
 
 def explored(app: str, universes: int, **options: Any) -> Campaign:
@@ -71,7 +73,7 @@ def test_the_drivers_need_no_seal(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("seeds", [1, pytest.param(4, marks=pytest.mark.engines)])
 def test_a_seed_repeats_under_contention_whatever_runs_beside_it(seeds: int) -> None:
-    results = results_of("sql_contention:app", [*range(seeds)] * 2, jobs=2, duration_s=3)
+    results = results_of("sql_contention:app", [*range(seeds)] * 2, jobs=2, duration_s=3, faults=BRIEF)
     assert [each.message for each in results if each.verdict is not Verdict.OK] == []
     assert len({(each.seed, each.digest) for each in results}) == seeds
 
@@ -105,7 +107,7 @@ def test_the_examples_keep_their_promises(app: str, monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("DATABASE_URL", "postgresql+psycopg2://shop@production.example/shop")
     monkeypatch.setenv("PGDATABASE", "shop")
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
-    campaign = explored(app, 2, nodes=2, duration_s=6)
+    campaign = explored(app, 2, nodes=2, duration_s=6, faults=BRIEF)
     assert campaign.failing is None, campaign.failing and campaign.failing.message
     assert campaign.progress.verdicts == {Verdict.OK: 2}
     assert campaign.progress.workflows
