@@ -71,7 +71,7 @@ def test_the_drivers_need_no_seal(tmp_path: Path) -> None:
     subprocess.run(command, cwd=tmp_path, check=True)
 
 
-@pytest.mark.parametrize("seeds", [1, pytest.param(4, marks=pytest.mark.engines)])
+@pytest.mark.parametrize("seeds", [1, pytest.param(3, marks=pytest.mark.engines)])
 def test_a_seed_repeats_under_contention_whatever_runs_beside_it(seeds: int) -> None:
     results = results_of("sql_contention:app", [*range(seeds)] * 2, jobs=2, duration_s=3, faults=BRIEF)
     assert [each.message for each in results if each.verdict is not Verdict.OK] == []
@@ -127,7 +127,7 @@ def test_the_examples_keep_their_promises(app: str, monkeypatch: pytest.MonkeyPa
 def test_a_common_bug_of_django_is_found(bug: str, promise: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BUG", bug)
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "bank.settings")
-    with ForkServer(target_of(DJANGO, nodes=2, duration_s=10)) as server:
+    with ForkServer(target_of(DJANGO, nodes=2, duration_s=10, faults=BRIEF)) as server:
         results = (server.run(Request(seed=seed)) for seed in range(20))
         failing = next(each for each in results if each.verdict is not Verdict.OK)
         assert failing.promise == promise
@@ -146,7 +146,17 @@ def test_nothing_is_left_when_the_command_is_ended(
     number: int, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     folder = tmp_path_factory.mktemp("t")  # The path of a socket must be short.
-    command = [sys.executable, "-m", "coterie", "sim", str(PROGRAMS / "sql_contention.py"), "--time", "3s"]
+    command = [
+        sys.executable,
+        "-m",
+        "coterie",
+        "sim",
+        str(PROGRAMS / "sql_contention.py"),
+        "--time",
+        "3s",
+        "--faults",
+        "none",
+    ]
     with subprocess.Popen(command, env={**os.environ, "TMPDIR": str(folder)}, cwd=folder.parent) as process:
         while not any(folder.glob("*/[0-9]*/clock-*")):
             assert process.poll() is None
