@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import shlex
 import time
 from collections import Counter
@@ -290,6 +291,8 @@ def save(target: str, trial: Trial, finding: Finding) -> dict[str, str]:
         recipe.write_text(result.edits.to_json() + "\n")
         universe += f":{recipe}"
     replay = shlex.join([*words, universe])
+    if target.startswith("coterie.django.") and (settings := os.environ.get("DJANGO_SETTINGS_MODULE")):
+        replay = f"DJANGO_SETTINGS_MODULE={shlex.quote(settings)} {replay}"
     diagram.write_text(render(result, title=f"{target}, universe {result.seed}", replay=replay))
     return {"diagram": str(diagram), "replay": replay}
 
