@@ -39,8 +39,9 @@ def investigate(run: Runner, failing: Result, *, budget: int, on_run: OnRun | No
     `on_run` is called as by `shrink`. Ctrl-C ends only the search for a smaller universe.
     """
     shrunk, repeatable = Shrunk(failing, 0), True
+    # Without a budget, the run for the record is the one that shows whether it repeats.
     with suppress(KeyboardInterrupt):
-        again = run(Request(seed=failing.seed, edits=failing.edits))
+        again = run(Request(seed=failing.seed, edits=failing.edits)) if budget else failing
         repeatable = again.digest == failing.digest and again.promise == failing.promise
         if repeatable:
             shrunk = shrink(run, failing, budget=budget, on_run=on_run)
