@@ -69,3 +69,8 @@ def test_universes_differ_and_leave_quiet_moments() -> None:
         assert sorted(result.fired, key=lambda fired: fired.at_s) == list(result.fired)
         # Also after a node was killed in the middle of a call, which therefore never ends.
         assert result.value["looks"] >= result.time_s / 20
+
+
+def test_a_node_that_a_fault_keeps_from_starting_starts_later() -> None:
+    tried = explored("sound", 2, faults=("kill", "dns", "disk"), duration_s=10, intensity=20)
+    assert tried.progress.verdicts == {Verdict.OK: 2}

@@ -50,6 +50,10 @@ class Watch:
     fatal: tuple[type[CoterieError], ...] = (Unsupported,)
     """The errors at a start after which no other attempt can succeed."""
 
+    def is_fatal(self, error: CoterieError) -> bool:
+        """Return whether `error` is such a one. It is not if the name server or the disk has failed."""
+        return isinstance(error, self.fatal) and not isinstance(error.__cause__, OSError)
+
 
 _CLUSTER_KEY = "the hosts of one universe"
 _EDGE_PORT, _EDGE_TOKEN = 8000, "the-edges-of-one-universe"
@@ -159,9 +163,9 @@ async def _run(engine: StandIn, app: App | str, config: NodeConfig, watch: Watch
             )
             try:
                 await node.start()
-            except watch.fatal:
-                raise
-            except CoterieError:
+            except CoterieError as error:
+                if watch.is_fatal(error):
+                    raise
                 await asyncio.sleep(_RESTART_S)
                 continue
             try:
@@ -200,9 +204,9 @@ async def connected(
             )
             try:
                 await caller.__aenter__()
-            except watch.fatal:
-                raise
-            except CoterieError:  # The engine is not there yet, or just not there.
+            except CoterieError as error:  # Mostly the engine is not there yet, or just not there.
+                if watch.is_fatal(error):
+                    raise
                 await asyncio.sleep(_RESTART_S)
                 continue
             try:
