@@ -17,6 +17,7 @@ from typing import Any
 from unittest.mock import AsyncMock, patch
 
 import pytest
+from asgiref.sync import async_to_sync, sync_to_async
 
 from coterie import Actor, App, Counter, InvalidArgument, Retry, Transaction, as_tenant, deadline, wait_for
 from coterie.errors import NotRunning, RateLimited
@@ -319,6 +320,14 @@ def test_a_forgotten_sync_is_refused_by_every_handle(cluster: BlockingCluster) -
     assert stock.sync.get("tea") is None
 
 
+async def test_a_view_can_hand_a_call_back_to_the_loop_with_asgiref() -> None:
+    bridged = App("bridged")
+    names = bridged.map("names", int)
+    async with Cluster(bridged, nodes=1):
+        await sync_to_async(lambda: async_to_sync(names.put)("tea", 1))()
+        assert await names.get("tea") == 1
+
+
 def test_a_retry_does_not_repeat_what_a_pool_has_done_in_another_order() -> None:
     pooled, attempts = App("pooled"), list[list[float]]()
     counts = pooled.counter("counts")
@@ -343,24 +352,34 @@ def test_a_retry_does_not_repeat_what_a_pool_has_done_in_another_order() -> None
             assert [counts.sync.get(name) for name in "abc"] == [2, 4, 3]
 
 
-def test_a_thread_that_a_task_starts_cannot_have_effects_that_a_retry_would_repeat() -> None:
+@pytest.mark.parametrize("way", ["itself", "in a further thread", "in a pool"])
+def test_a_thread_that_a_task_starts_cannot_have_effects_that_a_retry_would_repeat(way: str) -> None:
     stray, refused = App("stray"), []
     counts = stray.counter("counts")
 
-    def count() -> None:
+    def add() -> None:
         try:
             counts.sync.add("times")
         except InvalidArgument as error:
             refused.append(error.hint)
 
+    def count() -> None:
+        if way == "in a pool":
+            pool.submit(add).result()
+        elif way == "in a further thread":
+            (further := Thread(target=add)).start()
+            further.join()
+        else:
+            add()
+
     @stray.task
     def begin() -> None:
         (part := Thread(target=count)).start()
-        Context().run((apart := Thread(target=count)).start)
         part.join()
+        Context().run((apart := Thread(target=count)).start)
         apart.join()
 
-    with Cluster(stray, nodes=1).sync:
+    with ThreadPoolExecutor(1) as pool, Cluster(stray, nodes=1).sync:
         begin.sync()
         assert counts.sync.get("times") == 1
     assert ["ThreadPoolExecutor" in str(hint) for hint in refused] == [True]

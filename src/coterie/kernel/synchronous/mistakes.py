@@ -23,7 +23,9 @@ F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 
 _IS_STRAY = ContextVar("coterie_stray", default=False)
-"""Whether an execution has started the running thread."""
+"""Whether an execution has started the running thread, or a thread that has passed this work on."""
+_BRIDGES = frozenset({"run_coroutine_threadsafe", "call_soon_threadsafe", "run_until_complete"})
+"""What hands a coroutine to a loop. asgiref's `async_to_sync` does so, too."""
 
 
 def on_a_loop(method: F) -> F:
@@ -47,7 +49,7 @@ def on_a_loop(method: F) -> F:
 
 def _awaits_or_hands_over(code: CodeType) -> bool:
     """Return whether `code` can use a coroutine without a loop: a body that is replayed, or a bridge."""
-    return bool(code.co_flags & inspect.CO_COROUTINE) or "run_coroutine_threadsafe" in code.co_names
+    return bool(code.co_flags & inspect.CO_COROUTINE) or not _BRIDGES.isdisjoint(code.co_names)
 
 
 def check_not_stray() -> None:
@@ -55,14 +57,17 @@ def check_not_stray() -> None:
     if _IS_STRAY.get():
         raise InvalidArgument(
             "a task, a step or a handler has started this thread, and a retry would repeat what it does",
-            hint="use a ThreadPoolExecutor. Or, to start it as no part of that work, write "
-            "contextvars.Context().run(thread.start)",
+            hint="use .sync in a ThreadPoolExecutor instead. Or, to start it as no part of that work, "
+            "write contextvars.Context().run(thread.start)",
         )
 
 
-def _run_stray(run: Callable[[], None]) -> None:
-    _IS_STRAY.set(True)
-    run()
+def _run_stray(run: Callable[[], T]) -> T:
+    token = _IS_STRAY.set(True)
+    try:
+        return run()
+    finally:
+        _IS_STRAY.reset(token)
 
 
 @cache
@@ -73,7 +78,7 @@ def follow_threads() -> None:
 
     @wraps(start)
     def start_noted(thread: threading.Thread) -> None:
-        if (call := CURRENT.get(None)) is not None and call.execution is not None:
+        if _IS_STRAY.get() or ((call := CURRENT.get(None)) is not None and call.execution is not None):
             vars(thread)["run"] = partial(_run_stray, thread.run)
         start(thread)
 
@@ -81,7 +86,9 @@ def follow_threads() -> None:
     def submit_within(
         pool: ThreadPoolExecutor, fn: Callable[..., T], /, *args: Any, **kwargs: Any
     ) -> Future[T]:
-        if (call := CURRENT.get(None)) is None or call.execution is None:
+        if (call := CURRENT.get(None)) is None and _IS_STRAY.get():
+            return Context().run(submit, pool, _run_stray, partial(fn, *args, **kwargs))
+        if call is None or call.execution is None:
             return submit(pool, fn, *args, **kwargs)
 
         job = carrying(partial(fn, *args, **kwargs))
