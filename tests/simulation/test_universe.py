@@ -12,6 +12,7 @@ from coterie.errors import InvalidArgument
 from coterie.testing.simulation import Edits
 from coterie.testing.simulation.storms import Plan
 from coterie.testing.simulation.tape import Tape
+from coterie.testing.simulation.universes.finding import investigate
 from coterie.testing.simulation.universes.fork_server import Target, explore_pinned, run_pinned
 from coterie.testing.simulation.universes.forks import explore, run_forked
 from coterie.testing.simulation.universes.shrink import shrink
@@ -74,6 +75,17 @@ def test_forked_universes_are_isolated_and_do_not_take_the_parent_with_them() ->
     assert (ok.verdict, ok.value, ok.output) == (Verdict.OK, "value", "printed\n")
     odd = run_forked(scenarios.returns_what_cannot_be_pickled, requests[0])
     assert (odd.verdict, odd.value) == (Verdict.OK, None)
+
+
+def test_a_universe_that_hangs_is_not_run_again() -> None:
+    runs: list[Request] = []
+
+    def run(request: Request) -> Result:
+        runs.append(request)
+        return run_forked(scenarios.hangs, request, Settings(timeout_s=0.2))
+
+    finding = investigate(run, run(Request(seed=1)), budget=200)
+    assert (finding.result.promise, len(runs)) == ("hung", 1)
 
 
 def test_leaving_the_iterator_ends_what_is_under_way() -> None:

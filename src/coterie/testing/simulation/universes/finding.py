@@ -38,6 +38,8 @@ def investigate(run: Runner, failing: Result, *, budget: int, on_run: OnRun | No
 
     `on_run` is called as by `shrink`. Ctrl-C ends only the search for a smaller universe.
     """
+    if failing.promise == "hung":  # It has said where, and each further run would take all of its time.
+        return Finding(first=failing, result=failing, runs=0, repeatable=True)
     shrunk, repeatable = Shrunk(failing, 0), True
     # Without a budget, the run for the record is the one that shows whether it repeats.
     with suppress(KeyboardInterrupt):
