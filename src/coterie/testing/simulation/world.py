@@ -364,7 +364,7 @@ class World:
                     name = type(process.error).__name__
                     raise ProcessFailed(
                         f"the process on {host.name} ended with {name}: {process.error}",
-                        hint="catch it in the program, or set world.strict = False if it is meant to end",
+                        hint="catch it in the program; if a scenario means it, set world.strict = False",
                     ) from process.error
         if self.loop.refusals:
             raise self.loop.refusals[0]

@@ -22,7 +22,7 @@ from .patches import Answer, Patches, outside, refused
 
 __all__ = ["patch"]
 
-_PROCESS = "start another process on a host of the world"
+_PROCESS = "use a fake, or a task with process=True"
 _PROCESSORS = 4
 """How many processors each host has, whatever machine the simulation runs on."""
 

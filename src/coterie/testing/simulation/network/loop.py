@@ -155,7 +155,7 @@ class SimulationLoop(VirtualLoop):
     # What is refused.
 
     async def _refuse_process(self, *args: Any, **options: Any) -> Any:
-        raise refuse("a subprocess", "start another process on a host of the world")
+        raise refuse("a subprocess", "use a fake, or a task with process=True")
 
     async def _refuse_pipe(self, *args: Any, **options: Any) -> Any:
         raise refuse("a pipe", "use a simulated socket")
