@@ -34,6 +34,7 @@ PARTS = {
     "kept task": "the function in_background",
     "callback": "the function reach",
     "thread": "the function reach",
+    "job": "the function reach",
 }
 
 
@@ -83,6 +84,31 @@ def test_a_fault_excuses_only_what_it_can_cause(
     result = universe(faults, duration_s=12)
     assert result.verdict is (Verdict.VIOLATED if raised else Verdict.OK), result.detail
     assert raised in result.message
+
+
+def test_a_job_of_a_pool_may_fail_if_somebody_asks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAISES", "seen job")
+    result = universe()
+    assert result.verdict is Verdict.OK, result.detail
+
+
+@pytest.mark.parametrize(("part", "error"), [("worker", "no .sync"), ("workload", ".sync on the loop")])
+def test_a_mistake_with_sync_is_a_bug(part: str, error: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAISES", part)
+    monkeypatch.setenv("ERROR", error)
+    result = universe()
+    assert result.verdict is Verdict.VIOLATED
+    assert ".sync" in result.message
+
+
+@pytest.mark.parametrize("kind", ["coroutine", "generator"])
+def test_a_promise_is_not_kept_by_what_was_never_evaluated(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RETURNS", kind)
+    result = universe()
+    assert (result.verdict, result.promise) == (Verdict.VIOLATED, "always is_evaluated")
+    assert f"the {kind} that it returns is always true" in result.message
 
 
 def simulate(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:

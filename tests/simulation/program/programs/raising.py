@@ -9,6 +9,7 @@ import os
 import sqlite3
 import threading
 from collections.abc import AsyncIterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -53,6 +54,10 @@ def reach(part: str) -> None:
                 _ = 1 // 0
         case "no table" if asyncio.get_running_loop().time() > 8:
             sqlite3.connect(":memory:").execute("SELECT * FROM missing")
+        case "no .sync":
+            _ = seen.put(part, 1)
+        case ".sync on the loop":
+            seen.sync.put(part, 1)
         case None:
             _ = 1 // 0
 
@@ -68,6 +73,12 @@ async def opened() -> AsyncIterator[None]:
     asyncio.get_running_loop().call_soon(reach, "callback")
     if "thread" in os.environ.get("RAISES", ""):
         threading.Thread(target=reach, args=("thread",)).start()
+    if "job" in os.environ.get("RAISES", ""):
+        pool = ThreadPoolExecutor(1)
+        pool.submit(reach, "job")
+        pool.submit(reach, "seen job").add_done_callback(Future.exception)
+        with suppress(ZeroDivisionError):
+            await asyncio.to_thread(pool.submit(reach, "seen job").result)
     yield
 
 
@@ -184,6 +195,17 @@ async def user() -> None:
             await asking()
     with suppress(Exception):
         _ = [each async for each in app.client(Desk).tell()]
+
+
+@app.always
+async def is_evaluated() -> object:
+    match os.environ.get("RETURNS"):
+        case "coroutine":
+            return seen.get("nobody")
+        case "generator":
+            return (count < 0 for count in (1, 2))
+        case _:
+            return True
 
 
 @app.sometimes

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import random
+from concurrent.futures import Future
 from typing import Any, NamedTuple
 
 from ....ports.system import SystemClock
@@ -125,6 +126,8 @@ class Environment:
         self.is_world: bool = number == 0
         self.identity: int = next(_identities)
         """No other has it, also in other universes of this interpreter."""
+        self.unasked: dict[Future[Any], None] = {}
+        """The jobs of its thread pools about which nobody has asked."""
         self.executors: dict[object, Any] = {}
         """Its own pools of threads, by what each stands for."""
         self.clock: HostClock = HostClock(self.loop)

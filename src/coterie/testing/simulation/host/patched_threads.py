@@ -90,6 +90,14 @@ def _submit(here: Environment, original: Any, pool: Any, /, *args: Any, **option
     future = original(pool, *args, **options)
     for thread in vars(pool)["_threads"]:  # The interpreter would wait for these at its end.
         vars(concurrent.futures.thread)["_threads_queues"].pop(thread, None)
+
+    def ask(method: Callable[..., object], *given: Any, **named: Any) -> object:
+        here.unasked.pop(future, None)
+        return method(*given, **named)
+
+    here.unasked[future] = None
+    for name in ("result", "exception", "add_done_callback", "cancel"):
+        vars(future)[name] = partial(ask, getattr(future, name))
     return future
 
 

@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from ....errors import CoterieError
+from ....errors import CoterieError, InvalidArgument
 from ....kernel import Kind, Observer, Operation
 from ....kernel.executions import is_outage
 from ....kernel.telemetry.logs import exception_of
@@ -99,6 +99,8 @@ class Exceptions(Observer):
     def is_expected(self, error: BaseException, *, retried: bool = False) -> bool:
         """Return whether `error` is no bug. With `retried`, the code that has raised it will run again."""
         error = _carried(error)
+        if isinstance(error, InvalidArgument) and ".sync" in (error.hint or ""):
+            return False  # It was forgotten, or is in the wrong place. No input and no fault causes that.
         if _is_ours(error) or isinstance(error, CoterieError | asyncio.CancelledError | GeneratorExit):
             return True
         if isinstance(error, BaseExceptionGroup):
@@ -155,8 +157,12 @@ class Exceptions(Observer):
             threading.excepthook = hook
 
     def sweep(self) -> None:
-        """Report tasks that have failed unseen. A loop learns of those only once nothing refers to them."""
-        living = {process.scope for host in self._world.hosts.values() for process in host.running}
+        """Report the tasks, and the jobs of pools, that have failed without anybody asking."""
+        processes = [process for host in self._world.hosts.values() for process in host.running]
+        for process in processes:
+            for job in [each for each in process.unasked if each.done() and not each.cancelled()]:
+                self._stray(job.exception(), host=process.scope.name)
+        living = {process.scope for process in processes}  # A loop hears of a task only once it is freed.
         tasks = [each for each in gc.get_referrers(SimulatedTask) if isinstance(each, SimulatedTask)]
         unseen = [task for task in tasks if task.scope in living and getattr(task, "_log_traceback", False)]
         for task in sorted(unseen, key=asyncio.Task.get_name):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -153,6 +154,7 @@ class PromiseChecker:
                 result: Any = as_async(declared.function)()
                 if inspect.isawaitable(result):
                     result = await result
+            _check_is_answer(result)
         except (CoterieError, TimeoutError):
             raise
         except AssertionError as error:
@@ -172,3 +174,9 @@ class PromiseChecker:
     def check(self) -> None:
         """Raise the broken promise, if there is one."""
         raise_failure(self.failed)
+
+
+def _check_is_answer(result: object) -> None:
+    """Raise `TypeError` for what is true only because it has not been evaluated."""
+    if isinstance(result, Awaitable | Iterator | AsyncIterator):
+        raise TypeError(f"the {type(result).__name__} that it returns is always true; add `await` or `all`")
