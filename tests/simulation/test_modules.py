@@ -42,6 +42,15 @@ class Order:
     sku: str
     next: Order | None = None
 """,
+    "many_files/metered.py": """
+from prometheus_client import REGISTRY, Counter
+
+orders = Counter("orders", "Orders that were placed.")
+
+async def main():
+    orders.inc()
+    assert REGISTRY.get_sample_value("orders_total") == 1
+""",
     "beside_it.py": "seen = []",
 }
 
@@ -97,3 +106,13 @@ def test_a_host_can_run_another_version_of_the_program(program: Path, tmp_path: 
 
     run(main)
     assert found == ["old", "new", "new", "new", "old"]
+
+
+@pytest.mark.usefixtures("program")
+def test_each_host_can_register_the_same_metric() -> None:
+    async def scenario(world: World) -> None:
+        for name in ("one", "other"):
+            await world.start(name, "many_files.metered:main")
+            await world.wait(name)
+
+    run(scenario)

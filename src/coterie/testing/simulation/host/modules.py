@@ -2,8 +2,8 @@
 
 A host that runs a program by its name, `module:function`, executes each module of that program for itself,
 so that a cache or a registry at module level is not shared by accident. The program is every module that is
-not of the standard library, not installed and not Coterie's own; and Django, see `djangos`. All hosts share
-the others.
+not of the standard library, not installed and not Coterie's own; and Django, see `djangos`, and Prometheus's
+client. All hosts share the others.
 
 While a host imports, `sys.modules` holds its copies. At all other times it holds a `_Dispatcher` for each
 module that has copies, by which pickle, `typing` and others find the copy of the host that runs them.
@@ -30,6 +30,8 @@ __all__ = ["PrivateModules"]
 
 _OURS = __name__.partition(".")[0]
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
+_PER_HOST = (*djangos.PACKAGES, "prometheus_client.")
+"""Installed packages in whose modules a program registers things, which it can do only once."""
 
 Copies: TypeAlias = dict[str, ModuleType]
 
@@ -98,7 +100,7 @@ class PrivateModules:
         by_user = self._by_user.get(top)
         if by_user is None:
             by_user = self._by_user[top] = _is_by_user(top, sys.modules.get(top)) or djangos.uses_django(top)
-        return by_user or self._is_named(name) or f"{name}.".startswith(djangos.PACKAGES)
+        return by_user or self._is_named(name) or f"{name}.".startswith(_PER_HOST)
 
     def _import_for_host(
         self,
