@@ -61,8 +61,9 @@ _LIBC_BYTES = 4 << 20
 _LOOKUPS = ("/nscd/", "/systemd/", "/sss/", "/uuidd/")
 """The local services that the system's libraries ask for names and ids. They do without them."""
 _HINT = (
-    "nothing may reach a real server: do not connect while the program is imported, "
-    "and use a client that is written in Python, a driver that the simulator knows, or a fake"
+    "nothing may reach a real server: do not connect while the program is imported (create tables in "
+    "@app.simulated_database), and use a client that is written in Python, a driver that the simulator "
+    "knows, or a fake"
 )
 
 _libc = ctypes.CDLL(None, use_errno=True)
