@@ -34,6 +34,7 @@ PARTS = {
     "kept task": "the function in_background",
     "callback": "the function reach",
     "thread": "the function reach",
+    "silenced": "the function in_callback",
     "job": "the function reach",
 }
 

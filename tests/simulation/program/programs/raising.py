@@ -66,6 +66,10 @@ async def in_background(part: str) -> None:
     reach(part)
 
 
+def in_callback(_: object) -> None:
+    reach("silenced")
+
+
 @app.lifespan
 async def opened() -> AsyncIterator[None]:
     reach("lifespan")
@@ -73,6 +77,10 @@ async def opened() -> AsyncIterator[None]:
     asyncio.get_running_loop().call_soon(reach, "callback")
     if "thread" in os.environ.get("RAISES", ""):
         threading.Thread(target=reach, args=("thread",)).start()
+    if "silenced" in os.environ.get("RAISES", ""):
+        logging.getLogger("concurrent.futures").disabled = True  # It logs what a callback raises.
+        (done := Future[None]()).set_result(None)
+        done.add_done_callback(in_callback)
     if "job" in os.environ.get("RAISES", ""):
         pool = ThreadPoolExecutor(1)
         pool.submit(reach, "job")

@@ -148,11 +148,21 @@ class Exceptions(Observer):
                 self._stray(error, retried=is_ours)
             return made
 
+        def handle_if_enabled(logger: logging.Logger, made: logging.LogRecord) -> None:
+            if made.levelno < logging.ERROR or is_enabled(logger, made.levelno):
+                handle(logger, made)
+
+        # `dictConfig` turns existing loggers off by default. Their errors must be seen all the same.
+        loggers: Any = logging.Logger
+        is_enabled, handle = loggers.isEnabledFor, loggers.handle
+        loggers.isEnabledFor = lambda logger, level: level >= logging.ERROR or is_enabled(logger, level)
+        loggers.handle = handle_if_enabled
         logging.setLogRecordFactory(record)
         threading.excepthook = lambda ended: self._stray(ended.exc_value)
         try:
             yield
         finally:
+            loggers.isEnabledFor, loggers.handle = is_enabled, handle
             logging.setLogRecordFactory(make)
             threading.excepthook = hook
 
