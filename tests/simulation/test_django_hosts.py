@@ -56,19 +56,32 @@ def reader() -> None:
 }
 
 
-def test_hosts_share_no_cache_signal_or_model(tmp_path: Path) -> None:
-    for name, text in FILES.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(text)
+def simulate(folder: Path, files: dict[str, str]) -> subprocess.CompletedProcess[str]:
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
     options = "--universes 1 --time 5s --nodes 2 --faults kill --intensity 3 --shrink 0"
-    ended = subprocess.run(
+    return subprocess.run(
         [sys.executable, "-m", "django", "coterie", "sim", *options.split()],
-        cwd=tmp_path,
+        cwd=folder,
         env={**os.environ, "DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": "site-packages"},
         capture_output=True,
         text=True,
         check=False,
     )
+
+
+def test_hosts_share_no_cache_signal_or_model(tmp_path: Path) -> None:
+    ended = simulate(tmp_path, FILES)
     assert ended.returncode == 0, ended.stdout + ended.stderr
     assert " done)" in ended.stdout
     assert not (tmp_path / "blog.sqlite3").exists()
+
+
+def test_the_command_that_repeats_a_failure_names_the_settings(tmp_path: Path) -> None:
+    failing = "from coterie.django import app\napp.workload(lambda: 1 / 0)"
+    settings = 'INSTALLED_APPS = ["coterie.django", "blog"]'
+    ended = simulate(
+        tmp_path, {"settings.py": settings, "blog/__init__.py": "", "blog/simulation.py": failing}
+    )
+    assert "  DJANGO_SETTINGS_MODULE=settings coterie sim coterie.django.simulation " in ended.stdout

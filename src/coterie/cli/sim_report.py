@@ -290,6 +290,8 @@ def save(target: str, trial: Trial, finding: Finding) -> dict[str, str]:
         recipe = _FOLDER / f"{stem}.json"
         recipe.write_text(result.edits.to_json() + "\n")
         universe += f":{recipe}"
+    if target.startswith("coterie.django.") and (settings := os.environ.get("DJANGO_SETTINGS_MODULE")):
+        words.insert(0, f"DJANGO_SETTINGS_MODULE={settings}")  # manage.py has set it, and the shell has not.
     replay = shlex.join([*words, universe])
     if target.startswith("coterie.django.") and (settings := os.environ.get("DJANGO_SETTINGS_MODULE")):
         replay = f"DJANGO_SETTINGS_MODULE={shlex.quote(settings)} {replay}"
