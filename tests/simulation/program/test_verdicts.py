@@ -12,6 +12,7 @@ import pytest
 from coterie import App
 from coterie.errors import InvalidConfiguration
 from coterie.testing.simulation import Request, Result, Verdict, run_forked
+from coterie.testing.simulation.database.drivers import DRIVERS
 from coterie.testing.simulation.program import Trial
 from coterie.testing.simulation.program.scenario import scenario
 
@@ -42,6 +43,8 @@ PARTS = {
 @pytest.fixture(autouse=True)
 def _importable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(PROGRAMS)
+    for name in (*DRIVERS, "django.apps"):  # Other tests import these, and the program would get a database.
+        monkeypatch.delitem(sys.modules, name, raising=False)
 
 
 def universe(faults: tuple[str, ...] = (), duration_s: float = 4) -> Result:
