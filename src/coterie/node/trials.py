@@ -200,7 +200,7 @@ class TrialDeclarations(Declarations):
         self.webhook_sender(partial(function, *args, **kwargs))
 
 
-def _workload(function: Callable[..., Any], *, clients: int, pause_s: float) -> Workload:
+def _workload(function: Any, *, clients: int, pause_s: float) -> Workload:
     """Return `function` as a workload; raise `InvalidConfiguration` if it cannot be one."""
     name = _name(function)
     if (
