@@ -293,8 +293,6 @@ def save(target: str, trial: Trial, finding: Finding) -> dict[str, str]:
     if target.startswith("coterie.django.") and (settings := os.environ.get("DJANGO_SETTINGS_MODULE")):
         words.insert(0, f"DJANGO_SETTINGS_MODULE={settings}")  # manage.py has set it, and the shell has not.
     replay = shlex.join([*words, universe])
-    if target.startswith("coterie.django.") and (settings := os.environ.get("DJANGO_SETTINGS_MODULE")):
-        replay = f"DJANGO_SETTINGS_MODULE={shlex.quote(settings)} {replay}"
     diagram.write_text(render(result, title=f"{target}, universe {result.seed}", replay=replay))
     return {"diagram": str(diagram), "replay": replay}
 

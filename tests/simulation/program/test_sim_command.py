@@ -75,8 +75,11 @@ def test_the_commands_of_the_page_do_what_it_says(folder: Path) -> None:
     """In one folder, one after the other, since some use what others leave."""
     commands = shown()
     assert len(commands) >= 4
+    replay: list[str] = []
     for command in commands:
-        done = run(*command.words, cwd=folder)
+        # The seed on the page follows from all of the code, so take the line that was printed.
+        done = run(*(replay if "--replay" in command.words else command.words), cwd=folder)
+        replay = shlex.split(done.stdout.rpartition("Replay\n")[2].partition("\n")[0])[1:]
         assert (done.returncode, done.stderr) == (command.code, ""), done.stdout + done.stderr
         printed = {beginning(line) for line in done.stdout.splitlines()}
         missing = [line for line in command.lines if line and beginning(line) not in printed]

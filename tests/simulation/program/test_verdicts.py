@@ -115,6 +115,18 @@ def test_a_promise_is_not_kept_by_what_was_never_evaluated(
     assert f"the {kind} that it returns is always true" in result.message
 
 
+@pytest.mark.parametrize(
+    ("kind", "said"), [("none", "it returns None"), ("localhost", "a connection to localhost:6379")]
+)
+def test_neither_none_nor_a_missing_local_server_passes_amid_faults(
+    kind: str, said: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RETURNS", kind)
+    result = universe(("latency",))
+    assert result.verdict is not Verdict.OK
+    assert said in result.message
+
+
 def simulate(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:
     words = ("sim", str(PROGRAMS / "raising.py"), "--universes", "1", "--faults", "none", "--time", "4s")
     return subprocess.run(

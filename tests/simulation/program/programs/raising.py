@@ -210,6 +210,10 @@ async def is_evaluated() -> object:
     match os.environ.get("RETURNS"):
         case "coroutine":
             return seen.get("nobody")
+        case "none":
+            return await seen.get("nobody")
+        case "localhost":
+            return await asyncio.open_connection("localhost", 6379)
         case "generator":
             return (count < 0 for count in (1, 2))
         case _:

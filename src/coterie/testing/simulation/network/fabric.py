@@ -32,7 +32,7 @@ class Fabric:
         self.without_dns: set[str] = set()
         """The hosts that get no answer from a name server."""
         self.on_unknown: Callable[[str], None] = lambda _name: None
-        """Is told of each name or address that is asked for, and that no host has. It may raise."""
+        """Is told of each name or address that is asked for, and that nobody serves. It may raise."""
         self.tape = tape
         self._stacks: dict[str, Stack] = {}
         self._by_address: dict[str, Stack] = {}

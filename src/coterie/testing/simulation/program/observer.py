@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import dis
 import inspect
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import suppress
+from itertools import pairwise
 from typing import Any
 
 from ....errors import CoterieError, Unavailable
@@ -166,7 +168,7 @@ class PromiseChecker:
                 raise Unavailable(described(error)) from error
             sentence = f"{declared.name!r} fails with {type(error).__name__}: {error}"
             return Failed(f"{kind} {declared.name}", sentence, error)
-        if result is None or result:
+        if result or (result is None and _only_asserts(declared.function)):
             return None
         sentence = f"{declared.name!r} does not hold: it returns {result!r}"
         return Failed(f"{kind} {declared.name}", sentence, Violation(sentence))
@@ -174,6 +176,19 @@ class PromiseChecker:
     def check(self) -> None:
         """Raise the broken promise, if there is one."""
         raise_failure(self.failed)
+
+
+def _only_asserts(function: Callable[[], object]) -> bool:
+    """Return whether a function never returns a value. Otherwise None is an answer, as from `get`."""
+    if (code := getattr(inspect.unwrap(function), "__code__", None)) is None:
+        return True
+    pairs = pairwise(dis.get_instructions(code))
+    returned = (
+        before if last.opname == "RETURN_VALUE" else last
+        for before, last in pairs
+        if last.opname in {"RETURN_VALUE", "RETURN_CONST"}
+    )
+    return all(each.argrepr == "None" for each in returned)
 
 
 def _check_is_answer(result: object) -> None:

@@ -32,7 +32,7 @@ from ..faults import NOWHERE
 from ..host import patched_tls
 from ..host.environment import Environment
 from ..host.patches import Patches
-from ..nodes import connected
+from ..nodes import WIRE_PORT, connected
 from .aim import Hit
 from .observer import OBSERVER
 from .stage import Stage
@@ -60,8 +60,8 @@ def outside_systems(stage: Stage) -> Generator[None, None, None]:
 
 
 def _refuse_address(name: str) -> None:
-    if name != NOWHERE:
-        host = "its.host.name" if name.replace(".", "").isdigit() else name
+    if name not in {NOWHERE, f"localhost:{WIRE_PORT}"}:
+        host = "its.host.name" if name.replace(".", "").isdigit() or ":" in name else name
         what = f"a connection to {name}, which {own_place() or 'the program'} asks for,"
         raise refuse(what, f'declare a stand-in for it with @app.outside("{host}")')
 
