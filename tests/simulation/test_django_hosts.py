@@ -80,7 +80,8 @@ def test_hosts_share_no_cache_signal_or_model(tmp_path: Path) -> None:
 
 def test_the_command_that_repeats_a_failure_names_the_settings(tmp_path: Path) -> None:
     failing = "from coterie.django import app\napp.workload(lambda: 1 / 0)"
-    settings = 'INSTALLED_APPS = ["coterie.django", "blog"]'
+    database = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "blog.sqlite3"}}
+    settings = f'INSTALLED_APPS = ["coterie.django", "blog"]\nDATABASES = {database}'
     ended = simulate(
         tmp_path, {"settings.py": settings, "blog/__init__.py": "", "blog/simulation.py": failing}
     )
