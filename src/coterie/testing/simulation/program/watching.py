@@ -9,7 +9,7 @@ from ....engines.memory.store import MemoryStore
 from ....engines.memory.watches import MemoryWatch
 from ....events.parked import BATCH, PARKED
 from ....kernel import Kind, Observer, Operation
-from ....kernel.executions import TRIES
+from ....kernel.executions import TRIES, recording
 from ....kernel.names import unquoted
 from ....ports.store import Batch
 from ....state.coordination.lock_machine import Mode
@@ -144,7 +144,8 @@ class _Scans(_Recorder):
         book, (prefix, limit) = self._notebook, operation.subject
         noted = book.begin(self._host, "scan", f"{operation.name}/{prefix}", limit)
         scanned = Scanned(noted, f"{book.prefix}{operation.name}/{prefix}")
-        book.add(scanned, book.scanned)
+        if (execution := recording()) is None or not execution.is_replaying:  # Else it is an earlier one.
+            book.add(scanned, book.scanned)
         return scanned
 
     def progress(self, operation: Operation, detail: Any) -> None:
