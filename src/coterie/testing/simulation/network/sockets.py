@@ -273,7 +273,9 @@ class SimulatedSocket:
             self._dialing = Dialing(self._fabric, self.stack, self.connected, path=os.fspath(address))
         else:
             host = self._fabric.resolve(self.stack, address[0])[0]
-            if host.startswith("127.") and self.stack.listener_at(host, address[1]) is None:
+            if host.startswith("127.") and not any(
+                self.stack.listeners.get((each, address[1])) for each in (host, ANY)
+            ):
                 self._fabric.on_unknown(f"localhost:{address[1]}")
             local = None if self._address is None else (self._address.host, self._address.port)
             self._dialing = Dialing(self._fabric, self.stack, self.connected, host, address[1], local=local)
