@@ -108,7 +108,7 @@ $(VENV)/.installed-python-%: pyproject.toml constraints.txt
 	@test -x $(VENV)/pythons/$*/bin/pip || \
 	  micromamba create -q -y -p $(abspath $(VENV))/pythons/$* --override-channels -c conda-forge python=$* pip
 	@$(VENV)/pythons/$*/bin/pip install --quiet --disable-pip-version-check --root-user-action=ignore \
-	  -c constraints.txt -e '.[fast]' httpx hypothesis pytest pytest-asyncio pytest-timeout
+	  -c constraints.txt -e '.[fast]' asgiref httpx hypothesis pytest pytest-asyncio pytest-timeout
 	@# django.tasks needs Django 6, which Python 3.11 cannot run. So it is newer than constraints.txt allows.
 	@test $* != 3.13 || $(VENV)/pythons/$*/bin/pip install --quiet --disable-pip-version-check \
 	  --root-user-action=ignore django==6.1.4 pytest-django==4.14.0 'psycopg[binary]==3.3.11'
