@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import gc
 import importlib
 import os
 import platform
@@ -11,6 +12,7 @@ import signal
 import subprocess
 import sys
 import time
+import weakref
 from datetime import date, datetime
 from pathlib import Path
 from typing import Any
@@ -184,6 +186,21 @@ def test_a_lookup_by_c_ares_is_refused_with_the_way_out(
 
 class Plain:
     """Its objects are hashed by their address."""
+
+
+def test_garbage_from_before_a_universe_is_not_finalized_on_a_host() -> None:
+    pids: list[int] = []
+    held: list[Any] = [Plain()]
+    held[0].itself = held[0]
+    weakref.finalize(held[0], lambda: pids.append(os.getpid()))
+
+    async def program() -> None:
+        held.clear()
+        gc.collect()
+
+    on_host(program)
+    gc.collect()
+    assert pids == [os.getpid()]
 
 
 async def sets(world: World) -> list[int]:

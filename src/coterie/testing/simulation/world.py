@@ -19,8 +19,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import gc
 import signal as signals
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -350,7 +351,7 @@ class World:
 
         Raises what it raises, and `ProcessFailed` when a process did and the world is `strict`.
         """
-        with installed(), keeping_in(), self.modules.installed():
+        with _sparing_old_garbage(), installed(), keeping_in(), self.modules.installed():
             result: T = self.loop.run_until_complete(main(self))
         if self.strict:
             self.check_processes()
@@ -457,6 +458,19 @@ def swarm(tape: Tape, classes: Iterable[str] | None = None) -> tuple[str, ...]:
                 f"there is no class of faults called {name!r}; there are {', '.join(CLASSES)}"
             )
     return tuple(name for name in wanted if tape.stream(f"swarm/{name}").chance(0.5))
+
+
+@contextlib.contextmanager
+def _sparing_old_garbage() -> Generator[None, None, None]:
+    """Collect nothing that is older than the block. Its finalizers would take a host for the real machine."""
+    if not gc.isenabled():
+        yield
+        return
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()
 
 
 def _resume(processes: Iterable[Process]) -> None:
