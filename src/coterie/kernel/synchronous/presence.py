@@ -102,7 +102,6 @@ class Presence:
         """In the child of a fork: leave alone all that the parent runs."""
         if not (self.running or self.tested or self._lock.locked()):
             return
-        gc.freeze()  # Or what follows could collect the parent's garbage, whose finalizers may hang here.
         _INHERITED.append((self._connection, self.running, self.tested))
         self._lock, self._connection, self._users = threading.Lock(), ExitStack(), 0
         self.running, self.tested = [], []
@@ -122,5 +121,7 @@ def _each(method: Callable[[Presence], None]) -> Callable[[], None]:
 
 
 atexit.register(_each(Presence.disconnect))
+# First of all: any hook may start a collection, and the garbage of the parent can crash the child.
+os.register_at_fork(after_in_child=gc.freeze)
 # An open SQLite file must not cross a fork, as it would under `gunicorn --preload`.
 os.register_at_fork(before=_each(Presence.disconnect), after_in_child=_each(Presence.forget))
