@@ -167,8 +167,8 @@ def replay(
 ) -> None:
     """Have a group handle the events of TOPIC from a time or an offset on.
 
-    A group that has handled them repeats their effects. Its nodes may keep running. A group that has never
-    run will begin there.
+    A group that has handled them repeats their effects. Its nodes may keep running. No event is skipped:
+    a group that has not got so far goes on where it is.
 
     Options:
         --group: The group that is to handle the events.

@@ -13,11 +13,12 @@ import msgspec
 
 from ..errors import Conflict, Unsupported
 from ..kernel import Runtime
-from ..ports.store import Check, Commit, Put, version_of
+from ..ports.store import Check, Commit, Put
+from .checkpoints import fix_start
 from .events import encode, number_of
 from .keys import Keys
 from .positions import Start, start_of
-from .progress import Cursor, read_cursor
+from .progress import read_cursor
 from .publishing import Publisher
 from .topic import Subscription
 
@@ -58,16 +59,18 @@ async def rewind(runtime: Runtime, subscription: Subscription[Any], to: Rewind) 
         publisher.name, to.partition, max(0, to.offset - _LOOK_BACK), limit=_LOOK_BACK
     )
     number = max((number_of(each.record) for each in before.records if each.offset < to.offset), default=0)
+    await fix_start(runtime, subscription, publisher)
     for _ in range(_ATTEMPTS):
-        entry = await store.get(key)
-        old = Cursor(to.offset, number=number) if entry is None else read_cursor(entry.value)
+        if (entry := await store.get(key)) is None:
+            return  # The group will begin at the oldest event.
+        old = read_cursor(entry.value)
         new = msgspec.structs.replace(
             old.below(to.offset),
             number=number if to.offset < old.position else old.number,
             rewound=to.offset if old.rewound is None else min(to.offset, old.rewound),
         )
         with suppress(Conflict):
-            await store.commit(Commit((Put(key, encode(new)),), (owner,), (Check(key, version_of(entry)),)))
+            await store.commit(Commit((Put(key, encode(new)),), (owner,), (Check(key, entry.version),)))
             return
     raise Conflict(
         f"the cursor of {subscription.name} in partition {to.partition} changes too fast",

@@ -100,6 +100,25 @@ async def test_a_running_group_repeats_exactly_the_replayed_events() -> None:
         assert (await publish(5))[-3:] == [4, 4, 5]
 
 
+@pytest.mark.parametrize(("start", "expected"), [("earliest", [0, 1, 2, 10, 11, 12]), ("latest", [1, 2])])
+@virtual
+async def test_a_replay_for_a_group_that_has_not_begun_only_adds_events(
+    start: Literal["earliest", "latest"], expected: list[int]
+) -> None:
+    app, seen = App("shop"), list[int]()
+    numbers = app.topic("numbers", int, key=lambda number: "da"[number // 10], partitions=2)
+    audit = numbers.subscribe(group="audit", start=start)(seen.append)
+    async with FaultyCluster(App("shop")) as cluster:
+        cluster.app = app
+        async with cluster.caller(store=cluster.store) as caller:
+            await cluster.stop(0)
+            await numbers.publish_many([0, 1, 2, 10, 11, 12])
+            await rewind(caller.runtime, audit, await plan_rewind(audit, 0, 1))
+        await cluster.add()
+        await asyncio.sleep(10)
+        assert sorted(seen) == expected
+
+
 def test_a_replay_that_skips_what_was_handled_is_caught() -> None:
     with fails_without("events: forgetting what was rewound or lost"):
         test_a_running_group_repeats_exactly_the_replayed_events()

@@ -93,14 +93,14 @@ def test_lag_tail_and_replay(run: Any) -> None:
         assert sorted(each["lag"] for each in group["partitions"]) == [0, 3]
         assert group["oldest_s"] > 0
     replay = ("replay", *POSTS, "--group", "readers", "--from")
-    run(*replay, "2", "--yes")  # The group has never run.
-    work(lambda read: read == {"three": 1, "others": 3})
+    run(*replay, "2", "--yes")  # The group has not begun, and must skip nothing.
+    work(lambda read: read == {"one": 1, "two": 1, "three": 1, "others": 3})
     assert "--yes" in run(*replay, "earliest", fails=True)
     assert "would handle 3 events" in run(*replay, "earliest", "--dry-run")
     assert [(each["lag"], each["oldest_s"]) for each in listed(run)["groups"]] == [(0, None)] * 2
     run(*replay, "1", "--yes")
     assert [each["lag"] for each in listed(run)["groups"]] == [0, 2]
-    work(lambda read: read == {"two": 1, "three": 2, "others": 3})
+    work(lambda read: read == {"one": 1, "two": 2, "three": 2, "others": 3})
     assert "readers 1 3 3 0 - none" in " ".join(run(*POSTS, "--interval", "0").split())
     assert "10m" in run(*replay, "yesterday", fails=True)
     assert "partitions 0 to 1" in run(*replay, "0", "--partition", "2", fails=True)
