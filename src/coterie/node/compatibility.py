@@ -352,6 +352,8 @@ def _views(old: App, new: App) -> Iterator[Change]:
         was, now = (each.operator.window and each.operator.window.shape for each in (before, after))
         if read != reads:
             yield Change(Verdict.BREAKS, what, "it reads other topics: declare a new view next to it")
+        elif before.operator.kind != after.operator.kind:
+            yield Change(Verdict.BREAKS, what, f"it was {before.operator.kind}: give it another name")
         elif before.version != after.version:
             reason = f"version {after.version} is rebuilt, and refuses to start if it lacks events for that"
             yield Change(Verdict.COMPATIBLE, what, reason)

@@ -501,3 +501,44 @@ async def test_a_join_with_another_window_takes_over_and_reports_each_lone_event
         await asyncio.sleep(120)
         assert (await new.views["paid"].status()).ready
         assert [each.value async for each in new.maps["alone"].scan()] == [1] * 70
+
+
+def matching(version: int, window: Sliding | Latest) -> App:
+    """Return a join that notes all calls for each order."""
+    app = App("shop")
+    orders, payments = (app.topic(name, int, key=str, partitions=1) for name in ("orders", "payments"))
+    calls = app.map("calls", list[bool])
+
+    async def note(txn: Transaction, order: int, payment: int | None = None) -> None:
+        txn.put(calls, str(order), [*await txn.get(calls, str(order), []), payment is not None])
+
+    app.join("paid", orders, payments, window=window, then=note, unmatched=note, version=version)
+    return app
+
+
+@pytest.mark.parametrize(("before", "after"), [(2, 8), (8, 2), (2.5, 8.9), (8.9, 2), (2, 1.5)])
+@virtual
+async def test_each_order_gets_one_call_when_the_window_of_its_join_changes(
+    before: float, after: float
+) -> None:
+    old, new = matching(1, Sliding(before)), matching(2, Sliding(after))
+    async with FaultyCluster(old) as cluster:
+        for number in range(60):  # Each payment comes 4 s after its order.
+            await old.topics["orders"].publish(number)
+            await old.topics["payments"].publish(number - 16)
+            await asyncio.sleep(0.25)
+        await deploy(cluster, new)
+        await asyncio.sleep(120)
+        assert (await new.views["paid"].status()).ready
+        assert [len(each.value) async for each in new.maps["calls"].scan()] == [1] * 60
+
+
+@pytest.mark.parametrize(("before", "after"), [(Sliding(5), Latest()), (Latest(), Sliding(5))], ids=repr)
+@virtual
+async def test_a_join_cannot_change_its_kind(before: Sliding | Latest, after: Sliding | Latest) -> None:
+    old = matching(1, before)
+    async with FaultyCluster(old) as cluster:
+        await old.topics["orders"].publish(1)
+        await asyncio.sleep(1)
+        with pytest.raises(InvalidConfiguration, match="cannot take over from a join with a"):
+            await deploy(cluster, matching(2, after))

@@ -75,6 +75,12 @@ async def check_version(runtime: Runtime, view: View) -> None:
                 hint="raise every_s, or use a Sliding window",
             )
     live = (await tables.control.get(CONTROL, Control(view.version))).live
+    async for item in tables.positions.scan(versioned(live), limit=1):
+        if (was := item.value.kind) not in {"", view.operator.kind}:
+            raise InvalidConfiguration(
+                f"{view!r} cannot take over from {was}: calls would be lost, or made twice",
+                hint="give it another name. It then handles all events that its topics keep",
+            )
     for group in view.subscriptions if live != view.version else ():
         if (retention_s := await _lacks_events(view, group, live)) is not None:
             lack = f"retention has deleted events of {group.topic!r} that version {live} has counted"

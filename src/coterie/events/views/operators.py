@@ -22,7 +22,7 @@ from ..definition import check_plain_functions
 from ..topic import Topic
 from .windows import Aligned, Buffering, Latest, SessionWindow, Sliding, Window, window_key
 
-__all__ = ["Call", "Cell", "Input", "Operator", "Source", "fold_over", "join_over"]
+__all__ = ["Call", "Cell", "Input", "Join", "Operator", "SlidingJoin", "Source", "fold_over", "join_over"]
 
 Then: TypeAlias = Callable[..., Awaitable[None] | None]
 
@@ -88,6 +88,11 @@ class Operator(abc.ABC):
     sources: Sequence[Source]
     then: Then | None
     window: Window | None
+
+    @property
+    def kind(self) -> str:
+        """What all versions must have in common. Only then can one tell which calls another has made."""
+        return "a view"
 
     @property
     def reacts_at_once(self) -> bool:
@@ -319,6 +324,10 @@ class Join(Operator):
                 f"{left!r} cannot be joined with itself", hint="use a view with a Sliding window"
             )
 
+    @property
+    def kind(self) -> str:
+        return f"a join with a {type(self.window).__name__} window"
+
     def run(self, txn: Transaction, call: Call) -> Awaitable[None] | None:
         values = [
             each.topic.codec.decode(value) for each, value in zip(self.sources, call.arguments, strict=False)
@@ -341,10 +350,10 @@ class SlidingJoin(Join):
 
     @property
     def delay_s(self) -> int:
-        return int(self.window.seconds)
+        return math.ceil(self.window.seconds)
 
     def timers(self, time: float) -> tuple[float, ...]:
-        return (time + self.window.seconds,)
+        return (time + self.delay_s,)  # So all versions have the same events in one timer.
 
     def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[Call]:
         (event,) = events
@@ -357,9 +366,15 @@ class SlidingJoin(Join):
         return calls
 
     def expire(self, cell: Cell, key: str, now: float) -> list[Call]:
-        expired = [each for each in cell.events if each.time + self.window.seconds <= now]
+        expired = [each for each in cell.events if each.time + self.delay_s <= now]
         del cell.events[: len(expired)]
         return self._alone(key, (each for each in expired if each.source == 0 and not each.matched))
+
+    def follow(self, cell: Cell, live: Cell) -> None:
+        """In a standby: count an event as matched only if the live version has called `then` for it."""
+        called = {(each.source, each.time, each.value): each.matched for each in live.events}
+        for each in cell.events:
+            each.matched = called.get((each.source, each.time, each.value), each.matched)
 
 
 class TableJoin(Join):

@@ -33,7 +33,7 @@ from ..definition import check_plain_functions
 from ..events import ONLY, encode, header, time_of
 from ..handling import Shorter, Stretch
 from ..topic import Subscription
-from .operators import Call, Cell, Input, Join, Operator
+from .operators import Call, Cell, Input, Join, Operator, SlidingJoin
 from .tables import (
     CONTROL,
     QUEUE,
@@ -226,11 +226,22 @@ class View:
                 elif not self._enqueue(txn, queue, calls):
                     full = f"{self!r} waits: too many calls for the key {key!r} wait for an outage to end"
                     raise Shorter(done) if done else Unavailable(full, outcome=Outcome.NOT_APPLIED)
+        if not live:
+            await self._follow(txn, cells)
         for key, cell in cells.items():
             self.save(txn, key, cell)
             if live:
                 self.show(txn, key, cell)
         await self._pass(txn, partition, stretch, inputs, in_timers=not parts)
+
+    async def _follow(self, txn: Transaction, cells: dict[str, Cell]) -> None:
+        """In a standby: take over from the cells of the live version for which events it has made calls."""
+        if isinstance(self.operator, SlidingJoin):
+            live, table = (await txn.get(self.tables.control, CONTROL, Control(0))).live, self.tables.cells
+            # Outside the transaction, since they change all the time.
+            stored = await asyncio.gather(*(table.get(versioned(live, key)) for key in cells))
+            for ours, theirs in zip(cells.values(), stored, strict=True):
+                self.operator.follow(ours, read_cell(theirs))
 
     async def _pass(
         self, txn: Transaction, partition: str, stretch: Stretch, inputs: Sequence[Input], *, in_timers: bool
@@ -247,7 +258,9 @@ class View:
                     for due in operator.closes(event.time):
                         txn.put(tables.timers, self.own(timer(due, event.key)), Timer(event.key))
         retention_s = operator.sources[inputs[0].source].topic.retention_s
-        position = replace(position, offset=events[-1].offset + 1, retention_s=retention_s)
+        position = replace(
+            position, offset=events[-1].offset + 1, retention_s=retention_s, kind=operator.kind
+        )
         txn.put(tables.positions, self.own(partition), position)
 
     async def _count_queues(self, most: int) -> int:

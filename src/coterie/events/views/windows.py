@@ -60,6 +60,8 @@ class Position(msgspec.Struct, frozen=True):
     """From when to when it has last had an unbroken series of events that were published on time."""
     retention_s: float = 0.0
     """What the version has declared for the topic."""
+    kind: str = ""
+    """The `Operator.kind` of the version."""
 
 
 class Activity(NamedTuple):
