@@ -165,6 +165,22 @@ def test_a_long_transaction_gets_through(long: Any, clients: tuple[int, ...]) ->
 
 
 @virtual
+async def test_a_long_one_that_cannot_win_lets_the_others_pass() -> None:
+    async def overwrite() -> None:
+        await asyncio.sleep(0.1)
+        await numbers.put("a", 0)
+
+    async with (
+        FaultyCluster(app, nodes=2) as cluster,
+        Crowd(cluster, overwrite, 1),
+        Crowd(cluster, partial(add_soon, "a"), 2, 2) as others,
+    ):
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(add("a", 0.2), 4)
+    assert others.longest_s < 2
+
+
+@virtual
 async def test_the_handlers_of_events_let_it_through_as_well() -> None:
     busy = App("busy")
     counts, ticks = busy.map("counts", int), busy.topic("ticks", int, partitions=1)

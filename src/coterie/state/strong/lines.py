@@ -68,10 +68,15 @@ class Standing:
     lost: int = 0
     is_over: bool = False
 
+    @property
+    def is_slow(self) -> bool:
+        """Whether it needs more than an ordinary turn."""
+        return self.takes_s > _TURN_S
+
 
 @dataclass(order=True)
 class Turn:
-    """The place of one attempt in a line. The oldest transaction goes first."""
+    """The place of one attempt in a line. The oldest goes first, but a slow loser steps back now and then."""
 
     rank: tuple[float, int]
     standing: Standing = field(compare=False)
@@ -172,6 +177,8 @@ class Lines:
 
     def join(self, standing: Standing, keys: Collection[str]) -> Turn:
         """Return a place in the line for `keys`, which are hot from now on."""
+        if standing.is_slow and standing.lost > _LOSSES and standing.lost % _LOSSES == 0:
+            standing.since = self.time()  # It may never win, since a plain put waits for nobody.
         turn = Turn((standing.since, next(self._numbers)), standing)
         if self._closed:
             turn.began.set()
@@ -282,8 +289,8 @@ class _Line:
         """Take a ticket if the first in the line starves, and wait for the tickets of others."""
         tickets, first = self._lines.tickets, self._waiting[0].standing
         lost = first.lost - (self._ticket[1] if self._ticket and self._ticket[0] is first else 0)
-        bearable = _LOSSES if first.takes_s > _TURN_S else 2 * _LOSSES
-        if lost >= bearable and self._lines.time() - first.since > _LOOK_S:
+        is_old = self._lines.time() - first.since > _LOOK_S
+        if lost >= _LOSSES if first.is_slow else lost >= 2 * _LOSSES and is_old:
             self._ticket, self._fresh, self._calm = (first, first.lost), {}, 0
             await tickets.take(self._name, {*first.keys, *self.keys}, 2 * self._patience_s(first) + _LOOK_S)
         if first.lost > 2 * _LOSSES:  # The winner has yet to see the ticket.
