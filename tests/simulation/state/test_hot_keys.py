@@ -180,6 +180,28 @@ async def test_a_long_one_that_cannot_win_lets_the_others_pass() -> None:
     assert others.longest_s < 2
 
 
+@pytest.mark.parametrize("refuses", [False, True])
+@virtual
+async def test_a_long_one_that_only_reads_one_key_holds_nobody_up(refuses: bool) -> None:
+    @app.transactional
+    async def ponder(txn: Transaction) -> int:
+        number = await txn.get(numbers, "a", 0)
+        await asyncio.sleep(0.5)
+        if refuses:
+            raise LookupError(number)
+        return number
+
+    async with FaultyCluster(app, nodes=2) as cluster, Crowd(cluster, partial(add_soon, "a"), 4, 4) as others:
+        await asyncio.sleep(0.1)
+        before = max(others.results)
+        try:
+            seen = await asyncio.wait_for(ponder(), 1.2)
+        except LookupError as error:
+            (seen,) = error.args
+    assert seen >= before
+    assert others.longest_s < 0.2
+
+
 @virtual
 async def test_the_handlers_of_events_let_it_through_as_well() -> None:
     busy = App("busy")

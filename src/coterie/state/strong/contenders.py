@@ -68,6 +68,9 @@ class Contender:
             self._last = _Attempt(lines, Standing(lines.time(), execution))
             return self._last
         hot = await last.hot_keys()
+        if last.is_slow_reader and not step.is_final:
+            self._last = _Attempt(lines, last.standing, waits=False)
+            return self._last
         if not hot or last.standing.alone:  # It may have lost a race for a range, or in another database.
             await anext(self._pauses)
         self._last = _Attempt(lines, last.standing)
@@ -77,18 +80,25 @@ class Contender:
 
 
 class _Attempt(MemberDraft):
-    """A draft that becomes a member of a round when it reads a hot key."""
+    """A draft that becomes a member of a round when it reads a hot key, if it `waits` for those."""
 
-    def __init__(self, lines: Lines, standing: Standing) -> None:
+    def __init__(self, lines: Lines, standing: Standing, *, waits: bool = True) -> None:
         super().__init__(lines.store, {})
         self.standing = standing
         self._lines = lines
+        self._waits = waits
         self._turn: Turn | None = None
         self._began = lines.time()
         self._has_run = False
         """Whether the program's code has ended. A task that it has left behind joins no round."""
         self._share: Turn | None = None
         """Its turn, if it reads what others have not committed, and so has to share their commit."""
+
+    @property
+    def is_slow_reader(self) -> bool:
+        """Whether it has taken long for a single read. Outside of the line, that cannot lose a race."""
+        writes = self.puts or self.deletes or self.events
+        return self.standing.is_slow and len(self.reads) == 1 and not (writes or self.standing.alone)
 
     async def wait_for_turn(self, keys: Collection[str]) -> None:
         """Join the line for `keys` unless it is in one, and return when it may go on."""
@@ -136,7 +146,7 @@ class _Attempt(MemberDraft):
             self.standing.takes_s, self._has_run = self._lines.time() - self._began, True
 
     async def fetch(self, stored: str) -> Entry | None:
-        if self._turn is not None or (self._lines.is_hot(stored) and not self._has_run):
+        if self._turn is not None or (self._waits and self._lines.is_hot(stored) and not self._has_run):
             await self.wait_for_turn((stored,))
         return await (super().fetch(stored) if self._share else unapplied(self.store.get(stored)))
 
