@@ -203,6 +203,12 @@ async def test_a_long_one_that_only_reads_one_key_holds_nobody_up(refuses: bool)
 
 
 @virtual
+async def test_long_ones_that_begin_at_the_same_moment_get_through_one_after_the_other() -> None:
+    async with FaultyCluster(app, nodes=2) as cluster, Crowd(cluster, partial(add_soon, "a"), 0, 1):
+        await asyncio.wait_for(asyncio.gather(*(add("a", 0.2) for _ in range(3))), 3)
+
+
+@virtual
 async def test_the_handlers_of_events_let_it_through_as_well() -> None:
     busy = App("busy")
     counts, ticks = busy.map("counts", int), busy.topic("ticks", int, partitions=1)

@@ -78,7 +78,8 @@ class Standing:
 class Turn:
     """The place of one attempt in a line. The oldest goes first, but a slow loser steps back now and then."""
 
-    rank: tuple[float, int]
+    rank: tuple[float, int, int]
+    """Clocks are coarse. If those of the same age took turns, each would undo the ticket of the last."""
     standing: Standing = field(compare=False)
     began: asyncio.Event = field(default_factory=asyncio.Event, compare=False)
     ended: asyncio.Event = field(default_factory=asyncio.Event, compare=False)
@@ -179,13 +180,13 @@ class Lines:
         """Return a place in the line for `keys`, which are hot from now on."""
         if standing.is_slow and standing.lost > _LOSSES and standing.lost % _LOSSES == 0:
             standing.since = self.time()  # It may never win, since a plain put waits for nobody.
-        turn = Turn((standing.since, next(self._numbers)), standing)
+        turn = Turn((standing.since, -standing.lost, next(self._numbers)), standing)
         if self._closed:
             turn.began.set()
             return turn
         self._in_line += 0.03
         known = [self._by_key[key] for key in keys if key in self._by_key]
-        line = min(known, key=lambda each: each.number) if known else _Line(self, turn.rank[1])
+        line = min(known, key=lambda each: each.number) if known else _Line(self, turn.rank[-1])
         for key in keys:
             if len(line.keys) < _MAX_KEYS:
                 line.keys[key], self._by_key[key] = None, line
