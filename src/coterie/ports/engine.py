@@ -14,9 +14,11 @@ from .external import ExternalTopic
 from .log import Log, LogGuarantees
 from .queue import Queue
 from .store import Store, StoreGuarantees
+from .usage import Connections
 from .wire import WireGuarantees
 
 __all__ = [
+    "DescribeEngine",
     "Engine",
     "EngineDescriptor",
     "Guarantees",
@@ -93,6 +95,14 @@ class OpenEngine(Protocol):
         ...
 
 
+class DescribeEngine(Protocol):
+    """The function that asks a server about itself, and changes nothing there."""
+
+    async def __call__(self, url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, Connections | None]:
+        """Return what its Store guarantees, and its limit if it has one. Raises as `OpenEngine` does."""
+        ...
+
+
 class OpenTopic(Protocol):
     """The function that opens a topic which belongs to programs that know nothing of Coterie."""
 
@@ -118,6 +128,8 @@ class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
     """Other schemes of its URLs, for instance for TLS."""
     open: str = ""
     """Reference to the function that opens it: an `OpenEngine`. Empty if it only has `open_topic`."""
+    describe: str = ""
+    """Reference to a `DescribeEngine`, if `open` creates something on the server. `coterie check` uses it."""
     open_participant: str = ""
     """Reference to the function that opens a database of this kind which is not the engine of the app, but
     commits together with it: an `OpenParticipant`. Empty if there is none."""

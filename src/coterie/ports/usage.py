@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 import msgspec
 
-__all__ = ["Connections", "HasConnections", "HasQueues", "Usage", "queues_of"]
+__all__ = ["Connections", "HasQueues", "Usage", "queues_of"]
 
 
 class Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -40,15 +40,6 @@ class Connections(NamedTuple):
     allowed: int
     idle: int
     busy: int
-
-
-@runtime_checkable
-class HasConnections(Protocol):
-    """An engine whose server limits the connections, and so the nodes. `coterie check` asks it."""
-
-    async def connections(self) -> Connections:
-        """Read the limit from the server."""
-        ...
 
 
 def queues_of(*parts: object) -> Iterator[Usage]:

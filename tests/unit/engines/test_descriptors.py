@@ -87,7 +87,8 @@ def test_the_command_line_lists_an_engine_that_another_package_adds(site: Path) 
 
 @pytest.mark.parametrize("engine", list(all_engines()), ids=lambda engine: engine.name)
 def test_what_a_descriptor_refers_to_is_there(engine: Any) -> None:
-    for reference in (engine.open, engine.open_topic, engine.guarantees, *engine.servers.values()):
+    references = engine.open, engine.describe, engine.open_topic, engine.guarantees
+    for reference in (*references, *engine.servers.values()):
         assert not reference or load(engine, reference) is not None
 
 

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import asyncpg
+import nats
 import pytest
 
 from coterie.cli import main
@@ -164,12 +166,25 @@ def test_an_engine_that_is_away_leaves_its_questions_open(check: Check) -> None:
 
 
 @pytest.mark.servers("postgres")
-async def test_postgres_says_how_many_nodes_it_carries(check: Check) -> None:
+async def test_postgres_says_how_many_nodes_it_carries_and_gets_no_tables(check: Check) -> None:
     async with lab.start("postgres", settings={"max_connections": "43"}) as server:
         _, printed = await to_thread(check, PROGRAMS / "answered.py", "--engine", server.url, "--json")
+        admin = await asyncpg.connect(server.url)
+        made = await admin.fetch("SELECT FROM pg_tables WHERE tablename = 'meta'")
+        await admin.close()
+    assert not made
     said = answers(printed)
     assert said["carry"][0].endswith("busy ones, or 20 idle ones")
     assert said["failure"][0] == "the engine"
+
+
+@pytest.mark.servers("nats")
+async def test_nats_gets_no_streams(check: Check) -> None:
+    async with lab.start("nats") as server:
+        _, printed = await to_thread(check, PROGRAMS / "answered.py", "--engine", server.url, "--json")
+        async with await nats.connect(server.url) as client:
+            assert not await client.jetstream().streams_info()
+    assert answers(printed)["failure"][0] == "the engine"
 
 
 @pytest.mark.servers("redis")

@@ -10,6 +10,7 @@ ENGINE = EngineDescriptor(
     name="nats",
     aliases=("natss",),
     open="coterie.engines.nats.engine:open_engine",
+    describe="coterie.engines.nats.engine:describe",
     open_topic="coterie.engines.nats.external:open_topic",
     rotates_login=True,
     guarantees="coterie.engines.nats.guarantees:CONFIGURATIONS",

@@ -9,6 +9,7 @@ from typing import Any
 from ...errors import InvalidConfiguration, Outcome, Unavailable
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
+from ...ports.store import StoreGuarantees
 from ...ports.threads import aside
 from .config import NatsConfig
 from .guarantees import guarantees
@@ -16,7 +17,7 @@ from .jetstream import ApiError, JetStream
 from .log import NatsLog
 from .store import NatsStore
 
-__all__ = ["NatsEngine", "open_engine"]
+__all__ = ["NatsEngine", "describe", "open_engine"]
 
 _OLDEST = (2, 15, 0)
 """The first version whose batches check keys that they do not write, and do so reliably."""
@@ -29,7 +30,7 @@ class NatsEngine:
 
     def __init__(self, jetstream: JetStream, entropy: Entropy, *, synced: bool) -> None:
         self.jetstream: JetStream = jetstream
-        replicas = jetstream.config.replicas or (3 if jetstream.clustered else 1)
+        replicas = _replicas(jetstream)
         store, log = guarantees(replicas=replicas, synced=synced)
         self.store: NatsStore = NatsStore(jetstream, store, replicas=replicas, entropy=entropy)
         self.log: NatsLog = NatsLog(jetstream, self.store, log, replicas=replicas, entropy=entropy)
@@ -66,6 +67,10 @@ class NatsEngine:
         await self.store.close()
         await self.log.close()
         await self.jetstream.close()
+
+
+def _replicas(jetstream: JetStream) -> int:
+    return jetstream.config.replicas or (3 if jetstream.clustered else 1)
 
 
 def _check_version(jetstream: JetStream) -> None:
@@ -108,6 +113,19 @@ def _read(url: str, timeout_s: float) -> bytes:
     with urllib.request.urlopen(url, timeout=timeout_s) as answer:  # noqa: S310 - the scheme was checked
         data: bytes = answer.read()
     return data
+
+
+async def describe(url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, None]:
+    """Implement `DescribeEngine`."""
+    jetstream = JetStream(NatsConfig.from_url(url), entropy)
+    await jetstream.open()
+    try:
+        _check_version(jetstream)
+        await jetstream.check_jetstream()
+        store, _ = guarantees(replicas=_replicas(jetstream), synced=await _synced(jetstream.config))
+    finally:
+        await jetstream.close()
+    return store, None
 
 
 async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> NatsEngine:

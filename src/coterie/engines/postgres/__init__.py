@@ -10,6 +10,7 @@ ENGINE = EngineDescriptor(
     name="postgres",
     aliases=("postgresql",),
     open="coterie.engines.postgres.engine:open_engine",
+    describe="coterie.engines.postgres.engine:describe",
     open_participant="coterie.engines.postgres.participant:PostgresParticipant",
     rotates_login=True,
     guarantees="coterie.engines.postgres.guarantees:CONFIGURATIONS",

@@ -10,6 +10,7 @@ from functools import partial
 from ...errors import Unavailable
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
+from ...ports.store import StoreGuarantees
 from ...ports.usage import Connections, Usage
 from .config import PostgresConfig
 from .database import Database
@@ -18,10 +19,10 @@ from .hints import Hints
 from .log import PostgresLog
 from .poller import Poller
 from .pool import KEPT, MOST
-from .schema import prepare
+from .schema import inspect, prepare
 from .store import PostgresStore
 
-__all__ = ["PostgresEngine", "open_engine"]
+__all__ = ["PostgresEngine", "describe", "open_engine"]
 
 _ALLOWED = """
 SELECT current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
@@ -49,11 +50,6 @@ class PostgresEngine:
         """Return how full its queues and pools are."""
         for lane in self._lanes:
             yield Usage("engine", "postgres writes", lane.queued, self.database.config.max_waiting)
-
-    async def connections(self) -> Connections:
-        """Return how many connections the server allows to ordinary users, and how many a node needs."""
-        [[allowed]] = await self.database.query(_ALLOWED)
-        return Connections(allowed, idle=KEPT, busy=MOST)
 
     def statistics(self) -> dict[str, int | float | str]:
         return {
@@ -83,6 +79,18 @@ class PostgresEngine:
         await self.database.close()
 
 
+async def describe(url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, Connections]:
+    """Implement `DescribeEngine`. The connections that count are those of ordinary users."""
+    database = Database(PostgresConfig.from_url(url), entropy)
+    deadline = asyncio.get_running_loop().time() + database.config.operation_timeout_s
+    try:
+        store, _ = guarantees(await inspect(database, deadline))
+        [[allowed]] = await database.query(_ALLOWED)
+    finally:
+        await database.close()
+    return store, Connections(allowed, idle=KEPT, busy=MOST)
+
+
 async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> PostgresEngine:
     """Open the engine at `url`; see `PostgresConfig.from_url`.
 
@@ -93,7 +101,8 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> PostgresEn
     database = Database(PostgresConfig.from_url(url), entropy)
     deadline = asyncio.get_running_loop().time() + database.config.operation_timeout_s
     try:
-        settings = await prepare(database, deadline)
+        settings = await inspect(database, deadline)
+        await prepare(database, deadline)
         with suppress(Unavailable):  # With a second connection, commits need not wait for polls.
             await database.pool.connect(deadline)
     except BaseException:

@@ -7,15 +7,14 @@ from .database import Database
 from .functions import FORMAT, SCHEMA
 from .guarantees import Settings
 
-__all__ = ["prepare"]
+__all__ = ["inspect", "prepare"]
 
 _SETTINGS = """
 SELECT current_setting('server_version_num')::int AS version, current_setting('server_encoding') AS encoding,
   current_setting('fsync') AS fsync, current_setting('full_page_writes') AS full_page_writes,
   current_setting('synchronous_commit') AS synchronous_commit,
   current_setting('synchronous_standby_names') AS standbys,
-  pg_is_in_recovery() AS standby, current_setting('transaction_read_only') AS read_only,
-  to_regclass($1) IS NOT NULL AS made
+  pg_is_in_recovery() AS standby, current_setting('transaction_read_only') AS read_only
 """
 # Several nodes may start at once. The second one waits for the lock, and then sees the tables of the first:
 # each statement has a new snapshot. The transaction holds the lock, so it also works through a pooler.
@@ -35,15 +34,14 @@ COMMIT;
 _OLDEST = 140_000
 
 
-async def prepare(database: Database, deadline: float) -> Settings:
-    """Check the server, create the schema if there is none, and return the settings.
+async def inspect(database: Database, deadline: float) -> Settings:
+    """Connect, check the server, and return its settings.
 
-    Raises `InvalidConfiguration`, `CorruptData` for another format, and `Unavailable` for a standby.
+    Raises `InvalidConfiguration`, and `Unavailable` for a standby.
     """
     config = database.config
     await database.pool.connect(deadline)  # Only once, as the error of the first attempt is the most precise.
-    made = f"{config.schema}.meta"
-    [row] = await database.query(_SETTINGS, made)
+    [row] = await database.query(_SETTINGS)
     if row["version"] < _OLDEST:
         raise InvalidConfiguration(f"{config.server_name} is older than 14", hint="upgrade it")
     if row["encoding"] != "UTF8":
@@ -57,7 +55,19 @@ async def prepare(database: Database, deadline: float) -> Settings:
             hint="name the primary, or all hosts: postgresql://user@host1,host2/database",
             outcome=Outcome.NOT_APPLIED,
         )
-    if not row["made"]:
+    return Settings(
+        fsync=row["fsync"],
+        full_page_writes=row["full_page_writes"],
+        synchronous_commit=row["synchronous_commit"],
+        synchronous_standby_names=row["standbys"],
+    )
+
+
+async def prepare(database: Database, deadline: float) -> None:
+    """Create the schema if there is none. Raises `CorruptData` if it has another format."""
+    config = database.config
+    [[made]] = await database.query("SELECT to_regclass($1) IS NOT NULL", f"{config.schema}.meta")
+    if not made:
         await database.execute(_make(config.schema), deadline)
     [[found]] = await database.query("SELECT format FROM @.meta")
     if found != FORMAT:
@@ -66,12 +76,6 @@ async def prepare(database: Database, deadline: float) -> Settings:
             f"(format {found}, this one knows {FORMAT})",
             hint="use that version, or name another schema; it was left as it is",
         )
-    return Settings(
-        fsync=row["fsync"],
-        full_page_writes=row["full_page_writes"],
-        synchronous_commit=row["synchronous_commit"],
-        synchronous_standby_names=row["standbys"],
-    )
 
 
 def _make(schema: str) -> str:

@@ -6,13 +6,14 @@ import asyncio
 from contextlib import AsyncExitStack
 from typing import NamedTuple
 
-from ...engines import configurations, find_storage
+from ...engines import configurations, find_storage, load
 from ...errors import CoterieError
 from ...node import open_engine
 from ...ports import StoreGuarantees, mask_url
+from ...ports.engine import DescribeEngine
 from ...ports.guarantees import Scope
 from ...ports.system import SystemClock, SystemEntropy
-from ...ports.usage import Connections, HasConnections
+from ...ports.usage import Connections
 
 __all__ = ["EngineFacts", "look_at_engine"]
 
@@ -29,18 +30,21 @@ class EngineFacts(NamedTuple):
 
 async def look_at_engine(url: str) -> EngineFacts:
     """Ask a server about itself. An embedded engine is not opened, since that would create its files."""
-    for ports in configurations(find_storage(url)).values():
+    kind = find_storage(url)
+    for ports in configurations(kind).values():
         for each in ports:
             if isinstance(each, StoreGuarantees) and each.scope < Scope.NETWORK:
                 return EngineFacts(each)
     try:
         async with AsyncExitStack() as stack, asyncio.timeout(_PATIENCE_S):
+            if kind.describe:
+                describe: DescribeEngine = load(kind, kind.describe)
+                return EngineFacts(*await describe(url, entropy=SystemEntropy()))
             engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
             stack.push_async_callback(engine.close)
             if engine.store is None:
                 return EngineFacts(trouble=f"{engine.name} keeps no state: name an engine with --store")
-            connections = await engine.connections() if isinstance(engine, HasConnections) else None
-            return EngineFacts(engine.store.guarantees, connections)
+            return EngineFacts(engine.store.guarantees)
     except CoterieError as error:
         return EngineFacts(trouble=f"the engine cannot be asked: {error.message}")
     except TimeoutError:
