@@ -11,7 +11,7 @@ from coterie import App
 from coterie.engines.memory.engine import MemoryEngine
 from coterie.engines.memory.engine import open_engine as open_memory
 from coterie.engines.memory.network import MemoryNetwork
-from coterie.engines.tcp import TcpWire
+from coterie.engines.tcp import TcpWire, WireConfig
 from coterie.node import Connection, Node, NodeConfig, Ports, connect
 from coterie.ports.context import current
 from coterie.ports.system import SystemClock, SystemEntropy
@@ -39,9 +39,9 @@ class Place:
         self.app.service(Where)
         self.where: Any = self.app.client(Where)
 
-    def ports(self, name: str) -> Ports:
-        entropy = SystemEntropy()
-        wire: Any = TcpWire(entropy=entropy) if self._tcp else self.network.wire(name)
+    def ports(self, name: str, key: str = "") -> Ports:
+        entropy, config = SystemEntropy(), WireConfig(cluster_key=key)
+        wire: Any = TcpWire(entropy=entropy, config=config) if self._tcp else self.network.wire(name)
         self._stack.push_async_callback(wire.close)
         return Ports(
             clock=SystemClock(),
@@ -52,10 +52,10 @@ class Place:
             engines=(self._engine,),
         )
 
-    async def add(self, name: str, *, gossip_s: float = PERIOD_S) -> Node:
+    async def add(self, name: str, *, gossip_s: float = PERIOD_S, key: str = "") -> Node:
         listen = "127.0.0.1:0" if self._tcp else "memory:0"
         config = NodeConfig(name=name, listen=listen, http="off", lease_s=600, gossip_s=gossip_s)
-        node = self.nodes[name] = Node(self.app, config, ports=self.ports(name))
+        node = self.nodes[name] = Node(self.app, config, ports=self.ports(name, key))
         # In a task of its own: a node sets the context of who starts it.
         await asyncio.create_task(node.start())
         return node

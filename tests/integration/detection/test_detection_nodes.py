@@ -39,6 +39,17 @@ async def test_a_dead_node_is_suspected_by_all_and_stays_a_member(tcp: bool) -> 
         assert all(place.nodes[name].facts().members == 3 for name in "ac"), "that is for the Store to say"
 
 
+async def test_a_node_with_the_wrong_key_takes_nobody_for_crashed() -> None:
+    async with open_place(tcp=True) as place:
+        a = await place.add("a", key="the-key-of-the-cluster")
+        store = a.runtime.ports.store
+        before = await store.get(f"place/member/{a.id}")
+        b = await place.add("b", key="the-key-of-another-one")
+        await eventually(lambda: a.id in place.suspects("b") and b.id in place.suspects("a"))
+        assert before is not None
+        assert await store.get(before.key) == before
+
+
 @wires()
 async def test_live_nodes_hear_each_other_and_suspect_nobody(tcp: bool) -> None:
     async with open_place("a", "b", "c", tcp=tcp) as place:

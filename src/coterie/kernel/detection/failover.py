@@ -12,7 +12,7 @@ import logging
 from contextlib import suppress
 from functools import partial
 
-from ...errors import CoterieError, Unavailable
+from ...errors import CoterieError, PermissionDenied, Unavailable
 from ...ports.background import Background
 from .. import Runtime
 from ..membership import Member, Membership, MemberState
@@ -57,7 +57,8 @@ class Failover:
         try:
             async with asyncio.timeout(_PING_S):
                 return await PING.ask_at(self._wire, member.address, None, timeout_s=2 * _PING_S) != member.id
-        except Unavailable:
-            return True
+        except Unavailable as error:
+            # Who refuses a key or a certificate is alive, and the fault may well be this node's.
+            return not isinstance(error.__cause__, PermissionDenied)
         except TimeoutError:
             return False
