@@ -327,6 +327,11 @@ async def test_runs_wait_in_a_queue_that_no_node_serves(tmp_path: Path) -> None:
             assert await unserved() == []
 
 
+def test_an_engine_that_only_answers_reads_may_be_full_without_saying_so() -> None:
+    found = diagnose(Facts(0, [], {}, unwritable="it did not answer in time"))
+    assert "disk may be full" in found[0].summary
+
+
 def test_a_flood_of_findings_is_cut_short() -> None:
     found = diagnose(Facts(0, [], {}, dead_letters={f"t{n}": [("g", "e")] for n in range(50)}))
     assert [each.check for each in found] == ["no_nodes"] + ["dead_letters"] * 5

@@ -261,7 +261,8 @@ def _engine(facts: Facts) -> Iterator[Finding]:
         summary = f"{listed(cut)} cannot reach the engine: {cut[min(cut)]}"
         yield finding("engine_unreachable", summary, *sorted(cut))
     elif facts.unwritable:
-        yield finding("engine_unreachable", f"The engine takes no writes: {facts.unwritable}")
+        summary = f"The engine takes no writes: {facts.unwritable.rstrip('.')}"
+        yield finding("engine_unreachable", f"{summary}. Its disk may be full, or a table locked")
     if away := {m.name: health.absence for m, health in facts.health.items() if health.absence}:
         longest = max(away.values(), key=lambda each: each.lasted_s)
         when = f"for at least {span(longest.lasted_s)}, until {span(longest.ago_s)} ago"
