@@ -49,3 +49,20 @@ async def careful(order: str) -> None:
 @app.task
 def job() -> str:
     return new_id().hex
+
+
+@app.service
+class Prices:
+    async def of(self, sku: str) -> int:
+        return len(sku)
+
+
+prices = app.client(Prices)
+
+
+@app.workflow
+async def direct(skus: list[str]) -> None:
+    for sku in skus:
+        await prices.of(sku)  # found: unrepeatable-workflow
+        await step(prices.of, sku)
+        await step(lambda: prices.of("tea"), name=sku)

@@ -27,8 +27,12 @@ _UNIQUE = {
 
 
 def clocks_in_workflows(program: Program) -> Iterator[Finding]:
-    """Yield each such call, unless its value is only logged."""
+    """Yield each such call, unless its value is only logged; and each call of a service outside of a step."""
     for part, use in program.uses("workflow"):
+        if use.callee:
+            problem = f"the body of {part} calls {use.callee.method.target} directly, which parks the run"
+            remedy = f"use step({ast.unparse(use.function)}, ...)"
+            yield Finding("unrepeatable-workflow", use.place, problem, remedy)
         is_clock = _is_among(use.target, _CLOCKS)
         is_random = isinstance(use.handle, Random) or use.target is secrets.randbelow
         if not (is_clock or is_random or is_unique(use.target)):

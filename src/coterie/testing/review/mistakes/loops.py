@@ -27,6 +27,8 @@ def calls_in_loops(program: Program) -> Iterator[Finding]:
     for part, use in program.uses():
         if use.function is not use.call.func:  # As in `step(prices.of, sku)`, which is meant to wait.
             continue
+        if part.kind == "workflow":  # Its body may not make even one such call.
+            continue
         if use.callee and not use.callee.method.streaming:
             what = use.callee.method.target
             remedy = "make the calls at once, with asyncio.gather, or give the method all items in one call"
