@@ -15,6 +15,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import os
 import statistics
 import subprocess
 import sys
@@ -34,6 +35,7 @@ __all__ = [
     "main",
     "percentile",
     "show",
+    "start_node",
     "take_turns",
     "worker",
 ]
@@ -204,6 +206,17 @@ def worker(module: str, *arguments: str) -> Iterator[tuple[subprocess.Popen[str]
             yield process, ready
         finally:
             process.kill()
+
+
+async def start_node(target: str, url: str, *options: str) -> asyncio.subprocess.Process:
+    """Start `coterie run` on the engine at `url`, and wait until it is ready. It ends with this process."""
+    options = ("--http", "off", "--log-level", "error", "--json", "--until-eof", *options)
+    command = (sys.executable, "-m", "coterie", "run", target, *options)
+    pipe, environment = subprocess.PIPE, {**os.environ, "COTERIE_ENGINE": url}
+    node = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, env=environment)
+    if node.stdout is None or b'"ready"' not in await node.stdout.readline():
+        raise RuntimeError(f"a node of {target} has not started; its errors are above")
+    return node
 
 
 def show(title: str, rows: Sequence[Row]) -> None:

@@ -15,12 +15,13 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
+from functools import partial
 from uuid import uuid4
 
 from coterie import Actor, App, idempotent, step
 from coterie.testing import lab
 
-from ._harness import Goal, Row, Sample, compare, loop_factory, main
+from ._harness import Goal, Row, Sample, compare, loop_factory, main, start_node
 
 __all__ = ["TITLE", "app", "run"]
 
@@ -80,16 +81,6 @@ KINDS: dict[str, Callable[[], Awaitable[object]]] = {
 }
 
 
-async def start_node(url: str) -> asyncio.subprocess.Process:
-    options = ("--engine", url, "--http", "off", "--lease-s", "30", "--json", "--until-eof")
-    pipe, nothing = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
-    command = (sys.executable, "-m", "coterie", "run", "benchmarks.crashes:app", *options)
-    node = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=nothing)
-    if node.stdout is None or b'"ready"' not in await node.stdout.readline():
-        raise RuntimeError("a node has not started")
-    return node
-
-
 async def longest_wait(kind: str, until: float) -> tuple[str, float]:
     longest_s = 0.0
     while (began := time.monotonic()) < until:
@@ -100,11 +91,12 @@ async def longest_wait(kind: str, until: float) -> tuple[str, float]:
 
 async def measure(name: str, url: str, kills: int) -> list[Row]:
     samples: dict[str, list[Sample]] = defaultdict(list)
-    nodes = [await start_node(url) for _ in range(2)]
+    start = partial(start_node, "benchmarks.crashes:app", url, "--lease-s", "30")
+    nodes = [await start() for _ in range(2)]
     try:
         async with app.connect(url):
             for _ in range(kills):
-                nodes.append(await start_node(url))
+                nodes.append(await start())
                 await asyncio.sleep(2)
                 asyncio.get_running_loop().call_later(1, nodes[-3].kill)
                 until = time.monotonic() + 2.5
