@@ -115,3 +115,13 @@ def test_a_query_of_nexmark_has_the_results_of_a_plain_loop(query: int, tmp_path
     expected = dict(QUERIES[query].results(events))
     assert len(expected) > 1
     assert nexmark.coterie(query, events, expected, tmp_path) > 0  # It raises if they differ.
+
+
+@pytest.mark.engines
+@pytest.mark.servers("postgres")
+def test_the_books_of_the_soak_balance_after_each_fault() -> None:
+    command = [sys.executable, "-m", "benchmarks.soak", "--quick", "--json"]
+    done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
+    medians = {row["part"]: row["median"] for row in json.loads(done.stdout)}
+    assert medians["answered"] > 0
+    assert (done.returncode, medians.get("books that are off")) == (0, 0), medians
