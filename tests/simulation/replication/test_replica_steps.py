@@ -145,6 +145,41 @@ async def test_the_next_owner_waits_for_a_node_that_restarts(
     await run.ends_with_one("ab".strip(run.host))
 
 
+@simulated
+async def test_the_older_receipts_of_an_unused_replica_push_out_no_newer_ones(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(receipts, "MAX_RECEIPTS", 3)
+    earlier = App("shop")
+    counts = earlier.map("counts", Counter, consistency="eventual")
+
+    @earlier.task
+    async def count() -> None:
+        for _ in range(3):
+            await counts.update("old", Counter.add)
+
+    await site.start("b", earlier)
+    await site.on("b", count())
+    await site.stop("b")
+    site.restore("a", site.files("b"))
+    run = Interrupted(site, monkeypatch)
+    await run.begin("a")
+    await asyncio.sleep(10)  # Until it has merged the replica of b.
+    await site.agree("a", {"old": 3, "k": 1}, run.counts)
+    await site.on("a", site.storage("a").checkpoint())
+    site.world.crash("a")
+    await site.start("a", run.app)
+    await asyncio.sleep(30)
+    await site.agree("a", {"old": 3, "k": 1}, run.counts)
+
+
+def test_a_replica_keeps_the_receipts_that_it_shares_with_an_unused_one_once() -> None:
+    kept = receipts.Receipts()
+    kept += b"2", b"3"
+    kept.merge([b"1", b"2"])
+    assert list(kept) == [b"1", b"2", b"3"]
+
+
 def test_a_replica_knows_which_receipts_it_may_have_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(receipts, "MAX_RECEIPTS", 2)
     kept = receipts.Receipts()

@@ -114,7 +114,7 @@ class Orphans:
             if name in storage.logs and not storage.log(name).seen.dominates(log.seen):
                 _log.info("merging %s from the unused replica in %s", describe_log(name), directory)
                 await storage.log(name).join(log.table, log.seen)
-        storage.receipts += orphan.receipts
+        storage.receipts.merge(orphan.receipts)
         if "roster" in orphan.meta and not directory.name.startswith(IMPORTED):
             name, records = read_roster(orphan.meta["roster"])
             node = next(each for each in records if each.name == name)

@@ -47,6 +47,12 @@ class Receipts(deque[bytes]):
             if change.delta.endswith(_NO_EFFECT) and len(change.delta) > _BYTES + len(_NO_EFFECT):
                 self.append(change.delta[-_BYTES - len(_NO_EFFECT) : -len(_NO_EFFECT)])
 
+    def merge(self, others: Iterable[bytes]) -> None:
+        """Add the receipts of another replica. If there is no room for all, the oldest of both go."""
+        both = sorted([*self, *set(others).difference(self)])
+        self.clear()
+        self.extend(both)
+
     def may_have_dropped(self, receipt: bytes) -> bool:
         """Return whether a receipt is too old to be found."""
         return len(self) == self.maxlen and receipt < self[len(self) // 2]
