@@ -6,19 +6,14 @@ They live on a loop of their own in a thread, since each test has a loop of its 
 from __future__ import annotations
 
 import asyncio
-import socket
 import threading
 from collections.abc import Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager
 from itertools import count
-from pathlib import Path
-from tempfile import mkdtemp
-from typing import Any, Self, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from coterie.testing import lab
-from coterie.testing.lab.network import Address
-from coterie.testing.lab.process import KeeperHandle
-from coterie.testing.lab.registry import find
+from coterie.testing.lab.pooler import Pooler
 
 T = TypeVar("T")
 A = TypeVar("A", bound=AbstractAsyncContextManager[Any])
@@ -58,48 +53,6 @@ def end_all() -> None:
     while _loops:
         loop = _loops.pop()
         loop.call_soon_threadsafe(loop.stop)
-
-
-class Pooler:
-    """PgBouncer, which gives each transaction whichever connection is free."""
-
-    def __init__(self, server: Address) -> None:
-        self.address: str = ""
-        self._server = server
-        self._keeper = KeeperHandle()
-
-    async def __aenter__(self) -> Self:
-        program = find("pgbouncer")  # First: a keeper that is never ended would hold up the run.
-        await self._keeper.start()
-        folder = Path(mkdtemp(prefix="coterie-pooler-"))
-        await self._keeper.call("remove_at_end", path=str(folder))
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            port = free.getsockname()[1]
-        self.address = f"127.0.0.1:{port}"
-        (folder / "pgbouncer.ini").write_text(
-            f"[databases]\ncoterie = host={self._server.host} port={self._server.port} user=postgres\n"
-            f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n"
-            "unix_socket_dir =\nauth_type = any\npool_mode = transaction\n"
-            "default_pool_size = 3\nmax_client_conn = 500\n"
-        )
-        await self._keeper.spawn(
-            "pgbouncer",
-            [str(program.path), str(folder / "pgbouncer.ini")],
-            log=folder / "log",
-            env=program.environment(),
-            shed_root=True,  # It refuses to be root.
-        )
-        async with asyncio.timeout(300):
-            while True:
-                with suppress(OSError):
-                    _, writer = await asyncio.open_connection("127.0.0.1", port)
-                    writer.close()
-                    return self
-                await asyncio.sleep(0.05)
-
-    async def __aexit__(self, *_: object) -> None:
-        await self._keeper.end()
 
 
 def _run(coroutine: Coroutine[Any, Any, T]) -> T:

@@ -12,7 +12,6 @@ from urllib.parse import urlsplit
 import asyncpg
 import pytest
 import pytest_asyncio
-from conformance.servers import Pooler
 from money import at
 from safeguards import fails_without
 
@@ -24,6 +23,7 @@ from coterie.ports.background import cancel_and_wait
 from coterie.ports.store import Fence
 from coterie.testing import Cluster, lab
 from coterie.testing.lab.network import Address
+from coterie.testing.lab.pooler import Pooler
 
 pytestmark = [
     pytest.mark.servers("postgres"),

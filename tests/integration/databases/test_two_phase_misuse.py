@@ -9,7 +9,6 @@ from typing import Any
 
 import asyncpg
 import pytest
-from conformance.servers import Pooler
 from money import ALL, Accounts, accounts, app, at, bank, purse, save, saving, vault
 
 from coterie import (
@@ -28,6 +27,7 @@ from coterie.kernel import GlobalTransactions
 from coterie.kernel.executions import within_scope
 from coterie.testing import Cluster, lab
 from coterie.testing.lab.network import Address
+from coterie.testing.lab.pooler import Pooler
 
 pytestmark = [
     pytest.mark.servers("postgres"),

@@ -8,11 +8,11 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 import pytest
-from conformance.servers import Pooler
 from postgres_tools import QUICK, back_door, create, engine_at, eventually
 
 from coterie.errors import Unavailable
 from coterie.testing import lab
+from coterie.testing.lab.pooler import Pooler
 
 pytestmark = pytest.mark.servers("postgres")
 

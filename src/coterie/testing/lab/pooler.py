@@ -1,0 +1,59 @@
+"""`Pooler`: PgBouncer in front of a PostgreSQL of the lab."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import suppress
+from pathlib import Path
+from tempfile import mkdtemp
+from typing import Self
+
+from .network import Address
+from .process import KeeperHandle
+from .registry import find
+
+__all__ = ["Pooler"]
+
+
+class Pooler:
+    """PgBouncer, which gives each transaction whichever of its `size` connections is free."""
+
+    def __init__(self, server: Address, *, size: int = 3) -> None:
+        self.address: str = ""
+        self._server = server
+        self._size = size
+        self._keeper = KeeperHandle()
+
+    async def __aenter__(self) -> Self:
+        program = find("pgbouncer")  # First: a keeper that is never ended would hold up the run.
+        await self._keeper.start()
+        folder = Path(mkdtemp(prefix="coterie-pooler-"))
+        await self._keeper.call("remove_at_end", path=str(folder))
+        with socket.socket() as free:
+            free.bind(("127.0.0.1", 0))
+            port = free.getsockname()[1]
+        self.address = f"127.0.0.1:{port}"
+        (folder / "pgbouncer.ini").write_text(
+            f"[databases]\ncoterie = host={self._server.host} port={self._server.port} user=postgres\n"
+            f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n"
+            "unix_socket_dir =\nauth_type = any\npool_mode = transaction\n"
+            f"default_pool_size = {self._size}\nmax_client_conn = 1000\n"
+        )
+        await self._keeper.spawn(
+            "pgbouncer",
+            [str(program.path), str(folder / "pgbouncer.ini")],
+            log=folder / "log",
+            env=program.environment(),
+            shed_root=True,  # It refuses to be root.
+        )
+        async with asyncio.timeout(300):
+            while True:
+                with suppress(OSError):
+                    _, writer = await asyncio.open_connection("127.0.0.1", port)
+                    writer.close()
+                    return self
+                await asyncio.sleep(0.05)
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._keeper.end()
