@@ -38,8 +38,8 @@ class WireConfig:
     """For mutual TLS. It is used on all connections, except on local ones if there is a `cluster_key`."""
     mesh: bool = False
     """Whether proxies encrypt and authenticate the traffic, so that the key alone suffices between hosts."""
-    max_connections: Annotated[int, Range(1, 1 << 20)] = 1024
-    """How many connections a listener has at most; more are refused."""
+    max_connections: Annotated[int, Range(1, 1 << 20)] = 16_384
+    """How many connections a listener has at most; more are refused. Each other node may have a few."""
     max_handshakes: Annotated[int, Range(1, 1 << 20)] = 128
     """How many connections from one host may be in their handshake at once."""
     hello_timeout_s: Timeout = 3.0
