@@ -203,9 +203,12 @@ class MemoryStore:
         return changes
 
     def _publish(self, changes: list[Change]) -> None:
+        prefixes = {watch.prefix for watch in self._watches}  # All nodes of a process watch the same few.
+        under = {
+            each: tuple(change for change in changes if change.key.startswith(each)) for each in prefixes
+        }
         for watch in self._watches:
-            relevant = tuple(change for change in changes if change.key.startswith(watch.prefix))
-            if relevant:
+            if relevant := under[watch.prefix]:
                 watch.offer(Batch(self._revision, relevant))
 
     def _end(self, lease: int) -> None:
