@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import NoReturn, Protocol
 
 import msgspec
@@ -36,6 +37,8 @@ _SETTLE_S = 0.02
 _NEXT_S = 0.5
 """How long the second member waits for a plan before it makes one. The next two wait twice as long, the four
 after them three times, and so on: however many have died, few write at once."""
+_PLANNERS = 16
+"""The members after these do not even work out a plan. If all these die, the next ones move up."""
 _POLL_S = 5.0
 """How often a node compares the plan with what it does, if nothing seems to change."""
 _encode = msgspec.msgpack.Encoder().encode
@@ -170,8 +173,11 @@ class Groups:
 
     def _members(self, unit: str) -> list[Member]:
         """Return the members that can work on a unit, by their ids."""
-        serving = (each for each in self._membership.members if each.state is MemberState.SERVING)
-        return sorted((each for each in serving if unit in each.subscriptions), key=lambda each: each.id)
+        return sorted(self._able(unit), key=lambda each: each.id)
+
+    def _able(self, unit: str) -> Iterator[Member]:
+        members = self._membership.membership.view.members.values()
+        return (each for each in members if each.state is MemberState.SERVING and unit in each.subscriptions)
 
     # What the Store says.
 
@@ -218,9 +224,15 @@ class Groups:
     def _sizes(self) -> dict[str, int]:
         return {unit: self._size(each) for unit, each in self.units.items() if each.planned}
 
+    def _rank(self, unit: str) -> int:
+        """Return how many members plan a unit before this one, counted up to `_PLANNERS`."""
+        return len([*islice((each for each in self._able(unit) if each.id < self.runtime.id), _PLANNERS)])
+
     def _wanted(self) -> dict[str, tuple[str, ...]]:
-        """Return the plans that are not as they should be."""
+        """Return the plans that are not as they should be, if that is any business of this node."""
         sizes = self._sizes()
+        if all(self._rank(unit) == _PLANNERS for unit in sizes):
+            return {}
         members = {unit: [each.id for each in self._members(unit)] for unit in sizes}
         before = {unit: plan for unit, (plan, _) in self._plans.items()}
         planned = plans(before, members, sizes)
@@ -232,7 +244,7 @@ class Groups:
         while True:
             self._to_plan.clear()
             if (wanted := self._wanted()) and not self.leaving:
-                rank = min(sum(each.id < self.runtime.id for each in self._members(unit)) for unit in wanted)
+                rank = min(map(self._rank, wanted))
                 await asyncio.sleep(_SETTLE_S + _NEXT_S * rank.bit_length())
                 for unit, plan in self._wanted().items():
                     if rank and plan != wanted.get(unit):  # The members ahead have yet to try this one.
