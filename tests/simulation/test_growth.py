@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from collections import Counter
 from typing import Any
 
 import pytest
+from msgspec.msgpack import encode
+from msgspec.structs import replace
 from virtual import FaultyCluster, until, virtual
 
 from coterie import App, Role, Transaction, allow, step
-from coterie.node import Node
+from coterie.engines.memory.store import MemoryStore
+from coterie.engines.tcp import TcpWire, WireConfig
+from coterie.kernel.members import Member, members_of
+from coterie.kernel.questions import PING
+from coterie.node import Node, NodeConfig
 from coterie.ports.context import current
-from coterie.ports.store import Commit
+from coterie.ports.store import Commit, Put
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.security.audit import AuditLog
 
 MANY = 12
@@ -47,6 +55,10 @@ async def reads_per_s(cluster: FaultyCluster, seconds: float = 60) -> float:
 def by_id(cluster: FaultyCluster) -> list[Node]:
     """Return the nodes. The first three own the chores."""
     return sorted(cluster.nodes, key=lambda node: node.runtime.id)
+
+
+async def ignore(_number: int) -> None:
+    pass
 
 
 async def nothing() -> None:
@@ -177,3 +189,94 @@ async def test_a_relay_that_nobody_has_told_finds_its_events(
         async with cluster.caller(wire=caller):
             await publish()
         await until(lambda: len(handled) == 30, within_s=within_s + after_s)
+
+
+async def enter(cluster: FaultyCluster, members: list[Member]) -> None:
+    """Write the records of members behind which there are no nodes."""
+    await cluster.store.commit(Commit(tuple(Put(f"shop/member/{each.id}", encode(each)) for each in members)))
+
+
+async def calls_for_joins(members: int, *, is_member: bool) -> int:
+    """Return how many functions a node calls while 20 others join so many `members`, all ahead of it."""
+    app, _, _ = alarms()
+    app.topic("numbers", int).subscribe(group="counting")(ignore)
+    calls = 0
+
+    @app.service
+    class Shop:
+        async def buy(self) -> None: ...
+
+    def count(*_: object) -> None:
+        nonlocal calls
+        calls += 1
+
+    async def join(numbers: range) -> None:
+        await enter(cluster, [replace(me, id=f"!{number}", address=f"n{number}:1") for number in numbers])
+        await asyncio.sleep(0.0002)
+
+    async with FaultyCluster(app, nodes=1) as cluster:
+        cluster.news_delay_s = 0
+        await asyncio.sleep(1)
+        (me,) = members_of(cluster.nodes[0].runtime)
+        if not is_member:
+            await cluster.store.commit(Commit((), (f"shop/member/{me.id}",)))
+            cluster.fault = lambda _: ("slow", 1)
+        for first in range(0, members, 20):
+            await join(range(first, first + 20))
+        profiler = sys.getprofile()
+        sys.setprofile(count)
+        try:
+            for number in range(members, members + 20):
+                await join(range(number, number + 1))
+        finally:
+            sys.setprofile(profiler)
+        assert len(members_of(cluster.nodes[0].runtime)) == is_member + members + 20
+    return calls
+
+
+@pytest.mark.parametrize("is_member", [True, False])
+@virtual
+async def test_a_join_costs_a_node_no_more_in_a_large_cluster(*, is_member: bool) -> None:
+    """Otherwise the nodes that start together would each do work that grows with the square of them."""
+    few, many = [await calls_for_joins(members, is_member=is_member) for members in (20, 400)]
+    assert many < 1.1 * few
+
+
+@virtual
+async def test_a_node_plans_partitions_only_once_fewer_than_sixteen_are_ahead_of_it() -> None:
+    app = App("shop")
+    app.topic("numbers", int).subscribe(group="counting")(ignore)
+    async with FaultyCluster(app) as cluster:
+        await asyncio.sleep(1)
+        (me,) = members_of(cluster.nodes[0].runtime)
+        hung = [replace(me, id=f"!{number}", address="") for number in range(16)]
+        await enter(cluster, hung)
+        cluster.writes.clear()
+        await asyncio.sleep(10)
+        assert not any("group/plan" in each for each in cluster.writes)
+        await cluster.store.commit(Commit((), (f"shop/member/{hung[0].id}",)))
+        await until(lambda: any("group/plan" in each for each in cluster.writes), within_s=2.5)
+
+
+@virtual
+async def test_a_commit_is_filtered_once_for_all_that_watch_the_same() -> None:
+    store = MemoryStore(clock=SystemClock())
+    async with store.watch("a/") as one, store.watch("a/") as other:
+        await asyncio.gather(anext(one), anext(other))
+        await store.commit(Commit((Put("a/1", b""), Put("b/1", b""))))
+        assert (await anext(one)).changes is (await anext(other)).changes
+
+
+@virtual
+async def test_a_node_takes_connections_from_more_than_a_thousand_others() -> None:
+    """All nodes ask the same few for the time. If those refused, they would be taken for crashed."""
+    key = "the key of this cluster"
+    node = Node(App("shop"), NodeConfig(engine="memory:", listen="127.0.0.1:0", http="off", cluster_key=key))
+    wire = TcpWire(entropy=SystemEntropy(), config=WireConfig(cluster_key=key))
+    await node.start()
+    try:
+        for channel in [wire.connect(node.runtime.address) for _ in range(1100)]:
+            assert await PING.ask(channel, None, timeout_s=1) == node.runtime.id
+    finally:
+        await wire.close()
+        await node.close()

@@ -31,28 +31,23 @@ class Chore:
         self._kind = kind
         self._membership = runtime.block(MembershipBlock)
         self._membership.followers.append(self._forget)
-        self._owners: list[Member] | None = None
-        self._alike = 0
-        """How many nodes are of the kind of this one."""
+        self._surveyed: tuple[list[Member], int] | None = None
+        self._spared_by: set[str] = set()
+        """If others are known to do it, their ids and this node's: only a change of those can end that."""
 
     @property
     def owners(self) -> Sequence[Member]:
         """The nodes that do it."""
-        if self._owners is None:
-            self._owners, nodes = [], Counter[Hashable]()
-            for member in sorted(self._membership.members, key=lambda each: each.id):
-                if member.address and member.state is MemberState.SERVING:
-                    nodes[kind := self._kind(member)] += 1
-                    if nodes[kind] <= _OWNERS:
-                        self._owners.append(member)
-            me = self._membership.membership.view.members.get(self._id)
-            self._alike = 0 if me is None else nodes[self._kind(me)]
-        return self._owners
+        return self._survey()[0]
 
     @property
     def is_mine(self) -> bool:
         """Whether this node does it. One that is not in its own view cannot tell who else would."""
-        return any(each.id == self._id for each in self.owners) or not self._alike
+        if not self._spared_by and self._id in self._membership.membership.view.members:
+            owners, alike = self._survey()
+            if alike and self._id not in (ids := {each.id for each in owners}):
+                self._spared_by = {self._id, *ids}
+        return not self._spared_by
 
     @property
     def rounds(self) -> float:
@@ -60,7 +55,7 @@ class Chore:
 
         Up to that limit, all others together look as often as the owners.
         """
-        return 1 if self.is_mine else min(_MAX_ROUNDS, max(1, self._alike / _OWNERS - 1))
+        return 1 if self.is_mine else min(_MAX_ROUNDS, max(1, self._survey()[1] / _OWNERS - 1))
 
     async def turn(self, round_s: float) -> None:
         """Return when this node should look again. An owner does so every `round_s` seconds."""
@@ -69,5 +64,20 @@ class Chore:
             await asyncio.sleep(round_s)
             waited += 1
 
-    def _forget(self, _event: Event) -> None:
-        self._owners = None
+    def _survey(self) -> tuple[list[Member], int]:
+        """Return the owners, and how many nodes are of the kind of this one."""
+        if self._surveyed is None:
+            owners, nodes = list[Member](), Counter[Hashable]()
+            for member in sorted(self._membership.members, key=lambda each: each.id):
+                if member.address and member.state is MemberState.SERVING:
+                    nodes[kind := self._kind(member)] += 1
+                    if nodes[kind] <= _OWNERS:
+                        owners.append(member)
+            me = self._membership.membership.view.members.get(self._id)
+            self._surveyed = owners, 0 if me is None else nodes[self._kind(me)]
+        return self._surveyed
+
+    def _forget(self, event: Event) -> None:
+        self._surveyed = None
+        if event.member.id in self._spared_by:
+            self._spared_by.clear()

@@ -267,7 +267,7 @@ def test_the_pause_of_a_node_is_not_held_against_the_others() -> None:
 
 def test_who_is_no_member_is_known_while_it_answers_and_forgotten_when_dead() -> None:
     node = gossip("a", "b")
-    node.sync(peers("me", "b"))
+    node.sync({"a": None})
     node.tick(0.0)
     assert node.state("a") is State.ALIVE, "it may be cut off from the Store alone"
     node.received(beat("b", dead("a")), 1.0)

@@ -13,7 +13,7 @@ from ...errors import CoterieError
 from ...ports.background import Background
 from ...ports.wire import Channel
 from .. import Block, Runtime
-from ..membership import Event, Member, MembershipBlock, MemberState
+from ..membership import Event, EventKind, Member, MembershipBlock, MemberState
 from ..questions import PING, Question
 from ..telemetry import Family
 from .config import DetectionConfig
@@ -77,7 +77,7 @@ class DetectionBlock(Block):
             config=DetectionConfig.every(runtime.config.gossip_s),
         )
         membership.followers.append(self._sync)
-        self._sync()
+        detector.sync({each.id: _known(each) for each in membership.members if each.address})
         detector.start()
 
     def datagram(self, body: bytes, peer: str) -> None:
@@ -85,10 +85,10 @@ class DetectionBlock(Block):
         if self.detector is not None:
             self.detector.datagram(body, peer)
 
-    def _sync(self, _event: Event | None = None) -> None:
-        if self.detector is not None:
-            members = self._membership.members
-            self.detector.sync({each.id: _known(each) for each in members if each.address})
+    def _sync(self, event: Event) -> None:
+        if self.detector is not None and event.member.address:
+            known = None if event.kind is EventKind.LEFT else _known(event.member)
+            self.detector.sync({event.member.id: known})
 
     async def leave(self) -> None:
         if self.detector is not None:

@@ -72,8 +72,8 @@ class Detector:
         """Begin to send messages."""
         self._schedule()
 
-    def sync(self, members: Mapping[str, Known]) -> None:
-        """Set the members by the Store."""
+    def sync(self, members: Mapping[str, Known | None]) -> None:
+        """Note what the Store says of these ids: None for one that has left."""
         self.gossip.sync(members)
         self._apply_changes()
 

@@ -106,7 +106,7 @@ class Gossip:
         self._rumors = Rumors(config.max_rumors)
         self._rumors.add(me.rumor())
         self._members = self.table.members
-        self._registered: frozenset[str] = frozenset()
+        self._registered: set[str] = set()
         """The members by the Store."""
         self._phis: dict[str, PhiAccrual] = {}
         self._suspicions: dict[str, Suspicion] = {}
@@ -157,13 +157,15 @@ class Gossip:
         changes, self._changes = self._changes, []
         return changes
 
-    def sync(self, members: Mapping[str, Known]) -> None:
-        """Set the members by the Store, which decides who is one.
+    def sync(self, members: Mapping[str, Known | None]) -> None:
+        """Note what the Store, which decides who is a member, says of these ids: None for one that has left.
 
         Other nodes stay known for as long as they answer: the Store may be cut off from this node.
         """
-        self._registered = frozenset(members)
-        new = [known for id_, known in members.items() if id_ not in self._members and id_ != self.me.id]
+        present = {id_: known for id_, known in members.items() if known is not None}
+        self._registered.difference_update(members)
+        self._registered.update(present)
+        new = [known for id_, known in present.items() if id_ not in self._members and id_ != self.me.id]
         del new[max(0, self.config.max_members - len(self._members)) :]
         if new:
             self.table.fill(new)

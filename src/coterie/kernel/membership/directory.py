@@ -32,12 +32,23 @@ class MemberDirectory:
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
-        self.serving: Mapping[str, Sequence[Endpoint]] = {}
-        """The nodes that take calls, by service: another object whenever anything changes."""
+        self._serving: Mapping[str, Sequence[Endpoint]] | None = None
         self.on_suspicion: list[Callable[[str], None]] = []
         """Each is called with the id of a node that has just become suspected."""
         self._suspected: frozenset[str] = frozenset()
-        self.refresh()
+
+    @property
+    def serving(self) -> Mapping[str, Sequence[Endpoint]]:
+        """The nodes that take calls, by service: another object whenever anything changes."""
+        if self._serving is None:
+            self._serving = {
+                service: tuple(
+                    Endpoint(each.id, each.address, each.zone, each.weight, each.id in self._suspected)
+                    for each in members
+                )
+                for service, members in self._membership.view.serving().items()
+            }
+        return self._serving
 
     def suspect(self, ids: frozenset[str]) -> None:
         """Mark the nodes with these ids, and no others, as suspected."""
@@ -49,15 +60,8 @@ class MemberDirectory:
                     notify(id_)
 
     def refresh(self) -> None:
-        """Take over the view of the cluster."""
-        suspected = self._suspected
-        self.serving = {
-            service: tuple(
-                Endpoint(each.id, each.address, each.zone, each.weight, each.id in suspected)
-                for each in members
-            )
-            for service, members in self._membership.view.serving().items()
-        }
+        """Take over the view of the cluster at the next use: many changes may come before that."""
+        self._serving = None
 
     def endpoints(self, service: str) -> Sequence[Endpoint]:
         """Return the nodes that take calls to `service`."""
