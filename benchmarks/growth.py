@@ -3,14 +3,15 @@
 The nodes are simulated, so these are counts: the same on every machine and at every run. They are taken at
 the ports. What an engine does to serve a watch or a wait is not among them.
 
-    python -m benchmarks.growth --sizes 10,1000      # takes hours, and several gigabytes
-    python -m benchmarks.growth --sizes 30 --details # who asks for what
+    python -m benchmarks.growth --sizes 10,1000 --idle-s 20  # takes 15 minutes, and 8 GB
+    python -m benchmarks.growth --sizes 30 --details         # who asks for what
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import logging
 import re
 import sys
@@ -22,7 +23,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from coterie import Actor, App, Transaction, sleep
 from coterie.node import Ports
 from coterie.ports.store import Batch, Commit
 from coterie.testing.simulation import Members, World
@@ -31,6 +31,7 @@ from coterie.testing.simulation.nodes import Watch, connected, run_node
 from coterie.testing.simulation.standin import StandIn
 
 from ._harness import Goal, Row, Sample, compare, main
+from ._shop import program
 
 __all__ = ["TITLE", "run"]
 
@@ -38,56 +39,20 @@ TITLE = "Growth: operations and messages of one node, by the size of the cluster
 SIZES = (10, 30, 100)
 KINDS = OPERATIONS, CHANGES, MESSAGES = "operations", "watched changes", "messages"
 LEASE_S = 10.0
+START = "all start at once"
+START_S = 10
+START_ORDERS = 10
+"""So many orders are placed while all nodes start."""
 IDLE_S = 60
 """Every chore has its turn within this time."""
 WORK_S = 10
 RESTARTS = 3
 RESTART_S = 3
 """A rolling restart replaces one node in this time, whatever the size of the cluster."""
+MAX_EVENTS = 10**9
 
 Counts = Counter[tuple[str, str]]
 """By kind, and by what was asked for."""
-
-
-def program(topics: int, workflows: int) -> tuple[App, Callable[[int], Awaitable[None]]]:
-    """Return an app with some of everything, and what gives each of its blocks one piece of work."""
-    app = App("shop")
-    values, jobs = app.map("values", int), app.queue("jobs", concurrency=10_000)
-
-    async def handle(event: int, txn: Transaction) -> None:
-        txn.put(values, f"event{event}", event)
-
-    async def rest(seconds: float) -> None:
-        await sleep(seconds)
-
-    events = [app.topic(f"topic{number}", int, key=str) for number in range(topics)]
-    for topic in events:
-        topic.subscribe(group="counting")(handle)
-    flows = [app.workflow(name=f"flow{number}")(rest) for number in range(workflows)]
-    queued = app.workflow(name="queued", queue=jobs)(rest)
-
-    @app.actor
-    class Account(Actor[int]):
-        async def add(self, amount: int) -> None:
-            self.state += amount
-
-    accounts = app.client(Account)
-
-    @app.every(30)
-    async def report() -> None:
-        pass
-
-    @app.service
-    class Shop:
-        async def order(self, number: int) -> None:
-            await values.put(f"cart{number}", number, ttl_s=2)
-            await events[0].publish(number)
-            await events[0].publish(number, after_s=1)
-            await accounts.for_key(str(number)).add(1)
-            await flows[0].start(1.0, after_s=1)
-            await queued.start(0.0)
-
-    return app, app.client(Shop).order
 
 
 class _Counted:
@@ -139,9 +104,20 @@ def _counted(counts: Counts, ports: Ports) -> Ports:
     )
 
 
-def measure(size: int, *, topics: int = 2, workflows: int = 2, only_idle: bool = False) -> dict[str, Counts]:
-    """Return by phase what one of `size` nodes does in a second, on average."""
-    app, order = program(topics, workflows)
+def measure(
+    size: int,
+    *,
+    topics: int = 2,
+    workflows: int = 2,
+    idle_s: float = IDLE_S,
+    only_idle: bool = False,
+    details: bool = False,
+) -> dict[str, Counts]:
+    """Return by phase what one of `size` nodes does in a second, on average.
+
+    Raises `RuntimeError` unless each piece of each order is done exactly once.
+    """
+    app, order, effects = program(topics, workflows)
     counts, phases = Counts(), dict[str, Counts]()
     node = partial(run_node, lease_s=LEASE_S, watch=Watch(ports=partial(_counted, counts)))
 
@@ -149,12 +125,14 @@ def measure(size: int, *, topics: int = 2, workflows: int = 2, only_idle: bool =
         counts.clear()
         await asyncio.gather(asyncio.sleep(seconds), *work)
         phases[name] = Counter({what: count / seconds / size for what, count in counts.items()})
+        if details:
+            _explain(f"{size} nodes, {name}", phases[name])
 
-    async def order_evenly() -> None:
-        async with asyncio.TaskGroup() as orders:
-            for number in range(size):
+    async def order_evenly(engine: StandIn, numbers: range, seconds: float) -> None:
+        async with connected(engine, app), asyncio.TaskGroup() as orders:
+            for number in numbers:
                 orders.create_task(order(number))  # type: ignore[arg-type]
-                await asyncio.sleep(WORK_S / 2 / size)
+                await asyncio.sleep(seconds / len(numbers))
 
     async def restart(members: Members) -> None:
         for name in members.first[-RESTARTS:]:
@@ -167,20 +145,25 @@ def measure(size: int, *, topics: int = 2, workflows: int = 2, only_idle: bool =
         engine = StandIn(world)
         await engine.start()
         members = Members(world, size, node, engine, app)
-        await members.start()
-        await asyncio.sleep(10)
-        await phase("idle", IDLE_S)
+        early = () if only_idle else (order_evenly(engine, range(-START_ORDERS, 0), 0.1),)
+        await phase(START, START_S, members.start(), *early)
+        await phase("idle", idle_s)
         if only_idle:
             return
         members.join()
         await phase("one node joins", RESTART_S)
         await phase("rolling restart", RESTARTS * RESTART_S, restart(members))
+        await phase("one order a node", WORK_S, order_evenly(engine, range(size), WORK_S / 2))
         async with connected(engine, app):
-            await phase("one order a node", WORK_S, order_evenly())
+            done = await asyncio.gather(*map(effects, range(-START_ORDERS, size)))
+        if wrong := [each for each in done if set(each) != {1}]:
+            raise RuntimeError(
+                f"among {size} nodes, {len(wrong)} orders were not done exactly once: {wrong[:5]}"
+            )
 
     logging.disable(logging.WARNING)
     try:
-        simulate(scenario, seed=1)
+        simulate(scenario, seed=1, max_events=MAX_EVENTS)
     finally:
         logging.disable(logging.NOTSET)
     return phases
@@ -190,20 +173,19 @@ def _sample(counts: Counts, kind: str) -> list[Sample]:
     return [Sample(max(0.001, sum(count for (of, _), count in counts.items() if of == kind)))]
 
 
-def _explain(name: str, phases: dict[str, Counts]) -> None:
-    for phase, counts in phases.items():
-        for kind in KINDS:
-            most = [f"{what} {count:.2f}" for (of, what), count in counts.most_common() if of == kind]
-            total = _sample(counts, kind)[0].value
-            sys.stderr.write(f"{name}, {phase}: {total:.2f} {kind}: {', '.join(most[:12])}\n")
+def _explain(name: str, counts: Counts) -> None:
+    for kind in KINDS:
+        most = [f"{what} {count:.2f}" for (of, what), count in counts.most_common() if of == kind]
+        sys.stderr.write(f"{name}: {_sample(counts, kind)[0].value:.2f} {kind}: {', '.join(most[:12])}\n")
 
 
-def run(quick: bool, sizes: Sequence[int] = (), *, details: bool = False) -> list[Row]:
+def run(
+    quick: bool, sizes: Sequence[int] = (), *, idle_s: float = IDLE_S, details: bool = False
+) -> list[Row]:
     """Measure one idle node of a large app, and then clusters of several `sizes`."""
-    alone = {"30 topics, 50 workflows": measure(1, topics=30, workflows=50, only_idle=True)}
-    clusters = {f"{size} nodes": measure(size) for size in sizes or SIZES[: 2 if quick else None]}
-    for name, phases in (alone | clusters).items() if details else ():
-        _explain(name, phases)
+    alone = {"30 topics, 50 workflows": measure(1, topics=30, workflows=50, only_idle=True, details=details)}
+    sizes = sizes or SIZES[: 2 if quick else None]
+    clusters = {f"{size} nodes": measure(size, idle_s=idle_s, details=details) for size in sizes}
     samples = {name: _sample(phases["idle"], OPERATIONS) for name, phases in alone.items()}
     rows = compare(f"idle and alone: {OPERATIONS}", samples, goals=[Goal(next(iter(alone)), at_most=2)])
     smallest, *others = clusters
@@ -211,13 +193,16 @@ def run(quick: bool, sizes: Sequence[int] = (), *, details: bool = False) -> lis
     for phase in clusters[smallest]:
         for kind in KINDS:
             samples = {name: _sample(phases[phase], kind) for name, phases in clusters.items()}
-            rows += compare(f"{phase}: {kind}", samples, goals=goals)
+            must_grow = (phase, kind) == (START, CHANGES)  # Each node has to learn of all others.
+            rows += compare(f"{phase}: {kind}", samples, goals=() if must_grow else goals)
     return rows
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(add_help=False)
     parser.add_argument("--sizes", type=lambda text: [*map(int, text.split(","))], default=())
+    parser.add_argument("--idle-s", type=float, default=IDLE_S)
     parser.add_argument("--details", action="store_true")
     options, rest = parser.parse_known_args()
-    main(TITLE, partial(run, sizes=options.sizes, details=options.details), rest)
+    gc.set_threshold(200_000)  # Otherwise, looking through all nodes for garbage takes much of the time.
+    main(TITLE, partial(run, sizes=options.sizes, idle_s=options.idle_s, details=options.details), rest)
