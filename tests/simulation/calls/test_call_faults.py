@@ -15,6 +15,7 @@ from virtual import Fault, FaultyCluster, simulate, virtual
 from coterie import (
     App,
     CoterieError,
+    DeadlineExceeded,
     LeaseLost,
     Outcome,
     Policy,
@@ -25,6 +26,8 @@ from coterie import (
     idempotent,
 )
 from coterie.calls.resilience import Guard
+from coterie.calls.services.block import ServiceBlock
+from coterie.calls.services.spec import describe_method
 from coterie.errors import Diverged
 from coterie.ports.store import Commit, Store
 
@@ -389,3 +392,18 @@ async def test_a_node_whose_calls_have_ended_renews_no_more_than_an_idle_one() -
                 await call
         await asyncio.sleep(5)
         assert await requests() <= 1.1 * idle
+
+
+@virtual
+async def test_a_call_that_runs_out_of_time_says_so_and_keeps_no_reply() -> None:
+    """The method runs in a task of its own, whose timer may fire before that of the caller."""
+
+    async def slow(_self: object) -> bytes:
+        return await asyncio.sleep(2, b"done")
+
+    async with Bank() as bank:
+        replies = bank.nodes[0].runtime.block(ServiceBlock).replies
+        method = describe_method("Teller", "slow", slow, {})
+        with deadline(1), pytest.raises(DeadlineExceeded, match="while it ran"):
+            await replies.run(method, "key", (), slow)
+        assert await replies.run(method, "key", (), slow) == b"done"

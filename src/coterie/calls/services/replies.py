@@ -55,6 +55,7 @@ from ...ports.entropy import Entropy
 from ...ports.store import Check, Commit, Put, Store
 from ...ports.wire import Failure
 from ..resilience.keys import check_key
+from .outcomes import too_late
 from .registry import ErrorRegistry
 from .spec import MethodSpec
 
@@ -165,7 +166,7 @@ class Replies:
             if (claim := await self._claim(stored, taken)) is not None:
                 self.events.add((method.target, "run"))
                 execution = self._execution(method, name, claim, caller)
-                running = asyncio.create_task(self._run(claim, taken, execution, work))
+                running = asyncio.create_task(self._run(method, claim, taken, execution, work))
                 self._running.add(running)
                 running.add_done_callback(self._ended)
                 return await asyncio.shield(running)
@@ -207,20 +208,25 @@ class Replies:
 
     async def _run(
         self,
+        method: MethodSpec,
         claim: LeasedClaim,
         taken: _KeyRecord,
         execution: Execution,
         work: Callable[[Execution], Coroutine[Any, Any, bytes]],
     ) -> bytes:
+        limit = asyncio.timeout_at(current().deadline)
         try:
-            async with asyncio.timeout_at(current().deadline):
+            async with limit:
                 reply = await work(execution)
         except Exception as error:
             if isinstance(error, LeaseLost):  # Of a lock, or of the journal. Neither is the caller's fault.
                 self._retention.forget()
-            if self.is_kept(error):
+            is_late = limit.expired() and isinstance(error, TimeoutError)
+            if self.is_kept(error) and not is_late:
                 await self._keep(claim, self._failed(taken, error))
             await claim.give_up()
+            if is_late:
+                raise too_late(method, Outcome.UNKNOWN) from None
             raise
         else:
             own = execution.pages.prefix.startswith(f"{self._prefix}~{claim.key[len(self._prefix) :]}/")
