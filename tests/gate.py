@@ -55,7 +55,9 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Name the tests that were repeated, with their first failure."""
+    """Name the tests that were repeated, with the end of their first failure and the way to it."""
     for report in terminalreporter.stats.get("rerun", []):
         terminalreporter.write_sep("!", f"FLAKY, and repeated: {report.nodeid}", red=True, bold=True)
-        terminalreporter.write_line("\n".join(report.longreprtext.splitlines()[-25:]))
+        lines = report.longreprtext.splitlines()
+        places = [line for line in lines[:-25] if re.match(r"\S+\.py:\d+:", line)]
+        terminalreporter.write_line("\n".join([*places[-20:], *lines[-25:]]))

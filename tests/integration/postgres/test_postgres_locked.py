@@ -16,7 +16,7 @@ from coterie.testing.lab.pooler import Pooler
 
 pytestmark = pytest.mark.servers("postgres")
 
-_WAITING = "SELECT DISTINCT pid FROM pg_locks WHERE NOT granted"
+_WAITING = "SELECT DISTINCT pid FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE NOT granted"
 
 
 @asynccontextmanager
@@ -36,8 +36,9 @@ async def served(*, pooled: bool) -> AsyncIterator[tuple[str, Any]]:
         yield url, locker
 
 
-async def waiting(locker: Any) -> set[int]:
-    return {pid for [pid] in await locker.fetch(_WAITING)}
+async def waiting(locker: Any, condition: str = "true") -> set[int]:
+    await locker.execute("SELECT pg_stat_clear_snapshot()")
+    return {pid for [pid] in await locker.fetch(f"{_WAITING} AND {condition}")}
 
 
 @pytest.mark.parametrize("pooled", [False, pytest.param(True, marks=pytest.mark.servers("pgbouncer"))])
@@ -63,8 +64,10 @@ async def test_a_late_commit_ends_by_itself_and_a_read_in_time_outlives_its_canc
         async with engine_at(url, timeout_s=300) as leaving:
             await leaving.store.commit(create("before"))
             await locker.execute("LOCK coterie.kv")
+            while not await waiting(locker):  # Polls wait, too, and only a new connection ends them.
+                await asyncio.sleep(0.01)
             late = asyncio.create_task(leaving.store.commit(create("late")))
-            while not (committing := await waiting(locker)):
+            while not (committing := await waiting(locker, "query LIKE '%CALL%'")):
                 await asyncio.sleep(0.01)
         with pytest.raises(Unavailable):
             await late
@@ -74,8 +77,12 @@ async def test_a_late_commit_ends_by_itself_and_a_read_in_time_outlives_its_canc
 
         await eventually(has_ended)
         reading = asyncio.create_task(patient.store.get("before"))
-        stuck = f"{_WAITING} AND waitstart < clock_timestamp() - interval '2 s'"
-        await eventually(lambda: locker.fetchval(stuck))
+
+        async def is_stuck() -> bool:
+            old = "waitstart < clock_timestamp() - interval '2 s'"
+            return bool(await waiting(locker, f"query LIKE '%SELECT value%' AND {old}"))
+
+        await eventually(is_stuck)
         async with engine_at(url):
             await locker.execute("ROLLBACK")
         assert await reading is not None
