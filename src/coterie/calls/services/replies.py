@@ -55,6 +55,7 @@ from ...ports.entropy import Entropy
 from ...ports.store import Check, Commit, Put, Store
 from ...ports.wire import Failure
 from ..resilience.keys import check_key
+from ..resilience.stepping import within
 from .outcomes import too_late
 from .registry import ErrorRegistry
 from .spec import MethodSpec
@@ -214,19 +215,15 @@ class Replies:
         execution: Execution,
         work: Callable[[Execution], Coroutine[Any, Any, bytes]],
     ) -> bytes:
-        limit = asyncio.timeout_at(current().deadline)
+        late = too_late(method, Outcome.UNKNOWN)
         try:
-            async with limit:
-                reply = await work(execution)
+            reply = await within(work(execution), current().deadline, lambda: late)
         except Exception as error:
             if isinstance(error, LeaseLost):  # Of a lock, or of the journal. Neither is the caller's fault.
                 self._retention.forget()
-            is_late = limit.expired() and isinstance(error, TimeoutError)
-            if self.is_kept(error) and not is_late:
+            if self.is_kept(error) and error is not late:
                 await self._keep(claim, self._failed(taken, error))
             await claim.give_up()
-            if is_late:
-                raise too_late(method, Outcome.UNKNOWN) from None
             raise
         else:
             own = execution.pages.prefix.startswith(f"{self._prefix}~{claim.key[len(self._prefix) :]}/")

@@ -291,7 +291,8 @@ class _Line:
         tickets, first = self._lines.tickets, self._waiting[0].standing
         lost = first.lost - (self._ticket[1] if self._ticket and self._ticket[0] is first else 0)
         is_old = self._lines.time() - first.since > _LOOK_S
-        if lost >= _LOSSES if first.is_slow else lost >= 2 * _LOSSES and is_old:
+        starves = lost >= _LOSSES if first.is_slow else (lost >= 2 * _LOSSES and is_old)
+        if starves:
             self._ticket, self._fresh, self._calm = (first, first.lost), {}, 0
             await tickets.take(self._name, {*first.keys, *self.keys}, 2 * self._patience_s(first) + _LOOK_S)
         if first.lost > 2 * _LOSSES:  # The winner has yet to see the ticket.
