@@ -31,6 +31,7 @@ __all__ = [
     "Verdict",
     "cells",
     "compare",
+    "figure",
     "loop_factory",
     "main",
     "percentile",
@@ -270,7 +271,14 @@ def _verdict(verdict: Verdict) -> str:
     return f"{verdict.goal}: " + ("reached" if verdict.reached else f"missed ({verdict.measured:g})")
 
 
-def main(title: str, run: Callable[[bool], list[Row]], arguments: Sequence[str] | None = None) -> None:
+def figure(part: str, unit: str, values: Sequence[float], **bound: float) -> Row:
+    """Return a row that is compared with nothing. `bound` is its goal: `at_most` or `at_least`."""
+    median, low, high = (round(of(values), 2) for of in (statistics.median, min, max))
+    goals = (Goal("coterie", None, **bound).judge({"coterie": median}, {}, unit),) if bound else ()
+    return Row(part, "coterie", 1, unit, median, low, high, None, None, "coterie", 1, goals)
+
+
+def main(title: str, run: Callable[[bool], list[Row]], arguments: Sequence[str] | None = None) -> list[Row]:
     """Be the command line of one benchmark: `python -m benchmarks.<module> [--quick] [--json]`."""
     parser = argparse.ArgumentParser(description=title)
     parser.add_argument("--quick", action="store_true", help="short runs, for a first look")
@@ -281,3 +289,4 @@ def main(title: str, run: Callable[[bool], list[Row]], arguments: Sequence[str] 
         sys.stdout.write(json.dumps([asdict(row) for row in rows], indent=2) + "\n")
     else:
         show(title, rows)
+    return rows

@@ -25,7 +25,7 @@ from coterie.node import connect
 from coterie.testing import lab
 from coterie.testing.lab.pooler import Pooler
 
-from ._harness import Goal, Row, Sample, compare, loop_factory, main, worker
+from ._harness import Row, figure, loop_factory, main, worker
 from ._shop import Program, program
 
 __all__ = ["TITLE", "run"]
@@ -46,12 +46,6 @@ SELECT xact_commit + xact_rollback, numbackends - 1 FROM pg_stat_database WHERE 
 LEASES = "SELECT lease FROM coterie.kv WHERE starts_with(key, 'shop/member/')"
 
 
-def row(part: str, value: float, unit: str, **bound: float) -> list[Row]:
-    """Return one figure, with its goal if it has one."""
-    goals = [Goal("coterie", None, **bound)] if bound else []
-    return compare(part, {"coterie": [Sample(max(value, 1e-6))]}, unit=unit, goals=goals)
-
-
 def start(nodes: Sequence[subprocess.Popen[str]]) -> list[Row]:
     """Let all nodes start, and wait for them."""
     began, ready = time.monotonic(), 0
@@ -61,8 +55,8 @@ def start(nodes: Sequence[subprocess.Popen[str]]) -> list[Row]:
             print(file=node.stdin, flush=True)
         ready += sum(node.stdout is not None and node.stdout.readline() == "ready\n" for node in wave)
     return [
-        *row("start: ready", ready, "nodes", at_least=len(nodes)),
-        *row("start: until the last is ready", time.monotonic() - began, "s"),
+        figure("start: ready", "nodes", [ready], at_least=len(nodes)),
+        figure("start: until the last is ready", "s", [time.monotonic() - began]),
     ]
 
 
@@ -81,10 +75,10 @@ async def rest(sql: Any, nodes: Sequence[subprocess.Popen[str]], port: int, seco
         each.status == "ESTABLISHED" and each.raddr.port == port for each in psutil.net_connections()
     )
     return [
-        *row("idle: statements of a node", (after - before) / seconds / len(nodes), "per s"),
-        *row("idle: processor time of a node", used_ms / seconds / len(nodes), "ms per s"),
-        *row("idle: connections of a node to the pooler", pooled / len(nodes), "open"),
-        *row("idle: connections to the server", connections, "open", at_most=POOL),
+        figure("idle: statements of a node", "per s", [(after - before) / seconds / len(nodes)]),
+        figure("idle: processor time of a node", "ms per s", [used_ms / seconds / len(nodes)]),
+        figure("idle: connections of a node to the pooler", "open", [pooled / len(nodes)]),
+        figure("idle: connections to the server", "open", [connections], at_most=POOL),
     ]
 
 
@@ -97,7 +91,7 @@ async def work(shop: Program, orders: int) -> list[Row]:
         while not all(await shop.effects(number)) and time.monotonic() < began + PATIENCE_S:  # noqa: ASYNC110
             await asyncio.sleep(0.5)
     counts = [count for number in range(orders) for count in await shop.effects(number)]
-    return row("work: done exactly once", counts.count(1), "pieces", at_least=len(counts))
+    return [figure("work: done exactly once", "pieces", [counts.count(1)], at_least=len(counts))]
 
 
 async def measure(count: int, lease_s: float, gossip_s: float, *, quick: bool) -> list[Row]:
@@ -117,7 +111,7 @@ async def measure(count: int, lease_s: float, gossip_s: float, *, quick: bool) -
                 rows += await work(shop, count)
             kept = leases.intersection(await sql.fetch(LEASES))
             await sql.close()
-    return rows + row("members without a break", len(kept), "nodes", at_least=count)
+    return [*rows, figure("members without a break", "nodes", [len(kept)], at_least=count)]
 
 
 def run(

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import logging
 import random
 import signal
@@ -23,9 +22,8 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from functools import partial
 from typing import Any
 from uuid import uuid4
 
@@ -36,7 +34,7 @@ from coterie import CoterieError, idempotency_key
 from coterie.node import NodeConfig
 from coterie.testing import lab
 
-from ._harness import Goal, Row, loop_factory, show, start_node
+from ._harness import Row, figure, loop_factory, main, start_node
 from ._soak_shop import BOOKS, KEPT_S, Declined, Desk, Order, app
 
 __all__ = ["TITLE", "run"]
@@ -176,15 +174,6 @@ async def disturb(site: Site, customers: Customers, minutes: int, minute_s: floa
     return samples
 
 
-def row(part: str, unit: str, values: Sequence[float], *, at_most: float | None = None) -> Row:
-    """Return a row without a ratio, which a value of 0 would not have."""
-    median, low, high = (round(of(values), 2) for of in (statistics.median, min, max))
-    goals = (
-        () if at_most is None else (Goal("coterie", at_most=at_most).judge({"coterie": median}, {}, unit),)
-    )
-    return Row(part, "coterie", 1, unit, median, low, high, None, None, "coterie", 1, goals)
-
-
 async def soak(minutes: int, minute_s: float) -> list[Row]:
     customers, over = Customers(), asyncio.Event()
     async with lab.start(
@@ -203,18 +192,18 @@ async def soak(minutes: int, minute_s: float) -> list[Row]:
             finally:
                 await site.kill()
     rows = [
-        row("answered", "orders", [len(customers.waits_s)]),
-        row("wait for an answer", "s", customers.waits_s),
-        row(f"books that are off {off or ''}".strip(), "books", [len(off)], at_most=0),
+        figure("answered", "orders", [len(customers.waits_s)]),
+        figure("wait for an answer", "s", customers.waits_s),
+        figure(f"books that are off {off or ''}".strip(), "books", [len(off)], at_most=0),
     ]
     half = samples[minutes // 2 :]
     for name in half[0]:
         values = [sample[name] for sample in half]
-        rows.append(row(f"second half: {name}", "", values))
+        rows.append(figure(f"second half: {name}", "", values))
         if name.startswith("MB") and minutes >= 10:
             slope = statistics.linear_regression(range(len(values)), values).slope
-            limit = FLAT_MB_PER_MINUTE if name.endswith("node") and minutes >= 60 else None
-            rows.append(row(f"second half: growth in {name}", "per min", [slope], at_most=limit))
+            bound = {"at_most": FLAT_MB_PER_MINUTE} if name.endswith("node") and minutes >= 60 else {}
+            rows.append(figure(f"second half: growth in {name}", "per min", [slope], **bound))
     return rows
 
 
@@ -225,22 +214,11 @@ def run(quick: bool = False, minutes: int = 2) -> list[Row]:
         return runner.run(soak(1, 5) if quick else soak(minutes, 60))
 
 
-def main() -> int:
-    """Be the command line; return the exit code."""
-    parser = argparse.ArgumentParser(description=TITLE)
-    parser.add_argument("--minutes", type=int, default=60, help="how long; memory is judged from 60 on")
-    parser.add_argument("--quick", action="store_true", help="each fault once, in a few seconds")
-    parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
-    options = parser.parse_args()
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(add_help=False)
+    parser.add_argument("--minutes", type=int, default=60)
+    options, others = parser.parse_known_args()
     if options.minutes < 1:
         parser.error("--minutes must be at least 1")
-    rows = run(options.quick, options.minutes)
-    if options.json:
-        sys.stdout.write(json.dumps([asdict(each) for each in rows], indent=2) + "\n")
-    else:
-        show(TITLE, rows)
-    return 0 if all(verdict.reached for each in rows for verdict in each.goals) else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    measured = main(TITLE, partial(run, minutes=options.minutes), others)
+    sys.exit(0 if all(verdict.reached for each in measured for verdict in each.goals) else 1)

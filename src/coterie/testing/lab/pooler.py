@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Self
 
-from .network import Address
+from .network import Address, reserve_port
 from .process import KeeperHandle
 from .registry import find
 
@@ -24,15 +24,14 @@ class Pooler:
         self._server = server
         self._size = size
         self._keeper = KeeperHandle()
+        self._reserved: list[socket.socket] = []
 
     async def __aenter__(self) -> Self:
         program = find("pgbouncer")  # First: a keeper that is never ended would hold up the run.
         await self._keeper.start()
         folder = Path(mkdtemp(prefix="coterie-pooler-"))
         await self._keeper.call("remove_at_end", path=str(folder))
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            port = free.getsockname()[1]
+        port = reserve_port(self._reserved)
         self.address = f"127.0.0.1:{port}"
         (folder / "pgbouncer.ini").write_text(
             f"[databases]\ncoterie = host={self._server.host} port={self._server.port} user=postgres\n"
@@ -57,3 +56,5 @@ class Pooler:
 
     async def __aexit__(self, *_: object) -> None:
         await self._keeper.end()
+        for reservation in self._reserved:
+            reservation.close()
