@@ -10,7 +10,6 @@ import pytest
 from coterie.state import crdt
 from coterie.state.crdt import Dot, Entries, Kind, VersionVector, paths, untyped
 from coterie.state.crdt.entries import Draft
-from coterie.state.merged import access, log
 
 from .switches import safeguard
 from .wrapping import around
@@ -25,8 +24,7 @@ def _merge_with(patch: pytest.MonkeyPatch, vectors: Callable[[VersionVector, Ver
         we_saw, they_saw = vectors(we_saw, they_saw)
         return original(ours, we_saw, theirs, they_saw)
 
-    for module in (crdt, access, log):
-        around(patch, module, "merge")(merge)
+    around(patch, crdt, "merge")(merge)
 
 
 def _everything_in(entries: Entries) -> VersionVector:

@@ -16,7 +16,8 @@ from coterie.edge.protocol import FIRST_WRITER, Changes, Hello
 from coterie.edge.registry import Registry
 from coterie.edge.session import EdgeSession
 from coterie.state.crdt import Kind
-from coterie.state.merged.uploads import Patch, Upload
+from coterie.state.merged.logged import Logged, Uploaded
+from coterie.state.merged.patches import Patch
 
 from .switches import safeguard
 from .wrapping import Altered, around, await_nothing, nothing
@@ -73,12 +74,11 @@ def forget_unsent_removals(patch: pytest.MonkeyPatch) -> None:
 
     @around(patch, Copy, "rebase")
     def _(rebase: Any, own: Copy, mirrors: Any) -> Any:
-        async def restore(upload: Upload, author: int) -> None:
-            back = [Patch(own._value + key, list(mirror), []) for key, mirror in mirrors.items()]
-            await own.log.upload(upload, author)
-            await own.log.upload(Upload(back), author)
+        async def restore(patches: list[Patch], author: int) -> None:
+            await own._patch(patches, author)
+            await own._patch([Patch(own._value + key, list(mirror), []) for key, mirror in mirrors.items()], author)
 
-        return rebase(Altered(own, log=Altered(own.log, upload=restore)), mirrors)
+        return rebase(Altered(own, _patch=restore), mirrors)
 
 
 @safeguard("edges hold removals for a stale node")
@@ -125,30 +125,26 @@ def ignore_horizons(patch: pytest.MonkeyPatch) -> None:
 
     @around(patch, EdgeSession, "_greet")
     def _(greet: Any, edge: EdgeSession, hello: Hello) -> Any:
-        maps = {name: replace(wanted, horizon={}) for name, wanted in hello.maps.items()}
+        maps = {name: replace(wanted, horizon=(0, 0)) for name, wanted in hello.maps.items()}
         return greet(edge, replace(hello, maps=maps))
 
 
-@safeguard("overlapping uploads replace entries")
-def never_search_for_overlaps(patch: pytest.MonkeyPatch) -> None:
-    """An entry of one upload survives another upload that has replaced it."""
+@safeguard("an upload follows the last one")
+def take_overlapping_uploads(patch: pytest.MonkeyPatch) -> None:
+    """An upload that comes twice brings back an entry that was removed in between."""
 
-    @around(patch, Upload, "results")
-    def _(results: Any, upload: Upload, seen: Any, get: Any, _written_by: Any) -> Any:
-        return results(upload, seen, get, lambda _writers: ())
+    @around(patch, Logged, "take")
+    def _(take: Any, logged: Logged, stored: Any, record: Any) -> Any:
+        if isinstance(record, Uploaded):
+            spans = {writer: (logged.seen.get(writer, 0), last) for writer, (_, last) in record.spans.items()}
+            record = replace(record, spans=spans)
+        return take(logged, stored, record)
 
 
-@safeguard("overlapping uploads add nothing twice")
-def add_seen_entries_again(patch: pytest.MonkeyPatch) -> None:
-    """An upload brings back an entry that was removed after another upload of it."""
-
-    @around(patch, Upload, "results")
-    def _(results: Any, upload: Upload, seen: Any, *more: Any) -> Any:
-        class NothingSeen(dict[int, int]):
-            def get(self, _writer: Any, _default: Any = None) -> Any:
-                return 0
-
-        return results(upload, NothingSeen(seen), *more)
+@safeguard("edges send again what a restore has lost")
+def drop_what_the_centre_lacks(patch: pytest.MonkeyPatch) -> None:
+    """An edge takes the entries of its earlier starts for deleted."""
+    patch.setattr(Copy, "begin_generation", await_nothing)
 
 
 @safeguard("edges need a rule")
@@ -185,7 +181,10 @@ def share_writers(patch: pytest.MonkeyPatch) -> None:
 @safeguard("uploads have only their own dots")
 def accept_forged_dots(patch: pytest.MonkeyPatch) -> None:
     """An edge writes entries in the name of another."""
-    patch.setattr(Upload, "includes", lambda _upload, _entry: True)
+
+    @around(patch, session, "check_upload")
+    def _(check: Any, patches: list[Patch], *more: Any) -> None:
+        check([replace(each, added=[]) for each in patches], *more)
 
 
 @safeguard("uploads are readable")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import sys
 import time
 from collections.abc import AsyncIterator
@@ -12,11 +11,9 @@ from typing import Annotated
 
 from ..errors import InvalidArgument
 from ..gateway.admin.registry import Cli
-from ..gateway.admin.text import counted
 from ..node import NodeConfig
 from ..node.data import Difference, EngineData, Source, compare, export_data, import_data, open_data
 from ..node.data_file import DataFile
-from .data_replicas import compare_replicas, importing_replica, local_replicas
 from .generator import File, Program, command
 from .options import SOURCE_VARIABLE, audit_command, run_async
 from .output import echo, pick
@@ -24,11 +21,10 @@ from .output import echo, pick
 __all__ = ["compare_", "export", "import_"]
 
 _Source = Annotated[str, Cli(metavar="FILE|URL", variable=SOURCE_VARIABLE)]
-_EngineOnly = Annotated[bool, Cli(help="Leave out eventual and causal maps.")]
 
 
 @command("data export")
-def export(program: Program, file: File, *, engine_only: _EngineOnly = False) -> None:
+def export(program: Program, file: File) -> None:
     """Write the data of TARGET to a new FILE, and check that the two are the same.
 
     Stop the nodes before, so that no transaction is in the file by half. An export that was interrupted goes
@@ -43,24 +39,13 @@ def export(program: Program, file: File, *, engine_only: _EngineOnly = False) ->
     async def body() -> Difference:
         async with open_data(app.name, config, source=True) as data:
             await audit_command(data.store, app.name)
-            if engine_only or "replication" not in app.features:
-                return await export_data(data, file, _Progress("exported"))
-            async with local_replicas(app, config) as merged:
-                found = await export_data(data, file, _Progress("exported"), merged.records())
-                return dataclasses.replace(found, keys=len(merged))
+            return await export_data(data, file, _Progress("exported"))
 
     _report(program, run_async(body()), f"exported to {file}")
 
 
 @command("data import")
-def import_(
-    program: Program,
-    source: _Source,
-    *,
-    running: bool = False,
-    replace: bool = False,
-    engine_only: _EngineOnly = False,
-) -> None:
+def import_(program: Program, source: _Source, *, running: bool = False, replace: bool = False) -> None:
     """Bring the data of TARGET from a file, or from the engine at a URL, to the engine of --engine.
 
     In the end all of it has been read again and compared. Until then no node starts on the engine. An import
@@ -86,17 +71,7 @@ def import_(
         raise InvalidArgument("the source is the engine itself", hint="name another one with --engine URL")
 
     async def body() -> Difference:
-        async with _open(source, app.name, config) as data:
-            if engine_only or not isinstance(data, DataFile) or not data.has_replica:
-                return await into_engine(data)
-            async with importing_replica(app, config, data, replace=replace) as keys:
-                return dataclasses.replace(await into_engine(data), keys=keys)
-
-    async def into_engine(data: Source) -> Difference:
-        async with open_data(app.name, config) as engine:
-            if _only_replica(data):
-                await audit_command(engine.store, app.name)
-                return Difference()
+        async with _open(source, app.name, config) as data, open_data(app.name, config) as engine:
             if isinstance(data, EngineData):
                 await audit_command(data.store, app.name)
             found = await import_data(
@@ -111,7 +86,7 @@ def import_(
 
 
 @command("data compare")
-def compare_(program: Program, source: _Source, *, engine_only: _EngineOnly = False) -> None:
+def compare_(program: Program, source: _Source) -> None:
     """Say how the data of TARGET differs from a file, or from the engine at a URL; exit with 1 if it does.
 
     A file is checked first. Nothing is changed.
@@ -127,14 +102,7 @@ def compare_(program: Program, source: _Source, *, engine_only: _EngineOnly = Fa
             _open(source, app.name, config) as data,
             open_data(app.name, config) as engine,
         ):
-            found = (
-                Difference() if _only_replica(data) else await compare(data, engine, _Progress("compared"))
-            )
-            if isinstance(data, DataFile) and data.has_replica and not engine_only:
-                found.keys, missing, extra = await compare_replicas(app, config, data)
-                found.missing += missing
-                found.extra += extra
-            return found
+            return await compare(data, engine, _Progress("compared"))
 
     found = run_async(body())
     words = (
@@ -156,11 +124,6 @@ async def _open(source: str, app: str, config: NodeConfig) -> AsyncIterator[Sour
         yield data
 
 
-def _only_replica(data: Source) -> bool:
-    """Return whether `data` says nothing about the engine, like a file of `coterie maps backup`."""
-    return isinstance(data, DataFile) and not (data.end.entries or data.end.records)
-
-
 class _Progress:
     """Prints every few seconds how far a command is, for people."""
 
@@ -176,11 +139,9 @@ class _Progress:
 
 def _amount(found: Difference) -> str:
     entries = "1 entry" if found.entries == 1 else f"{found.entries:,} entries"
-    parts = [entries] if found.entries or not found.keys else []
-    parts += [f"{found.records:,} records"] * bool(found.records)
-    return " and ".join(parts + [counted(found.keys, "replicated key")] * bool(found.keys))
+    return entries + f" and {found.records:,} records" * bool(found.records)
 
 
 def _report(program: Program, found: Difference, words: str) -> None:
-    facts = pick(found, "entries records missing extra" + " keys" * bool(found.keys))
+    facts = pick(found, "entries records missing extra")
     program.report(f"{_amount(found)}: {words}", **facts)

@@ -61,8 +61,8 @@ _GROUPS = {
     "locks": "Show who holds and waits for locks, and take one away by force.",
     "map": "Read, write and watch the entries of a map.\n\n"
     "Values are JSON of the map's type. Eventual and causal maps need a running node and have no versions; "
-    "`coterie maps` shows their replicas.",
-    "maps": "Show all maps, and how far their replicas agree.\n\n"
+    "`coterie maps` shows their copies.",
+    "maps": "Show all maps, and whether the engine has their changes.\n\n"
     "The commands that read and write entries are those of `coterie map`.",
     "topics": "Show the lag of groups; follow, publish and replay events; resolve dead letters.",
     "topics dead-letters": "Show, replay or drop the events that groups have given up.",

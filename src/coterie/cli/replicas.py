@@ -1,69 +1,55 @@
-"""`coterie maps` and `coterie edges`: all maps of an app, and how their replicas are doing."""
+"""`coterie maps` and `coterie edges`: all maps of an app, and how their copies are doing."""
 
 from __future__ import annotations
 
 import asyncio
 import dataclasses
-import shlex
 import time
-from collections.abc import Iterator
-from typing import Literal
 
 import click
 import msgspec
 from rich.filesize import decimal
 
 from ..edge.registry import EdgeRecord
-from ..errors import Conflict, Outcome, Unavailable
+from ..errors import Unavailable
 from ..gateway.admin.edges import edges
 from ..gateway.admin.registry import find
-from ..gateway.admin.replicas import (
-    ComparedKey,
-    Comparison,
-    MapHealth,
-    Replication,
-    compare_replicas,
-    replication,
-    survey,
-)
-from ..gateway.admin.text import counted, listed, span
-from ..gateway.admin.values import Limit
-from ..kernel import Runtime
+from ..gateway.admin.replicas import MapHealth, Replication, replication
+from ..gateway.admin.text import span
 from ..node import App, NodeConfig, connect
-from ..node.data_file import check_new, write_replica
-from ..state.merged.backup import new_backup, replicas_in, roster_in
 from ..state.merged.block import ReplicationBlock
-from ..state.merged.directories import replicas_directory
+from ..state.merged.directories import remembered_nodes, replicas_directory
 from ..state.merged.maps import MergedMap
-from .generator import File, Generated, Program, command, view
-from .options import as_json, engine_options, run_async, tenant
-from .output import Cell, advise, echo, note, on_terminal, print_json, print_rows, visible
+from ..state.merged.messenger import Contact
+from .generator import Generated, Program, command, view
+from .options import run_async
+from .output import Cell, echo, note, on_terminal, print_json, print_rows, visible
 
-__all__ = ["backup", "compare", "list_edges", "list_maps"]
+__all__ = ["list_edges", "list_maps"]
 
 _MAX_EDGES = 20
 
 
 @command("maps list")
 def list_maps(program: Program, name: str | None = None) -> None:
-    """Show the maps of TARGET and the nodes that replicate them, or each replica of the map NAME.
+    """Show the maps of TARGET and the nodes that copy them, or each copy of the map NAME.
 
-    "behind" is how many changes the slowest replica lacks, and "lag" the age of the oldest of them.
-    "conflicts" counts keys with concurrent values, and "hints" the changes that wait for their owners.
+    "undelivered" counts the changes that a node has and the engine lacks, and "behind" the records that it
+    has yet to read. "conflicts" counts keys with concurrent values.
 
     Examples:
         coterie maps shop.py
-        coterie maps shop.py carts                # each replica of one map
+        coterie maps shop.py carts                # each copy of one map
         coterie maps shop.py --json | jq .healthy
     """
     app, config, target = program.app, program.config, program.target
     try:
         found, far = program.run(lambda runtime: asyncio.gather(replication(runtime), edges(runtime)))
     except Unavailable as error:
-        if not app.declared(MergedMap) or not replicas_in(replicas_directory(app.name, config)):
+        if not (known := remembered_nodes(replicas_directory(app.name, config))):
             raise
         note(f"{error.message}; asking the nodes that the replicas on this machine know")
-        found, far = run_async(_without_engine(app, config)), []
+        found, far = run_async(_without_engine(app, config, known)), []
     if name is not None:
         found = msgspec.structs.replace(
             found, maps=[find("map", name, {each.name: each for each in found.maps})]
@@ -80,23 +66,16 @@ def list_maps(program: Program, name: str | None = None) -> None:
             echo(f"and {len(far) - _MAX_EDGES:,} more: coterie edges {target}")
     summary = click.style(visible(found.summary), fg="green" if found.healthy else "yellow", bold=True)
     echo(f"{summary}\n{visible(found.detail)}".rstrip())
-    worth_a_look = [
-        f"{each.name} --only different" for each in found.maps if each.behind and not found.healthy
-    ]
-    worth_a_look += [f"{each.name} --only conflicts" for each in found.maps if each.conflicts]
-    if worth_a_look:
-        advise(f"coterie maps compare {target} {worth_a_look[0]}")
 
 
-async def _without_engine(app: App, config: NodeConfig) -> Replication:
-    """Find the nodes by the roster on this machine's disk, since the engine is beyond the partition."""
+async def _without_engine(app: App, config: NodeConfig, nodes: list[Contact]) -> Replication:
+    """Ask `nodes` and their peers, since the engine is beyond the partition."""
     bare = App(app.name)
     bare.features |= app.features & {"replication", "sessions"}
     for each in app.declared(MergedMap).values():
         bare.declare("map", each)
-    roster, _ = roster_in(replicas_directory(app.name, config))
     async with connect(bare, config=dataclasses.replace(config, engine="memory:", store="", log="")) as here:
-        here.runtime.block(ReplicationBlock).roster.merge(roster.records.values())
+        here.runtime.block(ReplicationBlock).contacts += nodes
         return await replication(here.runtime)
 
 
@@ -122,19 +101,15 @@ def _print_maps(maps: list[MapHealth]) -> None:
         row: dict[str, Cell] = {
             "map": (each.name, "bold"),
             "consistency": each.consistency,
-            "replicas": ("engine", "dim"),
+            "copies": ("-", "dim"),
         }
         if each.consistency != "strong":
             row |= {
-                "replicas": (
-                    f"{each.available} of {each.wanted}",
-                    "green" if 0 < each.wanted <= each.available else "red",
-                ),
+                "copies": _number(len(each.copies)),
                 "keys": _number(each.keys),
-                "behind": _number(each.behind, "yellow"),
-                "lag": _lag(each.lag_s),
+                "undelivered": _number(each.undelivered, "yellow"),
+                "waiting": _lag(each.waiting_s),
                 "conflicts": _number(each.conflicts, "yellow"),
-                "hints": _number(each.hints, "yellow") if each.replicas else "",
             }
         rows.append(row)
     _print(rows)
@@ -143,128 +118,20 @@ def _print_maps(maps: list[MapHealth]) -> None:
 def _print_nodes(found: Replication, chosen: MapHealth | None) -> None:
     rows = []
     for node in found.nodes:
-        state = f"{node.state} for {span(node.silent_s)}" if node.silent_s else node.state
-        row: dict[str, Cell] = {"node": (node.name, "bold"), "state": state}
+        row: dict[str, Cell] = {"node": (node.name, "bold"), "state": node.state}
         if chosen and (copy := next((each for each in chosen.copies if each.node == node.name), None)):
             row |= {
                 "keys": _number(copy.keys),
                 "behind": _number(copy.behind, "yellow"),
-                "lag": _lag(copy.lag_s),
+                "undelivered": _number(copy.undelivered, "yellow"),
+                "waiting": _lag(copy.waiting_s),
             }
             if chosen.consistency == "causal" and node.counters:
                 row["sessions refused"] = _number(node.counters.sessions_refused, "yellow")
-            if chosen.replicas:
-                row |= {"partitions": _number(copy.partitions), "hints": _number(copy.hints, "yellow")}
-        cut = node.cannot_reach + ["the engine"] * node.lost_engine
-        problem = node.refusal or (f"cannot reach {listed(cut)}" if cut else "")
+        problem = node.refusal or node.problem
         disk = "" if chosen or node.disk_bytes is None else decimal(node.disk_bytes)
         rows.append(row | {"disk": disk, "problem": problem and (problem, "red")})
     _print(rows)
-
-
-@command("maps compare", (tenant, engine_options, as_json))
-def compare(
-    program: Program,
-    name: str,
-    key: str = "",
-    *,
-    prefix: str = "",
-    only: Literal["different", "conflicts"] | None = None,
-    after: str = "",
-    limit: Limit = 50,
-) -> None:
-    """Show what each replica of the map NAME holds for KEY, or for all keys. Nothing is repaired.
-
-    Options:
-        --prefix: Only keys that start with this.
-        --only: Only keys that differ, or have concurrent values.
-        --after KEY: Continue after this key.
-        --limit: At most so many keys.
-
-    Examples:
-        coterie maps compare shop.py carts ada
-        coterie maps compare shop.py carts --only different
-        coterie maps compare shop.py profiles --only conflicts --json
-    """
-
-    async def read(runtime: Runtime) -> Comparison:
-        keys, silent, last = list[ComparedKey](), set[str](), after
-        while True:
-            page = await compare_replicas(
-                runtime, name, key, prefix=prefix, only=only or "", after=last, limit=limit - len(keys)
-            )
-            keys, silent, last = keys + page.keys, silent | set(page.silent), page.after
-            if not last or len(keys) == limit:
-                return Comparison(page.nodes, sorted(silent), keys, last)
-
-    found = program.run(read)
-    if program.json:
-        print_json(found)
-        return
-    _print([row for each in found.keys for row in _variants(each)])
-    if not found.keys:
-        echo("No key matches.")
-    if found.after:
-        echo(f"For more, add --after={visible(shlex.quote(found.after))}")
-    if found.silent:
-        echo(click.style(f"This is incomplete: {listed(found.silent)} did not answer.", fg="yellow"))
-
-
-def _variants(compared: ComparedKey) -> Iterator[dict[str, Cell]]:
-    """Yield a row for each different state of a key."""
-    for variant, value in sorted({each.variant: each for each in compared.values.values()}.items()):
-        yield {
-            "key": "" if variant else (compared.key, "bold"),
-            "nodes": ", ".join(node for node, each in compared.values.items() if each.variant == variant),
-            "value": ("absent" if value.absent else str(value.value), "yellow" * compared.differs),
-            "concurrent values": ", ".join(value.concurrent),
-        }
-
-
-@command("maps backup")
-def backup(program: Program, file: File, *, partial: bool = False) -> None:
-    """Save the eventual and causal maps of running nodes to a new FILE.
-
-    It has every write that a node acknowledged before the command began. The engine's backups do not.
-
-    Options:
-        --partial: Do without the replicas that do not answer.
-
-    Examples:
-        coterie maps backup shop.py maps.data
-        coterie data import shop.py maps.data    # restores it
-    """
-    check_new(file)
-
-    async def save(runtime: Runtime) -> tuple[int, list[str]]:
-        found = await survey(runtime)
-        if not found.reports:
-            hint = "start a node, or use `coterie data export`, which reads the files of stopped nodes"
-            raise Unavailable("no replica answers", hint=hint, outcome=Outcome.NOT_APPLIED)
-        if found.silent and not partial:
-            raise Unavailable(
-                f"{listed(found.silent)} did not answer, and may have writes that no other node has",
-                hint="try again, or add --partial; if it is gone for good, run `coterie maps forget`",
-                outcome=Outcome.NOT_APPLIED,
-            )
-        async with new_backup(program.app, runtime.ports.entropy) as merged:
-            merged.check_layouts(found.block.roster)
-            for node, report in found.reports.items():
-                for log, state in report.logs.items():
-                    if merged.lacks(log, state.seen):
-                        await merged.add_node(found.block, node, log)
-            if any(
-                merged.lacks(log, e.seen)
-                for report in found.reports.values()
-                for log, e in report.logs.items()
-            ):
-                raise Conflict("a partition moved to another node during the backup", hint="try again")
-            write_replica(file, program.app.name, merged.records())
-            return len(merged), found.silent
-
-    keys, silent = program.run(save)
-    without = f", without {listed(silent)}" if silent else ""
-    program.report(f"{counted(keys, 'key')}: saved to {file}{without}", keys=keys, silent=silent)
 
 
 def _print_edges(found: list[EdgeRecord], _: object = None) -> None:

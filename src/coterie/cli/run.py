@@ -84,6 +84,8 @@ async def serve(
     finally:
         await node.close()
     _report(node, "stopped", as_json=as_json, unfinished=left)
+    if node.runtime.left_behind is not None:
+        raise node.runtime.left_behind
 
 
 async def _unless(hurry: asyncio.Event, work: Awaitable[object]) -> bool:

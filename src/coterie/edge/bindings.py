@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from contextlib import closing
 from typing import Any, NoReturn, Self, TypeVar
 
 from ..errors import (
@@ -21,17 +22,16 @@ from ..kernel.membership import Endpoint
 from ..ports.context import Metadata
 from ..ports.store import Commit, Entry, Page, StoreGuarantees, validate_commit, validate_key
 from ..ports.wire import Failure
-from ..state.crdt import Delta, Dot, Entries, unpack
-from ..state.merged.access import quorum_s
-from ..state.merged.local import Row, State
-from ..state.merged.log import Mutator, ReplicaLog
+from ..state.crdt import Delta, Dot, Entries
+from ..state.merged.changes import Mutator
+from ..state.merged.durable import Durable
+from ..state.merged.local import Feed, Row, Written, patience_s, scan
 from ..state.merged.maps import MergedMap
 from .client import Edge
 from .disk import Disk, check_syncable
 from .protocol import (
     ENTRY_BYTES,
     MAX_CALLS,
-    MAX_REQUEST_BYTES,
     MAX_UPDATE_ENTRIES,
     Invoke,
     Read,
@@ -44,8 +44,8 @@ __all__ = ["CentreRoute", "CentreStore", "EdgeAccess", "centre_only"]
 
 T = TypeVar("T")
 
-_MAX_UPDATE_BYTES = MAX_REQUEST_BYTES // 2
-_MAX_WATCHED_KEYS = 10_000
+_MAX_UPDATE_BYTES = 512 * 1024
+"""With what else an upload has, it fits into a record of the centre's Log."""
 
 
 def centre_only(what: str) -> Unsupported:
@@ -67,16 +67,18 @@ class CentreOnly:
 
 
 class EdgeAccess:
-    """The binding of eventual maps, in place of `Access`. The centre is the second replica."""
+    """The binding of eventual maps, in place of `Access`. `fresh` and `durable` sync with the centre."""
+
+    has_outbox = False
 
     def __init__(self, runtime: Runtime, disk: Disk, edge: Edge) -> None:
         self.operations: Operations = runtime.operations
         self._disk, self._edge = disk, edge
 
     def now(self) -> float:
-        return self._disk.storage.now()
+        return self._disk.clock.now()
 
-    def _log(self, mapping: MergedMap[Any], stored: str, quorum: int = 1) -> ReplicaLog:
+    def _log(self, mapping: MergedMap[Any], stored: str) -> Durable:
         key, prefixes = stored.partition("/")[2], self._edge.prefixes.get(mapping.name, ())
         if not key.startswith(prefixes):  # An empty value would be a wrong answer.
             check_syncable(mapping)
@@ -84,23 +86,21 @@ class EdgeAccess:
                 f"this edge does not sync {f'{key!r} of' if key else 'all of'} the map {mapping.name!r}",
                 hint=f"its prefixes are: {', '.join(prefixes) or 'none'}; add one with --sync",
             )
-        if quorum > 2:
-            raise InvalidArgument("on an edge, read= and write= are 1 (the edge) or 2 (also a centre node)")
         return self._disk.copies[mapping.name].log
 
     async def _sync(self, outcome: Outcome) -> None:
         try:
-            await self._edge.sync(timeout_s=quorum_s())
+            await self._edge.sync(timeout_s=patience_s())
         except CoterieError as error:
             raise type(error)(error.message, hint=error.hint, outcome=outcome) from None
 
-    async def read(self, mapping: MergedMap[Any], key: str, quorum: int) -> State:
-        log = self._log(mapping, key, quorum)
-        if quorum > 1:
+    async def read(self, mapping: MergedMap[Any], key: str, *, fresh: bool) -> Entries:
+        log = self._log(mapping, key)
+        if fresh:
             await self._sync(Outcome.NOT_APPLIED)
-        return log.get(key), log.seen
+        return log.view.get(key)
 
-    async def write(self, mapping: MergedMap[Any], key: str, mutate: Mutator, quorum: int) -> State:
+    async def write(self, mapping: MergedMap[Any], key: str, mutate: Mutator, *, durable: bool) -> Written:
         def bounded(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
             delta, entries = mutate(entries, dot)
             added = [change for change in (delta.changes if delta else ()) if change[2] is not None]
@@ -111,44 +111,27 @@ class EdgeAccess:
                 raise TooLarge(f"an update of {key!r} is too large to upload", hint="split it into several")
             return delta, entries
 
-        log = self._log(mapping, key, quorum)
+        await self.read(mapping, key, fresh=durable)
         if self._disk.stopping:
             raise Unavailable("the edge is shutting down", outcome=Outcome.NOT_APPLIED)
-        entries, _ = await log.write(key, bounded)
-        if quorum > 1:
+        written = await self._log(mapping, key).write(key, bounded)
+        if durable:
             await self._sync(Outcome.UNKNOWN)
-        return entries, log.seen
+        return written
 
-    async def scan(self, mapping: MergedMap[Any], prefix: str) -> AsyncGenerator[Row, None]:
-        for count, (key, packed) in enumerate(self._log(mapping, prefix).table.copy().items(prefix), 1):
-            yield key, unpack(packed)
-            if count % 1000 == 0:
-                await asyncio.sleep(0)
+    async def scan(self, mapping: MergedMap[Any], prefix: str, *, fresh: bool) -> AsyncGenerator[Row, None]:
+        await self.read(mapping, prefix, fresh=fresh)
+        async for row in scan(self._log(mapping, prefix), prefix):
+            yield row
 
     async def watch(self, mapping: MergedMap[Any], prefix: str) -> AsyncGenerator[Row | None, None]:
-        log, changed, news = self._log(mapping, prefix), dict[str, None](), asyncio.Event()
-
-        def note(keys: Collection[str]) -> None:
-            if len(changed) < _MAX_WATCHED_KEYS:
-                changed.update((key, None) for key in keys if key.startswith(prefix))
-            news.set()
-
-        log.listeners.append(note)
-        try:
-            async for row in self.scan(mapping, prefix):
+        with closing(Feed(self._log(mapping, prefix), prefix)) as feed:
+            async for row in self.scan(mapping, prefix, fresh=False):
                 yield row
             yield None
-            while True:
-                await news.wait()
-                if len(changed) >= _MAX_WATCHED_KEYS:
-                    return  # The map starts over.
-                keys = list(changed)
-                changed.clear()
-                news.clear()
-                for key in keys:
-                    yield key, log.get(key)
-        finally:
-            log.listeners.remove(note)
+            while (rows := await feed.poll()) is not None:
+                for row in rows:
+                    yield row
 
 
 class CentreRoute(CentreOnly):
@@ -210,7 +193,7 @@ class CentreStore(CentreOnly):
         self._edge, self._name = edge, name
 
     async def _ask(self, request: Request, tp: type[T]) -> T:
-        wait_s = quorum_s()
+        wait_s = patience_s()
         try:
             async with asyncio.timeout(wait_s):
                 return await self._edge.connection().ask(request, tp)

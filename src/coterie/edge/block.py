@@ -74,7 +74,7 @@ class EdgeBlock(Block):
             )
         self._route_calls()
         self._refuse_messages()
-        self._background.every("maintaining the edge's files", 5, self.disk.maintain)
+        self._background.every("maintaining the edge's files", 5, self.disk.storage.maintain)
         await self.edge.start()
 
     def _refuse_the_rest(self) -> None:

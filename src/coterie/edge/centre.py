@@ -22,8 +22,6 @@ from .registry import EdgeRecord, Registry
 
 __all__ = ["Centre"]
 
-_SEARCH_KEY_S = 1e-6
-"""About how long an overlapping upload takes for each key of the map."""
 _MAX_UNSAVED = 20_000
 
 
@@ -61,19 +59,13 @@ class Centre:
             raise Unavailable("the node is starting or shutting down", outcome=Outcome.NOT_APPLIED)
 
     def feeds(self, name: str) -> Feeds:
-        """Return the feeds of a map. Raises `Unavailable` while this node is catching up with its peers."""
-        sync = self.runtime.block(ReplicationBlock).sync
-        if sync is None or not sync.serves(name):
-            raise Unavailable(f"{self.runtime.name} is still catching up with its peers")
-        if name not in self._feeds:
-            self._feeds[name] = Feeds(sync.log(name), sync)
-            sync.log(name).on_overlap = partial(self._charge_search, name)
+        """Return the feeds of a map. Raises `Unavailable` if this node has never read it from the engine."""
+        follower = self.runtime.block(ReplicationBlock).followers[name]
+        if not follower.replica.logged.generation:
+            raise Unavailable(f"{self.runtime.name} has not reached its engine yet")
+        if name not in self._feeds or not self._feeds[name].is_current:
+            self._feeds[name] = Feeds(follower)
         return self._feeds[name]
-
-    def _charge_search(self, name: str, writers: set[int]) -> None:
-        """An edge that sends the same dots to two nodes causes work outside of its requests."""
-        for identity in filter(None, set(map(self.registry.owner, writers))):
-            self.throttles[identity].charge(len(self._feeds[name].log.table) * _SEARCH_KEY_S)
 
     async def stored_bytes(self, who: Principal) -> int:
         """Return about how much memory the entries take that `who` has uploaded, through whichever node."""

@@ -12,7 +12,6 @@ from ..errors import Overloaded
 from ..kernel import Block, Runtime
 from ..kernel.telemetry import Family
 from ..ports.background import Background
-from ..state.merged.block import ReplicationBlock
 from .centre import Centre
 from .registry import EDGES
 from .session import EdgeSession
@@ -58,10 +57,6 @@ class CentreBlock(Block):
             if not self._per_principal[principal]:
                 del self._per_principal[principal]
             session.remember()
-
-    async def open(self) -> None:
-        if self.centre.merged:
-            self.runtime.block(ReplicationBlock).edge_maps.update(self.centre.merged)
 
     async def run(self) -> None:
         self.centre.serving = True

@@ -16,7 +16,7 @@ from ..ports.context import current
 from ..security.permissions import Permissions
 from ..state.crdt import Entries, Kind, paths
 from ..state.merged.maps import MAX_KEY_BYTES, MergedMap
-from ..state.merged.uploads import Patch, Upload
+from ..state.merged.patches import Patch, Spans
 from ..state.strong import StrongMap
 from .protocol import MAX_UPDATE_ENTRIES
 
@@ -26,7 +26,15 @@ T = TypeVar("T")
 
 MAX_VALUE_BYTES = 8 * 1024 * 1024
 """A key must fit into one message between centre nodes."""
-_TYPES = {paths.ADD_WINS, paths.REMOVE_WINS, paths.FLAG, paths.REGISTER, paths.MULTI_VALUE, paths.COUNTER}
+_TYPES = {
+    paths.ADD_WINS,
+    paths.REMOVE_WINS,
+    paths.FLAG,
+    paths.REGISTER,
+    paths.MULTI_VALUE,
+    paths.COUNTER,
+    paths.DEADLINE,
+}
 """Nobody could delete an entry of an unknown type."""
 _skip_value = msgspec.msgpack.Decoder(msgspec.Raw).decode
 
@@ -78,19 +86,22 @@ def check_kind(name: str, ours: Mapping[str, str], theirs: Mapping[str, str]) ->
             )
 
 
-def check_upload(upload: Upload, prefixes: tuple[str, ...], seen: Mapping[int, int]) -> None:
+def check_upload(
+    patches: list[Patch], spans: Spans, prefixes: tuple[str, ...], seen: Mapping[int, int]
+) -> None:
     """Raise `ProtocolError` or `TooLarge` for an upload that no honest edge sends."""
-    if sum(len(each.added) + len(each.removed) for each in upload.patches) > 4 * MAX_UPDATE_ENTRIES:
+    if sum(len(each.added) + len(each.removed) for each in patches) > 4 * MAX_UPDATE_ENTRIES:
         raise TooLarge(f"an upload has more than {4 * MAX_UPDATE_ENTRIES:,} entries")
-    for writer, (after, last) in upload.spans.items():
+    for writer, (after, last) in spans.items():
         if after > seen.get(writer, 0) or last <= after:
             raise ProtocolError("an upload leaves a gap in the numbers of its writer")
-    if len({patch.key for patch in upload.patches}) < len(upload.patches):
+    if len({patch.key for patch in patches}) < len(patches):
         raise ProtocolError("an upload names a key twice")
-    for patch in upload.patches:
+    for patch in patches:
         if not patch.key.startswith(prefixes):
             raise ProtocolError("an upload has a key that the edge does not subscribe to")
-        if len({entry[:3] for entry in patch.added if upload.includes(entry)}) < len(patch.added):
+        own = {e[:3] for e in patch.added if e[1] in spans and spans[e[1]][0] < e[2] <= spans[e[1]][1]}
+        if len(own) < len(patch.added):
             raise ProtocolError("an upload has an entry that the edge has not written")
 
 

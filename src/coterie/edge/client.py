@@ -90,7 +90,8 @@ class Edge:
         self._refusals: dict[
             str, tuple[float, CoterieError]
         ] = {}  # By map, with the time of the next attempt.
-        disk.storage.on_write = self._changed.set
+        for copy in disk.copies.values():
+            copy.log.on_write = self._changed.set
 
     def status(self) -> EdgeStatus:
         """Return the state of this moment."""
@@ -99,7 +100,7 @@ class Edge:
         return EdgeStatus(self._centre, pending, self._synced_at, sent, received, self._problem)
 
     async def sync(self, *, timeout_s: float = 30.0) -> None:
-        """Return once a centre node has all earlier writes on disk, and this edge has its changes.
+        """Return once the centre's engine has all earlier writes, and this edge has its changes.
 
         It connects at once if necessary. Raises `Unavailable` if the edge is asleep or the time runs out, and
         the centre's error if that refuses a change. Either way, the edge keeps its writes.
@@ -220,7 +221,7 @@ class Edge:
         for name, copy in disk.copies.items():
             await copy.log.flush()  # The last connection may have ended in the middle of a write.
             copy.centre = VersionVector()
-            horizon = copy.scope.horizon if now < self._give_up_at else {}
+            horizon = copy.scope.horizon if now < self._give_up_at else (0, 0)
             maps[name] = Subscribed(
                 copy.scope.prefixes, declared[name].kind.description, copy.unknown_writers(), horizon
             )
@@ -237,6 +238,12 @@ class Edge:
             disk.write_as(parked.writer)
         for name, copy in disk.copies.items():
             copy.centre.update(zip(maps[name].follow, welcome.numbers[name], strict=True))
+            if copy.scope.horizon[0] not in {0, welcome.horizons[name][0]}:
+                await copy.begin_generation()
+                await copy.save(welcome.horizons[name])
+                raise Conflict(
+                    f"the centre's engine was restored, so the edge sends its part of {name!r} again"
+                )
             await copy.save(welcome.horizons[name])
             await connection.reconcile(copy)
 

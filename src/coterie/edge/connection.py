@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from ..calls.services.registry import ErrorRegistry
 from ..errors import CoterieError, Outcome, ProtocolError, Unavailable
 from ..state.crdt import EMPTY, Entries, paths
-from ..state.merged.uploads import Patch
+from ..state.merged.patches import Patch
 from .copy import Copy
 from .protocol import (
     CHANGED,

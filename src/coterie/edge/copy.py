@@ -21,9 +21,10 @@ import msgspec
 from ..ports.codec import record_decoder
 from ..state.crdt import Entries, VersionVector, unpack
 from ..state.crdt.counters import missed_resets
-from ..state.merged.log import ReplicaLog
+from ..state.merged.changes import Change
+from ..state.merged.durable import Changes, Durable
+from ..state.merged.patches import Entry, Patch
 from ..state.merged.storage import Storage
-from ..state.merged.uploads import Entry, Patch, Upload
 from .protocol import BATCH_BYTES, ENTRY_BYTES, MAX_SPANS, Exchange, Horizon
 
 __all__ = ["Copy"]
@@ -42,8 +43,10 @@ class Scope(msgspec.Struct):
     """The subscribed ones, and former ones while changes are waiting to be uploaded."""
     writers: list[int] = []
     """The edge's own writers, oldest first. It holds every live entry of theirs."""
-    horizon: Horizon = {}
-    """A centre node that has not seen this would take the edge back in time."""
+    horizon: Horizon = (0, 0)
+    """A centre node that has not read so far would take the edge back in time."""
+    retired: list[int] = []
+    """Earlier writers that still have entries here. If the centre loses those, the edge sends them again."""
 
 
 _read_scope = record_decoder(Scope, "the subscriptions of an edge")
@@ -52,20 +55,21 @@ _read_scope = record_decoder(Scope, "the subscriptions of an edge")
 class Copy:
     """Keys are the program's, without the name of the map."""
 
-    def __init__(self, storage: Storage, name: str, subscribed: list[str]) -> None:
-        log = storage.log(name)
+    def __init__(self, storage: Storage[Durable], name: str, subscribed: list[str]) -> None:
+        log = storage.logs[name]
         former = _read_scope(stored) if (stored := storage.meta.get(f"scope/{name}")) else Scope()
         self._storage = storage
-        self.log: ReplicaLog = log
+        self.log: Durable = log
         self.subscribed: tuple[str, ...] = tuple(subscribed)
-        writers = [writer for writer in former.writers if writer in log.seen]
-        self.scope: Scope = Scope(sorted({*former.prefixes, *subscribed}), writers, former.horizon)
+        writers = [writer for writer in former.writers if writer in log.view.seen]
+        prefixes = sorted({*former.prefixes, *subscribed})
+        self.scope: Scope = Scope(prefixes, writers, former.horizon, former.retired)
         self.centre: VersionVector = VersionVector()
         """The numbers that the centre node has of the writers that the edge follows."""
         self._value = f"{log.name}/"
         self._pending: dict[str, Patch] = {}
         self._touched: set[str] = set()
-        self._touch([key for key, _ in log.table.items()])
+        self._touch([key for key, _ in log.view.table.items()])
         log.listeners.append(self._touch)
 
     def _plain(self, stored: str) -> str:
@@ -75,7 +79,7 @@ class Copy:
         self._touched.update(map(self._plain, keys))
 
     def _rows(self, kind: str) -> Iterator[tuple[str, Entries]]:
-        return ((key[1:], unpack(packed)) for key, packed in self.log.table.items(kind))
+        return ((key[1:], unpack(packed)) for key, packed in self.log.view.table.items(kind))
 
     def mirror(self) -> Iterator[tuple[str, Entries]]:
         """Yield the keys as the centre has them."""
@@ -85,7 +89,9 @@ class Copy:
         """Return what the centre lacks, by key. It includes only what is on the disk."""
         while self._touched:
             key = self._touched.pop()
-            if patch := Patch.between(key, self.log.get(_MIRROR + key), self.log.get(self._value + key)):
+            if patch := Patch.between(
+                key, self.log.view.get(_MIRROR + key), self.log.view.get(self._value + key)
+            ):
                 self._pending[key] = patch
             else:
                 self._pending.pop(key, None)
@@ -98,7 +104,7 @@ class Copy:
 
     def next_upload(self) -> tuple[Exchange, bool]:
         """Return a request with the oldest changes that the centre lacks, and whether more are left."""
-        pending, seen, room = self.pending(), self.log.seen, BATCH_BYTES
+        pending, seen, room = self.pending(), self.log.view.seen, BATCH_BYTES
         ahead = [writer for writer in self.scope.writers if seen.get(writer, 0) > self.centre[writer]]
         unsent: dict[int, list[tuple[int, str, Entry]]] = {writer: [] for writer in ahead}
         for key, patch in pending.items():
@@ -132,9 +138,11 @@ class Copy:
         # These may change although their mirror does not: an entry may have come and gone in the centre.
         keys = [key for key, _ in self._rows(_HELD)]
         keys += [key for key, patch in self.pending().items() if any(map(self._arrived, patch.added))]
-        mirrors = {key: self.log.get(_MIRROR + key) for key in keys}
+        mirrors = {key: self.log.view.get(_MIRROR + key) for key in keys}
         for patch in patches:
-            mirrors[patch.key] = patch.applied_to(mirrors.get(patch.key, self.log.get(_MIRROR + patch.key)))
+            mirrors[patch.key] = patch.applied_to(
+                mirrors.get(patch.key, self.log.view.get(_MIRROR + patch.key))
+            )
         return await self.rebase(mirrors)
 
     def _arrived(self, entry: Entry) -> bool:
@@ -147,30 +155,32 @@ class Copy:
         """
         log, patches, author, due = self.log, list[Patch](), _BOOKKEEPER, False
         # A restored disk does not know the later updates of its writers. Those count as somebody else's.
-        written = VersionVector({writer: log.next_dot(writer)[1] - 1 for writer in self.scope.writers})
+        written = VersionVector({writer: log.staged.seen.get(writer, 0) for writer in self.scope.writers})
         for key, mirror in sorted(mirrors.items()):
             places = self._value + key, _MIRROR + key, _HELD + key
-            value, former, held = (set(log.latest(place)) for place in places)
+            value, former, held = (set(log.staged.get(place)) for place in places)
             theirs = set(mirror)
             removed = held | (former - value) | {each for each in theirs - value if written.covers(each[1:3])}
             unsent = {each for each in value if written.covers(each[1:3]) and not self._arrived(each)}
             gone = {each for each in removed - theirs if self._arrived(each)}
-            if resets := set(missed_resets(gone, unsent, mirror, log.next_dot(log.writer))):
+            if resets := set(missed_resets(gone, unsent, mirror, log.staged.seen.next(log.writer))):
                 author = log.writer
             due = due or bool(resets or (removed & theirs) - former - value)
             waiting = {each for each in removed - theirs - gone if not written.covers(each[1:3])}
             new = (theirs - removed) | unsent | resets, theirs, waiting
             patches += filter(None, map(Patch.between, places, (value, former, held), new))
         if patches:
-            await log.upload(Upload(patches), author)
+            await self._patch(patches, author)
         return due
 
     async def discard(self, prefix: str) -> int:
         """Undo the changes that the centre lacks of the keys with `prefix`. Return the number of keys."""
         keys, log = sorted(key for key in self.pending() if key.startswith(prefix)), self.log
         places = [(self._value + key, _MIRROR + key) for key in keys]
-        patches = [Patch.between(value, log.latest(value), log.latest(mirror)) for value, mirror in places]
-        await log.upload(Upload(patches), _BOOKKEEPER)
+        patches = [
+            Patch.between(value, log.staged.get(value), log.staged.get(mirror)) for value, mirror in places
+        ]
+        await self._patch(patches)
         return len(keys)
 
     def narrow(self) -> None:
@@ -179,7 +189,17 @@ class Copy:
             # Without all its entries, a writer is somebody else's: evicted entries must not count as removed.
             shrinks = not all(prefix.startswith(self.subscribed) for prefix in self.scope.prefixes)
             self.scope.prefixes = list(self.subscribed)
+            present = {entry[1] for _, entries in self.mirror() for entry in entries}
+            retired = (*self.scope.retired, *self.scope.writers[:-_KEPT_WRITERS])
+            self.scope.retired = [] if shrinks else [writer for writer in retired if writer in present]
             self.scope.writers = [] if shrinks else self.scope.writers[-_KEPT_WRITERS:]
+
+    async def begin_generation(self) -> None:
+        """The centre's engine was restored or replaced. An entry that it lacks may never have reached it."""
+        self.scope.writers, self.scope.retired = [*self.scope.retired, *self.scope.writers], []
+        # Their dots may now belong to other entries.
+        if held := [Patch.between(_HELD + key, entries, ()) for key, entries in self._rows(_HELD)]:
+            await self._patch(held)
 
     async def save(self, horizon: Horizon) -> None:
         """Store the scope, with a new horizon."""
@@ -188,12 +208,15 @@ class Copy:
 
     async def evict(self) -> None:
         """Drop the keys outside the scope from this edge only."""
-        prefixes, rows = tuple(self.scope.prefixes), self.log.table.items()
+        prefixes, rows = tuple(self.scope.prefixes), self.log.view.table.items()
         outside = [key for key, _ in rows if not self._plain(key).startswith(prefixes)]
         if outside:
-            await self.log.upload(
-                Upload([Patch.between(key, self.log.get(key), ()) for key in outside]), _BOOKKEEPER
-            )
+            await self._patch([Patch.between(key, self.log.view.get(key), ()) for key in outside])
+
+    async def _patch(self, patches: list[Patch], author: int = _BOOKKEEPER) -> None:
+        log = self.log
+        log.staged.apply(change := Change("", log.staged.seen.next(author), msgspec.msgpack.encode(patches)))
+        await log.store(Changes([change], is_own=author != _BOOKKEEPER))
 
 
 def _with_removals(

@@ -10,6 +10,7 @@ from ..errors import InvalidConfiguration, Unsupported
 from ..kernel import Declarations, Runtime
 from ..kernel.settings.edges import parse_sync
 from ..ports.codec import record_decoder
+from ..state.merged.durable import Durable
 from ..state.merged.maps import MergedMap
 from ..state.merged.skew import CheckedClock
 from ..state.merged.storage import Storage
@@ -24,18 +25,12 @@ _read_parked = record_decoder(Park, "the parked writer of an edge")
 
 def check_syncable(mapping: MergedMap[Any] | StrongMap[Any]) -> None:
     """Raise `Unsupported` unless edges can use this map."""
-    if isinstance(mapping, StrongMap):
-        return
-    if mapping.consistency == "causal":
-        reason, hint = (
-            "is causal, and an edge would miss the causes outside its prefixes",
-            "use an eventual map",
+    if isinstance(mapping, MergedMap) and mapping.consistency == "causal":
+        raise Unsupported(
+            f"edge nodes cannot use the map {mapping.name!r}: it is causal, and an edge would miss the "
+            "causes outside its prefixes",
+            hint="use an eventual map",
         )
-    elif mapping.replicas:
-        reason, hint = "is partitioned, and an edge talks to one node only", "use a map without replicas="
-    else:
-        return
-    raise Unsupported(f"edge nodes cannot use the map {mapping.name!r}: it {reason}", hint=hint)
 
 
 def subscriptions(app: Declarations, sync: str) -> dict[str, list[str]]:
@@ -59,9 +54,9 @@ class Disk:
         maps, ports = runtime.app.declared(MergedMap), runtime.ports
         self._subscribed = subscriptions(runtime.app, runtime.config.sync)
         directory = runtime.config.edge_directory(runtime.app.name)
-        families = {name: each.encrypt for name, each in maps.items()}
+        keys = {name: each.encrypt for name, each in maps.items()}
         self.clock: CheckedClock = CheckedClock(ports.clock)
-        self.storage: Storage = Storage(directory, families, entropy=ports.entropy, now=self.clock.now)
+        self.storage: Storage[Durable] = Storage(directory, keys, ports.entropy, Durable)
         self.copies: dict[str, Copy] = {}
         self.writer: int = FIRST_WRITER + self.storage.new_writer()
         self.parked: Park | None = None
@@ -75,11 +70,11 @@ class Disk:
         await storage.open()
         parked = _read_parked(stored) if (stored := storage.meta.get("parked")) else None
         await storage.put_meta("parked", b"")
-        for name in storage.families:
+        for name in storage.logs:
             copy = Copy(storage, name, self._subscribed.get(name, []))
             copy.narrow()
             if parked is not None and parked.writer not in copy.scope.writers:
-                if parked.writer in copy.log.seen:
+                if parked.writer in copy.log.view.seen:
                     parked = None  # The copy has given it up.
                 else:
                     copy.scope.writers.append(parked.writer)
@@ -94,7 +89,7 @@ class Disk:
     @property
     def has_written(self) -> bool:
         """Whether the current writer has made an update."""
-        return any(self.writer in copy.log.seen for copy in self.copies.values())
+        return any(self.writer in copy.log.view.seen for copy in self.copies.values())
 
     def write_as(self, writer: int) -> None:
         """Make all further updates as `writer`."""
@@ -105,9 +100,3 @@ class Disk:
     async def park(self, park: Park) -> None:
         """Remember the token with which the next start may continue as this writer."""
         await self.storage.put_meta("parked", msgspec.msgpack.encode(park))
-
-    async def maintain(self) -> None:
-        """Keep memory and files within their bounds."""
-        for log in self.storage.logs.values():
-            log.truncate(log.seen)
-        await self.storage.maintain()

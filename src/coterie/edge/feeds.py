@@ -8,13 +8,12 @@ from collections.abc import Callable, Collection, Iterator
 import msgspec
 
 from ..errors import Overloaded, ProtocolError
-from ..state.crdt import Entries
-from ..state.merged.log import ReplicaLog
-from ..state.merged.sync import Synchronizer
-from ..state.merged.uploads import Patch
+from ..state.crdt import EMPTY, Entries
+from ..state.merged.follower import Follower
+from ..state.merged.logged import Logged
+from ..state.merged.patches import Patch
 from .protocol import (
     BATCH_BYTES,
-    FIRST_WRITER,
     MAX_FOLLOWED,
     MAX_REQUEST_BYTES,
     Changes,
@@ -32,18 +31,25 @@ MAX_BEHIND_KEYS = 20_000
 
 
 class Feeds:
-    """The feeds of one map. A change costs time only for the edges that subscribe to its key."""
+    """The feeds of one map. A change costs time only for the edges that subscribe to its key.
 
-    def __init__(self, log: ReplicaLog, sync: Synchronizer) -> None:
-        self._sync = sync
-        self._revision = 0
-        self._horizon: Horizon = {}
-        self.log: ReplicaLog = log
+    Edges see only what the Log has, and not the tail of their node.
+    """
+
+    def __init__(self, follower: Follower) -> None:
+        log = follower.replica.logged
+        self.follower: Follower = follower
+        self.log: Logged = log
         self.usage: Usage = Usage(log)
         self._before = log.table.copy()
         self._by_prefix: dict[str, dict[Feed, None]] = {}
         self._lengths = Counter[int]()
-        log.listeners.append(self._changed)
+        follower.replica.on_logged.append(self._changed)
+
+    @property
+    def is_current(self) -> bool:
+        """False once the node has loaded the map anew."""
+        return self.follower.replica.logged is self.log
 
     def add(self, feed: Feed) -> None:
         """Tell `feed` of the changes from now on."""
@@ -61,13 +67,13 @@ class Feeds:
 
     def horizon(self) -> Horizon:
         """Return what another node must have seen to be as current as this one."""
-        raised, self._revision = self.log.raised_since(self._revision), self.log.revision
-        vectors = self._sync.vectors(self.log.name).values()
-        dots = (dot for dot in (self._horizon | raised).items() if dot[0] < FIRST_WRITER)
-        self._horizon = dict(dot for dot in dots if not all(each and each.covers(dot) for each in vectors))
-        return self._horizon
+        return self.log.generation, self.log.head.count
 
     def _changed(self, keys: Collection[str]) -> None:
+        if not self.is_current:
+            self.follower.replica.on_logged.remove(self._changed)
+            for feed in {feed: None for feeds in self._by_prefix.values() for feed in feeds}:
+                feed.note("", EMPTY)  # Its edge asks, and is told to compare again.
         for stored in keys:
             key, before = stored.partition("/")[2], self._before.entries(stored)
             self._before.set(stored, self.log.get(stored))
@@ -83,13 +89,15 @@ class Feed:
 
     def __init__(self, feeds: Feeds, prefixes: Collection[str], changed: Callable[[], None]) -> None:
         self._feeds = feeds
-        self.log: ReplicaLog = feeds.log
+        self.follower: Follower = feeds.follower
+        self.name: str = feeds.follower.replica.name
+        self.log: Logged = feeds.log
         self.prefixes: tuple[str, ...] = ()
         for prefix in sorted(prefixes):
             self.prefixes += () if prefix.startswith(self.prefixes[-1:]) else (prefix,)
         self.behind: dict[str, Entries] = {}
         """The state that the edge has of each key that has changed since."""
-        self.base: str = f"{self.log.name}/"
+        self.base: str = f"{self.name}/"
         self._changed = changed
         self._numbers: dict[int, int] = {}
         self._digests: Digests | None = None
@@ -105,10 +113,8 @@ class Feed:
         return self.behind[key] if key in self.behind else self.log.get(self.base + key)
 
     def _check(self, *, too_large: bool = False) -> None:
-        if too_large or len(self.behind) >= MAX_BEHIND_KEYS:
-            raise Overloaded(
-                f"the edge has fallen behind on {self.log.name!r}, and will compare its keys again"
-            )
+        if too_large or not self._feeds.is_current or len(self.behind) >= MAX_BEHIND_KEYS:
+            raise Overloaded(f"the edge has fallen behind on {self.name!r}, and will compare its keys again")
 
     def _rows(self) -> Iterator[tuple[str, Entries]]:
         for prefix in self.prefixes:
@@ -165,4 +171,4 @@ class Feed:
                 patches.append(patch)
                 size += len(msgspec.msgpack.encode(patch))
                 self._check(too_large=size > MAX_REQUEST_BYTES)
-        return Changes(patches, self.numbers(follow), self._feeds.horizon() if patches or uploaded else {})
+        return Changes(patches, self.numbers(follow), self._feeds.horizon())

@@ -18,7 +18,7 @@ from ..calls.resilience.keys import MAX_KEY
 from ..errors import Outcome, ProtocolError, RemoteError, TooLarge
 from ..kernel.telemetry import Family, counters, gauge
 from ..ports import wire
-from ..state.merged.uploads import Patch
+from ..state.merged.patches import Patch
 
 __all__ = [
     "BATCH_BYTES",
@@ -89,8 +89,8 @@ EdgeWriter: TypeAlias = Annotated[int, Meta(ge=FIRST_WRITER, le=2**63 - 1)]
 Key: TypeAlias = Annotated[str, Meta(max_length=2048)]
 Followed: TypeAlias = Annotated[list[Writer], Meta(max_length=MAX_FOLLOWED)]
 """Writers whose numbers the edge needs. The rest of the centre's version vector never travels."""
-Horizon: TypeAlias = dict[Writer, int]
-"""The numbers of the centre's own writers that one node has, and others may lack. Usually there are none."""
+Horizon: TypeAlias = tuple[int, int]
+"""A generation of a map's Log, and how many records a node has read."""
 Range: TypeAlias = tuple[Key, Key]
 """The keys from the first one up to, but excluding, the second one. An empty second key means no bound."""
 
@@ -178,7 +178,7 @@ class Fetched(Message, frozen=True):
 
 
 class Exchange(Message, frozen=True, tag=4):
-    """Uploads changes, and asks for those of the centre. `Upload` explains the spans."""
+    """Uploads changes, and asks for those of the centre. See `Spans`."""
 
     map: Key
     spans: Annotated[dict[EdgeWriter, tuple[Number, Number]], Meta(max_length=MAX_SPANS)] = {}

@@ -10,8 +10,8 @@ from types import coroutine
 from typing import Any, TypeVar
 
 from ..state.crdt import Entries, tree, unpack
-from ..state.merged.log import ReplicaLog
-from ..state.merged.uploads import Entry
+from ..state.merged.changes import State
+from ..state.merged.patches import Entry
 from .protocol import FIRST_WRITER
 
 __all__ = ["Throttle", "Usage", "sizes"]
@@ -41,7 +41,7 @@ def sizes(key: str, entries: Iterable[Entry]) -> Counter[int]:
 class Usage:
     """The `sizes` of all keys of a log. They follow from the replica, so restarts do not reset them."""
 
-    def __init__(self, log: ReplicaLog) -> None:
+    def __init__(self, log: State) -> None:
         self._log = log
         self._bytes = Counter[int]()
         self._initial = enumerate(log.table.copy().items(), 1)

@@ -17,7 +17,7 @@ from ..kernel.questions import Question
 from ..kernel.table import Table
 from ..ports.context import Principal
 from ..ports.store import ABSENT
-from ..state.merged.roster import digest_of
+from ..state.merged.messenger import digest_of
 
 __all__ = ["EDGES", "EdgeRecord", "Registry"]
 

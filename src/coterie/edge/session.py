@@ -30,7 +30,9 @@ from ..ports.wire import to_failure
 from ..security.permission_block import describe
 from ..state.crdt import tree
 from ..state.merged.block import ReplicationBlock
-from ..state.merged.uploads import Patch, Upload
+from ..state.merged.local import engine_in_time
+from ..state.merged.logged import Uploaded
+from ..state.merged.patches import Patch
 from . import protocol, relay
 from .centre import Centre
 from .checks import admit, check_kind, check_upload, check_value, served, within_tenant
@@ -185,7 +187,10 @@ class EdgeSession:
                     runtime.operations.authorize("read", name, "", partial(dict, prefix=prefix))
             check_kind(name, mapping.kind.description, wanted.kind)
             feeds = centre.feeds(name)
-            if not feeds.log.seen.dominates(wanted.horizon):
+            generation, count = feeds.horizon()
+            if wanted.horizon[0] and (
+                wanted.horizon[1] > count if wanted.horizon[0] == generation else feeds.follower.is_cut_off
+            ):
                 raise Conflict(
                     f"{runtime.name} lacks changes of {name!r} that the edge has seen on another node"
                 )
@@ -199,13 +204,17 @@ class EdgeSession:
         self.record.name = printable(hello.name, 64)
         self.remember()
         horizons = {name: centre.feeds(name).horizon() for name in hello.maps}
-        now = runtime.block(ReplicationBlock).clock.now() if hello.maps else runtime.ports.clock.time()
+        now = (
+            runtime.block(ReplicationBlock).messenger.clock.now()
+            if hello.maps
+            else runtime.ports.clock.time()
+        )
         return Welcome(runtime.name, numbers, horizons, round(now))
 
     async def _exchange(self, feed: Feed, request: Exchange) -> Changes:
         if request.spans or request.patches:
             admit("write", request.map)
-            check_upload(Upload(request.patches, request.spans), feed.prefixes, feed.log.seen)
+            check_upload(request.patches, request.spans, feed.prefixes, feed.log.seen)
             patches = []
             for count, patch in enumerate(request.patches, 1):
                 patches.append(self._checked(feed, patch))
@@ -214,10 +223,11 @@ class EdgeSession:
             for writer in request.spans:
                 await self._centre.registry.claim(writer, self.who, self._limits.max_edge_writers)
             await self._charge(feed, patches)
-            # An overlap makes every node search all keys, so only those that no node can foresee get through.
-            if any(after + 1 != feed.log.next_dot(each)[1] for each, (after, _) in request.spans.items()):
+            async with engine_in_time(feed.follower, has_written=True):
+                await feed.follower.read(0)
+                await feed.follower.append(Uploaded(feed.log.generation, patches, request.spans))
+            if any(feed.log.seen.get(each, 0) != last for each, (_, last) in request.spans.items()):
                 raise Conflict("part of the upload has arrived through another node")
-            await feed.log.upload(Upload(patches, request.spans))
             self._refusals.pop(request.map, None)
             self.record.problem = max(self._refusals.values(), default="")
         self._nudged = False
@@ -226,19 +236,19 @@ class EdgeSession:
 
     def _checked(self, feed: Feed, patch: Patch) -> Patch:
         """Return a patch as the log takes it, or raise if the edge may not make it."""
-        mapping, stored = self._centre.merged[feed.log.name], feed.base + patch.key
+        mapping, stored = self._centre.merged[feed.name], feed.base + patch.key
         hint = f"the key is {patch.key!r}; fix the cause, {_DISCARD}"
         try:
             with within_tenant(mapping, patch.key) as key:
                 self._runtime.operations.authorize("write", mapping.name, key)
-            check_value(mapping.kind, key, patch, feed.log.latest(stored))
+            check_value(mapping.kind, key, patch, feed.log.get(stored))
         except PermissionDenied as error:
             raise PermissionDenied(error.message, hint=hint) from None
         except CorruptData as error:
             # The reason may quote the value, so it goes into the hint, which observers do not see.
             message = f"the centre refuses a value of {mapping.name!r}"
             raise InvalidArgument(message, hint=f"{error.message}; {hint}") from None
-        # Removing an entry that this node has not seen would take effect only on the nodes that have.
+        # An entry that the Log lacks may be in the tail of a node, which would then differ from the others.
         return Patch(stored, patch.added, [each for each in patch.removed if feed.log.seen.covers(each[1:])])
 
     async def _charge(self, feed: Feed, patches: list[Patch]) -> None:
@@ -247,7 +257,7 @@ class EdgeSession:
         if who is not None:
             stored, growth = await centre.stored_bytes(who), 0
             for patch in patches:
-                removed, root = set(patch.removed), feed.log.latest(patch.key).root
+                removed, root = set(patch.removed), feed.log.get(patch.key).root
                 found = {tree.first(root, each) for each in removed}
                 freed = sizes(patch.key, (each for each in found if each and each[:3] in removed))
                 growth += sizes(patch.key, patch.added).total()
@@ -262,7 +272,7 @@ class EdgeSession:
                     hint=f"delete old keys in the centre, raise [gateway] max_edge_bytes, {_DISCARD}",
                 )
         budgets = self._runtime.bindings.get(Budgets)
-        if budgets is not None and centre.merged[feed.log.name].per_tenant:
+        if budgets is not None and centre.merged[feed.name].per_tenant:
             added = Counter[str]()
             for patch in patches:
                 size = sum(len(path) + len(content) for path, _, _, content in patch.added)

@@ -44,6 +44,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """The topics that it declares, each with a fingerprint of its type."""
     indexes: tuple[str, ...] = ()
     """The secondary indexes that it declares, as `map/id`, and again with a suffix for each detail."""
+    copies: tuple[str, ...] = ()
+    """The logs of eventual and causal maps of which it keeps a copy."""
     state: MemberState = MemberState.STARTING
     started: float = 0.0
     """Seconds since 1970, by its own clock; for people."""

@@ -84,6 +84,10 @@ class Runtime:
     """The groups, with their topics, whose events it handles: `shipping/orders`."""
     indexes: tuple[str, ...] = ()
     """The secondary indexes that it declares."""
+    copies: tuple[str, ...] = ()
+    """The logs of eventual and causal maps of which it keeps a copy."""
+    left_behind: CoterieError | None = None
+    """What it could not hand over when it stopped. `coterie run` then exits with this error."""
 
     def __init__(
         self,

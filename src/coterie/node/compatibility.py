@@ -164,14 +164,10 @@ def _merged_maps(old: App, new: App) -> Iterator[Change]:
     for name in before.keys() & after.keys():
         what, a, b = f"the map {name!r}", before[name], after[name]
         yield from _protection(what, a, b)
-        if a.logs != b.logs:
-            yield Change(
-                Verdict.BREAKS,
-                what,
-                "its consistency or partitioning has changed: use a new name, or convert a backup",
-            )
+        if a.log != b.log:
+            yield Change(Verdict.BREAKS, what, "its consistency has changed: use a new name")
         elif reason := mismatch(shape_of(b.kind), shape_of(a.kind)):
-            yield Change(Verdict.BREAKS, what, f"new nodes will not start beside old ones: {reason}")
+            yield Change(Verdict.BREAKS, what, f"new nodes will not start on its data: {reason}")
         else:
             for path in sorted(a.kind.codecs.keys() & b.kind.codecs.keys()):
                 yield from _type(what, a.kind.codecs[path].info, b.kind.codecs[path].info)

@@ -11,7 +11,7 @@ An import only ever adds to the audit log, and a comparison ignores it.
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -53,8 +53,6 @@ class Difference:
     """Entries and records that the engine has not, or not as the source has them."""
     extra: int = 0
     """Entries and topics that the source has not."""
-    keys: int = 0
-    """Keys of eventual and causal maps."""
 
     def __bool__(self) -> bool:
         return bool(self.missing or self.extra)
@@ -176,13 +174,10 @@ async def open_data(
         yield EngineData(app, config, store, opened.log, name=name)
 
 
-async def export_data(
-    data: EngineData, path: Path, progress: Progress = _ignore, replica: Iterable[tuple[str, bytes]] = ()
-) -> Difference:
+async def export_data(data: EngineData, path: Path, progress: Progress = _ignore) -> Difference:
     """Write the data to a file that must not exist, and compare the two; return how much it is.
 
-    Nodes must not run. An export that was interrupted resumes where it stopped. `replica` has the records
-    of the eventual and causal maps.
+    Nodes must not run. An export that was interrupted resumes where it stopped.
     """
     check_new(path)
     await _check_unused(data, data.name)
@@ -195,11 +190,10 @@ async def export_data(
         async for each in data.records():
             writer.add(each)
             progress(Difference(writer.entries, writer.records))
-        replicated = writer.add_replica(replica)
         writer.finish(await data.version())
     finally:
         writer.close()
-    if not (writer.entries or writer.records or replicated):
+    if not (writer.entries or writer.records):
         part.unlink()
         raise NotFound(
             f"{data.name} has no data of the app {data.app!r}", hint="name its engine: --engine URL"

@@ -1,16 +1,14 @@
 """The file that an app's data is exported to: a JSON object a line.
 
 The first line says whose data it is, the last one how much there is, with a checksum of all lines before.
-Between are the entries in the order of their keys, then the partitions of topics, each with its records,
-then one replica of the eventual and causal maps.
+Between are the entries in the order of their keys, then the partitions of topics, each with its records.
 """
 
 from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import AsyncIterator, Iterable, Iterator
-from contextlib import closing
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import BinaryIO, TypeAlias
 
@@ -19,7 +17,7 @@ import msgspec
 from ..errors import AlreadyExists, CorruptData, NotFound
 from ..ports.log import Stored
 
-__all__ = ["DataFile", "End", "Item", "Partition", "Writer", "check_new", "differences", "write_replica"]
+__all__ = ["DataFile", "End", "Item", "Partition", "Writer", "check_new", "differences"]
 
 _FORMAT = 1
 
@@ -56,11 +54,6 @@ class _RecordLine(msgspec.Struct, frozen=True, tag_field="is", tag="record"):
     record: Stored
 
 
-class _Replica(msgspec.Struct, frozen=True, tag_field="is", tag="replica"):
-    log: str
-    record: bytes
-
-
 class End(msgspec.Struct, frozen=True, tag_field="is", tag="end"):
     """The last line. `version` is the last one that the engine had given out."""
 
@@ -70,7 +63,7 @@ class End(msgspec.Struct, frozen=True, tag_field="is", tag="end"):
     checksum: str = ""
 
 
-_Line: TypeAlias = _Head | Item | Partition | _RecordLine | _Replica | End
+_Line: TypeAlias = _Head | Item | Partition | _RecordLine | End
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(_Line).decode
 
@@ -89,8 +82,6 @@ class DataFile:
         self._path = path
         if not path.is_file():
             raise NotFound(f"there is no file {path}")
-        self.has_replica: bool = False
-        """Whether it has eventual or causal maps."""
         self.end: End = self._check(app)
 
     def _check(self, app: str) -> End:
@@ -116,7 +107,6 @@ class DataFile:
                     return line
                 entries += isinstance(line, Item)
                 records += isinstance(line, _RecordLine)
-                self.has_replica |= isinstance(line, _Replica)
                 digest.update(text)
         raise self._damaged("its end is missing")
 
@@ -148,10 +138,6 @@ class DataFile:
                 yield line
             elif isinstance(line, _RecordLine):
                 yield line.record
-
-    def replica(self) -> Iterator[tuple[str, bytes]]:
-        """Yield the records of the eventual and causal maps."""
-        return ((line.log, line.record) for line in self._lines() if isinstance(line, _Replica))
 
     async def is_used(self) -> bool:
         """Return whether nodes may change the data."""
@@ -212,14 +198,6 @@ class Writer:
         else:
             self._write(line)
 
-    def add_replica(self, records: Iterable[tuple[str, bytes]]) -> int:
-        """Write the records of the eventual and causal maps, and return how many they are."""
-        count = 0
-        for record in records:
-            self._write(_Replica(*record))
-            count += 1
-        return count
-
     def finish(self, version: int) -> None:
         """Write the last line, and return when the file is on the disk."""
         self._write(_end(self.entries, self.records, version, self._digest))
@@ -235,16 +213,6 @@ def check_new(path: Path) -> None:
     """Raise `AlreadyExists` if there is a file at `path`."""
     if path.exists():
         raise AlreadyExists(f"there is a file {path} already", hint="name another one, or delete it")
-
-
-def write_replica(path: Path, app: str, records: Iterable[tuple[str, bytes]]) -> None:
-    """Write a file that has only eventual and causal maps. It appears once it is complete."""
-    part = path.with_name(path.name + ".part")
-    part.unlink(missing_ok=True)
-    with closing(Writer(part, app)) as writer:
-        writer.add_replica(records)
-        writer.finish(0)
-    part.rename(path)
 
 
 async def differences(

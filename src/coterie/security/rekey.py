@@ -9,14 +9,14 @@ from typing import Any
 
 import msgspec
 
-from ..errors import Conflict, CorruptData, NotFound
+from ..errors import Conflict, CorruptData, NotFound, Unavailable
 from ..events import Topic
 from ..events.dead_letters import records_within
 from ..kernel import Attempts, Declarations, Runtime
 from ..kernel.reading import pages
 from ..ports.codec.encryption import ENCRYPTED, EncryptionKeys, key_id
 from ..ports.store import Check, Commit, Entry, Put
-from ..state.merged.block import ReplicationBlock
+from ..state.merged.block import ReplicationBlock, keys_by_log, stored_key_ids
 from ..state.merged.maps import MergedMap
 from ..state.strong import StrongMap
 from ..state.strong.deadlines import deadline_of, with_deadline, without_deadline
@@ -67,9 +67,8 @@ async def rekey(runtime: Runtime, *, dry_run: bool = False) -> list[Finding]:
             await job.count_events(each)
     for name in {w.base for w in app.declared(Workflow).values() if w.encrypt and not w.encrypt.decrypt_only}:
         await job.count_unencrypted_runs(name)
-    if app.declared(MergedMap):  # Nodes rewrite their own files.
-        for place, id_ in await runtime.block(ReplicationBlock).old_keys():
-            job.found[f"replica of {place}", id_, "remaining"] += 1
+    if app.declared(MergedMap):
+        await job.count_copies(runtime.block(ReplicationBlock))
     found = job.found + (before | await job.count_records(retired))
     return sorted(Finding(place, id_.hex() or "none", state, n) for (place, id_, state), n in found.items())
 
@@ -146,6 +145,20 @@ class _Rekeying:
                 if id_ != topic.encrypt.current(topic.tenant_of(stored.record.key)):
                     self.found[f"topic {topic.name}", id_, "remaining"] += 1
 
+    async def count_copies(self, block: ReplicationBlock) -> None:
+        """Count what eventual and causal maps have under other keys. The nodes rewrite that by themselves."""
+        runtime, found = self._runtime, list[tuple[str, str, bytes]]()
+        current = {log: keys.current() for log, keys in keys_by_log(block.maps.values()).items() if keys}
+        for node, report in (await block.reports()).items() if current else ():
+            if report is None:
+                raise Unavailable(f"{node} did not say which keys its copies need", hint="try again")
+            found += [(log, f"copy of {log} on {node}", id_) for log, id_ in report.key_ids]
+        for log in current:
+            found += [(log, f"map {log}", id_) async for id_ in stored_key_ids(runtime, log)]
+        self.found.update(
+            (place, id_, "remaining") for log, place, id_ in found if current.get(log, id_) != id_
+        )
+
     async def count_unencrypted_runs(self, workflow: str) -> None:
         async for page in pages(self._store, f"{Keys(self._runtime.app.name).runs}{workflow}/"):
             for kept in (read_head(entry.value).arguments for entry in page if entry.key.endswith("/")):
@@ -162,7 +175,12 @@ class _Rekeying:
         if retired:
             async for page in pages(self._store, f"{self._runtime.app.name}/"):
                 for entry in page:
-                    if (block := entry.key.split("/")[1]) not in {"map", "index-secret", "schedules"}:
+                    if (block := entry.key.split("/")[1]) not in {
+                        "map",
+                        "copies",
+                        "index-secret",
+                        "schedules",
+                    }:
                         for id_ in retired:
                             found[f"{block} records", id_, "remaining"] += entry.value.count(ENCRYPTED + id_)
         return found

@@ -61,7 +61,7 @@ class StateDeclarations(Declarations):
         tp: type[M],
         *,
         consistency: Literal["eventual", "causal"],
-        replicas: int = 0,
+        ttl_s: float | None = None,
         read: Who | None = None,
         write: Who | None = None,
         encrypt: EncryptionKeys | None = None,
@@ -73,7 +73,7 @@ class StateDeclarations(Declarations):
         tp: type[Any],
         *,
         consistency: str = "strong",
-        replicas: int = 0,
+        ttl_s: float | None = None,
         durability: Durability = Durability.NONE,
         read: Who | None = None,
         write: Who | None = None,
@@ -82,8 +82,9 @@ class StateDeclarations(Declarations):
     ) -> StrongMap[Any] | MergedMap[Any]:
         """Declare a map of values of type `tp`.
 
-        A strong map lives in the engine. An `eventual` or `causal` one holds a mergeable type, and lives on
-        the nodes' own disks: on all of them, or each key on `replicas` of them.
+        A strong map lives in the engine. An `eventual` or `causal` one holds a mergeable type. Every node has
+        a copy of it, and the engine keeps its changes. With `ttl_s`, its keys expire so many seconds after
+        their last update.
 
         `durability` is the least that the engine must guarantee for its writes; a node does not start
         on an engine that gives less. `read` and `write` say which principals the app's code may do that for.
@@ -94,17 +95,19 @@ class StateDeclarations(Declarations):
         self.declare("map", _MapName(checked_name("a map", name)))
         if consistency != "strong":
             merged = MergedMap(
-                name, tp, consistency=consistency, replicas=replicas, encrypt=encrypt, per_tenant=per_tenant
+                name, tp, consistency=consistency, ttl_s=ttl_s, encrypt=encrypt, per_tenant=per_tenant
             )
             if durability > Durability.POWER_LOSS:
                 raise InvalidConfiguration(
                     f"durability does not apply to the {consistency} map {name!r}",
-                    hint="replicas=N spreads it, and a write with write=2 survives the loss of a machine",
+                    hint="a write with durable=True is as safe as the engine's Log",
                 )
             self.features.update({"replication", "sessions"} if consistency == "causal" else {"replication"})
             return self.declare("map", merged)
-        if replicas:
-            raise InvalidConfiguration(f'replicas= of the map {name!r} needs consistency="eventual"')
+        if ttl_s is not None:
+            raise InvalidConfiguration(
+                f"the strong map {name!r} takes no ttl_s=", hint="give it to each put or update"
+            )
         return self.declare(
             "map", StrongMap(name, tp, durability=durability, encrypt=encrypt, per_tenant=per_tenant)
         )

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 from tempfile import TemporaryDirectory
 from types import TracebackType
-from typing import Self
+from typing import Any, Self, cast
 
 from ..engines.memory.network import MemoryNetwork
-from ..errors import DeadlineExceeded, InvalidConfiguration
+from ..errors import DeadlineExceeded, InvalidConfiguration, Outcome, Unavailable
 from ..kernel.settings.config import DEFAULT_URL
 from ..kernel.synchronous import forms, on_own_loop
 from ..node import App, Node, NodeConfig, Ports
@@ -19,7 +20,7 @@ from ..node.blocks import blocks_of
 from ..node.engines import open_engine
 from ..node.moved import serve_moved
 from ..node.moved_log import serve_moved_log
-from ..ports import Clock, Durability, Engine, Store
+from ..ports import Clock, Durability, Engine, Log, Store
 from ..ports.bindings import Bindings
 from ..ports.context import CURRENT, Call
 from ..ports.system import SystemClock, SystemEntropy
@@ -28,6 +29,22 @@ from .idle import work_left
 __all__ = ["Cluster"]
 
 _POLL_S = 0.005
+
+
+class _LinkedLog:
+    """A Log that cannot be reached while `is_cut` says so."""
+
+    def __init__(self, log: Log, is_cut: Callable[[], bool]) -> None:
+        self.guarantees = log.guarantees
+        self._log, self._is_cut = log, is_cut
+
+    def __getattr__(self, name: str) -> Any:
+        return partial(self._call, getattr(self._log, name))
+
+    async def _call(self, method: Callable[..., Any], *args: object, **options: object) -> Any:
+        if self._is_cut():
+            raise Unavailable("the link to the Log is cut", outcome=Outcome.NOT_APPLIED)
+        return await method(*args, **options)
 
 
 class Cluster:
@@ -61,7 +78,8 @@ class Cluster:
         self.app = app
         self.nodes: list[Node] = []
         self.network: MemoryNetwork = MemoryNetwork()
-        """The links between the nodes, to cut and heal by the names of the nodes."""
+        """The links between the nodes, to cut and heal by the names of the nodes. In an app with eventual or
+        causal maps, each node also has a link to `"log"`, the engine's Log."""
         if nodes < 1:
             raise InvalidConfiguration(f"a cluster has at least one node, not {nodes}")
         self._count = nodes
@@ -196,11 +214,14 @@ class Cluster:
         if self._engine is None or self._engine.store is None:
             raise InvalidConfiguration("a cluster runs within `async with`, on an engine that keeps state")
         name, store = config.name, await serve_moved(self._engine.store, self.app.name)
+        log = await serve_moved_log(self._engine.log, store, self.app.name)
+        if log is not None and "replication" in self.app.features:
+            log = cast("Log", _LinkedLog(log, partial(self.network.is_cut, name, "log")))
         ports = Ports(
             clock=self._clock,
             entropy=self._entropy,
             store=self._store_of(name, store),
-            log=await serve_moved_log(self._engine.log, store, self.app.name),
+            log=log,
             wire=self.network.wire(name),
             engines=(self._engine,),
         )

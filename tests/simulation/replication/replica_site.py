@@ -13,7 +13,9 @@ from typing import Any, TypeVar
 
 from coterie import AddWinsSet, App, CoterieError, Counter, MergedMap
 from coterie.node import Node, NodeConfig
+from coterie.ports.store import Commit, Put
 from coterie.state.merged.block import ReplicationBlock
+from coterie.state.merged.replica import Replica
 from coterie.state.merged.storage import Storage
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import DATA, connected, open_ports
@@ -25,7 +27,7 @@ app = App("shop")
 carts = app.map("carts", AddWinsSet[str], consistency="eventual")
 stock = app.map("stock", int)
 spread = App("shop")
-likes = spread.map("likes", Counter, consistency="eventual", replicas=2)
+likes = spread.map("likes", Counter, consistency="eventual")
 
 
 class Site:
@@ -95,7 +97,7 @@ class Site:
     def block(self, host: str) -> ReplicationBlock:
         return self.nodes[host].runtime.block(ReplicationBlock)
 
-    def storage(self, host: str) -> Storage:
+    def storage(self, host: str) -> Storage[Replica]:
         storage = self.block(host).storage
         assert storage is not None
         return storage
@@ -110,6 +112,23 @@ class Site:
         disk.files.clear()
         for path, data in files.items():
             disk.write(disk.create(path), 0, data)
+
+    def back_up(self) -> tuple[Callable[[], Awaitable[None]], Callable[[], None]]:
+        """Return what restores the maps' part of the Store to this moment, and what restores the Log."""
+        store, topics = self.engine.memory.store, self.engine.memory.log._topics
+        entries = {each.key: each.value for each in store.snapshot("shop/copies/").changes if each.value}
+        logs = {name: (each.first, list(each.records)) for name, [each, *_] in topics.items()}
+
+        async def restore_store() -> None:
+            for key in sorted({each.key for each in store.snapshot("shop/copies/").changes} | entries.keys()):
+                await store.commit(Commit((Put(key, entries[key]),)) if key in entries else Commit((), (key,)))
+
+        def restore_log() -> None:
+            for name, (first, records) in logs.items():
+                topics[name][0].first, topics[name][0].records = first, list(records)
+                topics[name][0].wake()
+
+        return restore_store, restore_log
 
     async def contents(self, host: str, mapping: MergedMap[Any] = carts) -> dict[str, Any]:
         async def scan() -> dict[str, Any]:
@@ -149,9 +168,9 @@ def simulated(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     return in_world
 
 
-async def add(key: str, *elements: str, write: int = 1) -> None:
-    await carts.update(key, lambda cart: cart.add(*elements), write=write)
+async def add(key: str, *elements: str, durable: bool = False) -> None:
+    await carts.update(key, lambda cart: cart.add(*elements), durable=durable)
 
 
-async def like(*keys: str, write: int = 1) -> None:
-    await asyncio.gather(*(likes.update(key, Counter.add, write=write) for key in keys))
+async def like(*keys: str, durable: bool = False) -> None:
+    await asyncio.gather(*(likes.update(key, Counter.add, durable=durable) for key in keys))

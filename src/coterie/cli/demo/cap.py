@@ -148,8 +148,8 @@ _SCENES: dict[Scene, Callable[[Cap], Awaitable[None]]] = {
     ): Cap.strong,
     Scene(
         "Eventual accepts on both sides",
-        "Each node writes to its own disk and answers at once. The price is that the two sides disagree "
-        "for now.",
+        "Each node writes to its own disk and answers at once. Sydney keeps its changes for the database, so "
+        "the two sides disagree for now.",
         "carts",
     ): Cap.eventual,
     Scene(
@@ -160,7 +160,7 @@ _SCENES: dict[Scene, Callable[[Cap], Awaitable[None]]] = {
     ): Cap.causal,
     Scene(
         "The link is back. All agree",
-        "The nodes exchange what they missed and merge it. The program has no code for this, and no "
-        "accepted write is lost.",
+        "Sydney delivers its changes to the database, and reads what it has missed. The program has no code "
+        "for this, and no accepted write is lost.",
     ): Cap.healed,
 }

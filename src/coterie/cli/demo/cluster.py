@@ -99,7 +99,8 @@ class DemoCluster:
         url = NodeConfig(data=self.data).engine_url("shop")
         engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
         stack.push_async_callback(engine.close)
-        assert engine.store is not None  # noqa: S101 - the default engine has one
+        assert engine.store is not None  # noqa: S101 - the default engine has both
+        assert engine.log is not None  # noqa: S101
         direct, proxied = {}, {}
         for name in (*NODES, "database"):
             own, public = free_port(), free_port()
@@ -109,12 +110,12 @@ class DemoCluster:
             stack.push_async_callback(proxy.close)
         wire = open_wire(NodeConfig(), entropy=SystemEntropy())
         stack.push_async_callback(wire.close)
-        await wire.listen(direct["database"], handlers_of(engine.store))
+        await wire.listen(direct["database"], handlers_of(engine.store, engine.log))
 
         def routes(name: str) -> dict[str, str]:
             return {direct[other]: proxied[other] for other in direct if (name == FAR) != (other == FAR)}
 
-        guarantees = engine.store.guarantees
+        guarantees = engine.store.guarantees, engine.log.guarantees
         return [Plan(n, self.data, direct[n], direct["database"], guarantees, routes(n)) for n in NODES]
 
     async def _wait_ready(self) -> None:

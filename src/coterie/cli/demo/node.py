@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import os
+from typing import cast
 
 import msgspec
 
 from ...kernel.telemetry.log_output import configure
 from ...node import NodeConfig, Ports, load_app
+from ...ports.log import Log, LogGuarantees
 from ...ports.store import StoreGuarantees
 from ...ports.system import SystemClock, SystemEntropy
 from ...testing.lab.routed_wire import RoutedWire
 from ..options import run_async
 from ..run import serve
-from .remote_store import RemoteStore
+from .remote_store import RemoteLog, RemoteStore
 
 __all__ = ["TARGET", "VARIABLE", "Plan"]
 
@@ -28,15 +30,16 @@ class Plan(msgspec.Struct, frozen=True):
     data: str
     listen: str
     database: str
-    guarantees: StoreGuarantees
+    guarantees: tuple[StoreGuarantees, LogGuarantees]
     routes: dict[str, str]
 
 
 async def _run(plan: Plan) -> None:
     entropy = SystemEntropy()
     wire = RoutedWire(plan.routes, entropy=entropy)
-    store = RemoteStore(wire.connect(plan.database), plan.guarantees)
-    ports = Ports(clock=SystemClock(), entropy=entropy, store=store, log=None, wire=wire, engines=())
+    store = RemoteStore(wire.connect(plan.database), plan.guarantees[0])
+    log = cast("Log", RemoteLog(wire.connect(plan.database), plan.guarantees[1]))
+    ports = Ports(clock=SystemClock(), entropy=entropy, store=store, log=log, wire=wire, engines=())
     config = NodeConfig(
         name=plan.name, data=plan.data, listen=plan.listen, http="127.0.0.1:0", gateway={"console": True}
     )

@@ -1,24 +1,25 @@
-"""A Store behind a socket. The demo needs no database server, but a file cannot be partitioned."""
+"""A Store and a Log behind a socket. The demo needs no database server, but a file cannot be partitioned."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable
+from collections.abc import AsyncGenerator, Awaitable, Sequence
 from typing import Any, cast
 
 from msgspec.msgpack import decode, encode
 
-from ...errors import Conflict, DeadlineExceeded, Fenced, LeaseLost, Outcome, Unavailable
+from ...errors import Conflict, DeadlineExceeded, Fenced, LeaseLost, NotFound, Outcome, Unavailable
+from ...ports.log import Bounds, Log, LogGuarantees, Record, Segment
 from ...ports.store import Batch, Commit, Entry, Page, Store, StoreGuarantees, Watch
 from ...ports.wire import Channel, Failure, Handlers, Request
 
-__all__ = ["RemoteStore", "handlers_of"]
+__all__ = ["RemoteLog", "RemoteStore", "handlers_of"]
 
 _TIMEOUT_S = 2.0
-_ERRORS = {each.code: each for each in (Conflict, Fenced, LeaseLost)}
+_ERRORS = {each.code: each for each in (Conflict, Fenced, LeaseLost, NotFound)}
 
 
-def handlers_of(store: Store) -> Handlers:
-    """Return what answers a `RemoteStore`."""
+def handlers_of(store: Store, log: Log) -> Handlers:
+    """Return what answers a `RemoteStore` and a `RemoteLog`."""
 
     async def request(asked: Request) -> bytes:
         if asked.target == "commit":
@@ -26,6 +27,13 @@ def handlers_of(store: Store) -> Handlers:
         if asked.target == "scan":
             prefix, after, limit = decode(asked.body)
             return encode(await store.scan(prefix, after=after, limit=limit))
+        if asked.target == "append":
+            return encode(await log.append(*decode(asked.body, type=tuple[str, int, list[Record]])))
+        if asked.target == "read":
+            *place, limit = decode(asked.body)
+            return encode(await log.read(*place, limit=limit))
+        if asked.target in {"create", "wait", "bounds", "trim"}:
+            return encode(await getattr(log, asked.target)(*decode(asked.body)))
         others: dict[str, Any] = {name: getattr(store, name) for name in ("get", "grant", "renew", "revoke")}
         return encode(await others[asked.target](decode(asked.body)))
 
@@ -71,6 +79,36 @@ class RemoteStore:
 
     async def close(self) -> None:
         await self._channel.close()
+
+
+class RemoteLog:
+    """What eventual and causal maps need of the Log at the other end of `channel`."""
+
+    def __init__(self, channel: Channel, guarantees: LogGuarantees) -> None:
+        self._channel = channel
+        self.guarantees = guarantees
+
+    async def _call(self, method: str, *arguments: object, timeout_s: float = _TIMEOUT_S) -> bytes:
+        reply = self._channel.request(method, encode(arguments), timeout_s=timeout_s)
+        return await _translated(reply, Outcome.UNKNOWN)
+
+    async def create(self, topic: str, partitions: int) -> None:
+        await self._call("create", topic, partitions)
+
+    async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:
+        return decode(await self._call("append", topic, partition, records), type=int)
+
+    async def read(self, topic: str, partition: int, offset: int, *, limit: int = 1000) -> Segment:
+        return decode(await self._call("read", topic, partition, offset, limit), type=Segment)
+
+    async def wait(self, topic: str, partition: int, offset: int) -> None:
+        await self._call("wait", topic, partition, offset, timeout_s=3600)
+
+    async def bounds(self, topic: str, partition: int) -> Bounds:
+        return decode(await self._call("bounds", topic, partition), type=Bounds)
+
+    async def trim(self, topic: str, partition: int, before: int) -> None:
+        await self._call("trim", topic, partition, before)
 
 
 class _RemoteWatch(Watch):

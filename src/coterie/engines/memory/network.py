@@ -37,6 +37,10 @@ class MemoryNetwork(Switchboard):
         """Restore the link between two nodes."""
         self._cuts.discard(frozenset((a, b)))
 
+    def is_cut(self, a: str, b: str) -> bool:
+        """Return whether the link between two nodes is broken."""
+        return frozenset((a, b)) in self._cuts
+
     def kill(self, node: str) -> None:
         """Close the wire of the node at once, with all its listeners, channels and handlers."""
         wire = self._wires.get(node)

@@ -72,12 +72,8 @@ CHECKS: Mapping[str, Check] = {
     ),
     "replica_failing": Check(
         "critical", "maps", "coterie maps TARGET",
-        "Its eventual and causal maps grow stale, and writes there may fail. Once you remove the cause, it "
-        "catches up without a restart.",
-    ),
-    "keys_unavailable": Check(
-        "critical", "maps", "coterie maps TARGET {0}",
-        "These keys cannot be read. Other nodes keep new writes as hints until an owner is back.",
+        "Writes to eventual and causal maps fail there. Once you remove the cause, it "
+        "recovers without a restart.",
     ),
     "deadlock": Check(
         "critical", "locks", "coterie locks release TARGET --kind {kind} --token {token} --force {0}",
@@ -134,19 +130,10 @@ CHECKS: Mapping[str, Check] = {
         "The other nodes take over its work, with less capacity to spare. Start it again unless it was "
         "replaced.",
     ),
-    "replica_lost": Check(
-        "warning", "maps", "coterie maps forget TARGET {0}",
-        "It may hold writes that no other node has, and the others keep tombstones for it. It also counts "
-        "in quorums, so one more failure may stop writes. Bring it back with its disk if you can. Forget it "
-        "only if it is gone for good.",
-    ),
     "replica_lag": Check(
         "warning", "maps", "coterie maps TARGET {0}",
-        "Reads there are stale, and causal sessions that move there have to wait. Check its network.",
-    ),
-    "under_replicated": Check(
-        "warning", "maps", "coterie maps TARGET {0}",
-        "These keys survive fewer lost disks than you declared, and quorums may fail. Start more nodes.",
+        "Until the engine has these changes, they are lost with that node's disk, and causal sessions that "
+        "have seen them wait on other nodes. Check its way to the engine, and keep its disk.",
     ),
     "certificate": Check(
         "warning", "security", "coterie ca issue TARGET {0}",

@@ -520,26 +520,20 @@ def _indexes(facts: Facts) -> Iterator[Finding]:
 def _replicas(facts: Facts) -> Iterator[Finding]:
     if facts.replication is None:
         return
-    up = {node.name for node in facts.replication.nodes if node.state == "up"}
     for node in facts.replication.nodes:
         if node.refusal:
             yield finding(
                 "replica_failing", f"{node.name} does not accept changes: {node.refusal}", node.name
             )
-        elif node.state == "unreachable" and node.silent_s >= LAG_S:
+    for each in facts.replication.maps:
+        slowest = max(each.copies, key=lambda copy: copy.waiting_s, default=None)
+        if slowest is not None and slowest.waiting_s >= LAG_S:
+            held = f"{counted(slowest.undelivered, 'change')} of the map {each.name}"
             yield finding(
-                "replica_lost",
-                f"The replica {node.name} has not answered for {span(node.silent_s)}",
-                node.name,
+                "replica_lag",
+                f"{slowest.node} has not delivered {held} for {span(slowest.waiting_s)}",
+                each.name,
             )
-    for each in facts.replication.maps if up else ():
-        slowest = max((c for c in each.copies if c.node in up), key=lambda copy: copy.lag_s, default=None)
-        if slowest is not None and slowest.lag_s >= LAG_S:
-            behind = f"{counted(slowest.behind or 0, 'change')} and {span(slowest.lag_s)} behind"
-            yield finding("replica_lag", f"{slowest.node} is {behind} on the map {each.name}", each.name)
-        if each.available < each.replicas:
-            summary = f"Some keys of {each.name} have {each.available} of their {each.replicas} replicas"
-            yield finding("under_replicated" if each.available else "keys_unavailable", summary, each.name)
 
 
 def _logs(facts: Facts) -> Iterator[Finding]:

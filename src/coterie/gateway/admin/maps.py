@@ -28,8 +28,6 @@ class MapSummary(msgspec.Struct, frozen=True):
     encrypted: bool
     per_tenant: bool
     consistency: str
-    replicas: int
-    """As declared: 0 for a strong map, and for one that is on every node."""
 
 
 class MapEntry(msgspec.Struct, frozen=True):
@@ -83,7 +81,7 @@ async def maps(runtime: Runtime) -> list[MapSummary]:
             type_name(each.type),
             each.encrypt is not None,
             each.per_tenant,
-            *((each.consistency, each.replicas) if isinstance(each, MergedMap) else ("strong", 0)),
+            each.consistency if isinstance(each, MergedMap) else "strong",
         )
         for name, each in sorted(_declared(runtime).items())
     ]

@@ -41,7 +41,7 @@ function readPanel({ nodes, maps, values, cut_off, waiting }, current) {
       ...columns,
     ]),
     footer(
-      link(address("maps"), "Replicas and lag"),
+      link(address("maps"), "Copies and undelivered changes"),
       waiting && faint("Press Enter in the terminal to continue."),
     ),
   );

@@ -16,7 +16,7 @@ const AREAS = {
   topics: ["topics", "See the topic", "topic"],
   locks: ["state", "See the locks"],
   state: ["state", "See the maps"],
-  maps: ["maps", "See the replicas", "map"],
+  maps: ["maps", "See the copies", "map"],
   actors: ["actors", "See the actors", "type"],
   jobs: ["jobs", "See the job", "job"],
   services: ["services", "See the methods"],

@@ -17,8 +17,6 @@ class LoadTable:
         self.mine: LoadReport = LoadReport(me, 0, 0)
         self.load: int = 0
         """The load of this node, which the messages of the next period will carry."""
-        self.digest: int = 0
-        """The digest of this node's replicas, which travels with the load."""
         self._most = most
         self._reports: dict[str, LoadReport] = {}
         self._fresh: dict[str, LoadReport] = {}
@@ -28,13 +26,9 @@ class LoadTable:
         report = self._reports.get(id_)
         return None if report is None else report.load
 
-    def digest_of(self, id_: str) -> int:
-        """Return the last known digest of a node's replicas, or 0."""
-        return self._reports[id_].digest if id_ in self._reports else 0
-
     def begin_period(self) -> None:
         """Make `load` the report of this node."""
-        self.mine = LoadReport(self.mine.id, self.mine.count + 1, self.load, self.digest)
+        self.mine = LoadReport(self.mine.id, self.mine.count + 1, self.load)
 
     def update(self, report: LoadReport) -> None:
         """Take over the report of another node, unless a newer one is known."""

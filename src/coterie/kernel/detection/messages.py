@@ -67,8 +67,6 @@ class LoadReport(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     id: Id
     count: Count
     load: Count
-    digest: Count = 0
-    """Changes with the version vectors of the node's replicas; 0 if it has none."""
 
 
 Rumors = Annotated[tuple[Rumor, ...], msgspec.Meta(max_length=40)]

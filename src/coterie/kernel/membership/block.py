@@ -102,6 +102,7 @@ class MembershipBlock(Block):
             workflows=runtime.workflows,
             queues=runtime.config.queue_names,
             subscriptions=runtime.subscriptions,
+            copies=runtime.copies,
             schemas=tuple(runtime.schemas.items()),
             indexes=runtime.indexes,
             state=MemberState.SERVING,

@@ -13,7 +13,6 @@ from .untyped import (
     is_absent,
     leaves_garbage,
     may_have_garbage,
-    meets_collected,
     render,
 )
 
@@ -40,7 +39,6 @@ __all__ = [
     "leaves_garbage",
     "may_have_garbage",
     "meet",
-    "meets_collected",
     "merge",
     "pack",
     "render",

@@ -26,7 +26,7 @@ from .entries import Draft, Entries, Entry
 from .kinds import Kind, Mergeable
 from .paths import CLAIM, FOLDED, RESET, read_claim, read_total
 
-__all__ = ["Counter", "fold", "miscounts", "missed_resets", "spent_resets", "totals"]
+__all__ = ["Counter", "fold", "is_total", "missed_resets", "run_of", "spent_resets", "tombstone", "totals"]
 
 _RANGE = range(-(2**63), 2**63)
 _LARGE = 2**48
@@ -78,7 +78,7 @@ class Counter(Mergeable):
             draft.drop([entry])
             if writer != draft.dot[0] and at != path + FOLDED:
                 first, total = read_total(content) if at == path else (number, 0)
-                draft.put(_tombstone(path, writer, first), ENCODER.encode((number, total)))
+                draft.put(tombstone(path, writer, first), ENCODER.encode((number, total)))
 
     @classmethod
     def _plain_type(cls, kind: Kind[Any]) -> Any:
@@ -100,14 +100,27 @@ def totals(entries: Entries, path: bytes) -> tuple[Entry, ...]:
     return entries.at(path) + entries.at(path + FOLDED)
 
 
-def _tombstone(path: bytes, writer: int, first: int) -> bytes:
+def is_total(path: bytes) -> bool:
+    """Return whether a path is that of a writer's running total."""
+    return path.endswith(paths.COUNTER) and paths.head(path) == path
+
+
+def tombstone(path: bytes, writer: int, first: int) -> bytes:
+    """Return the path of a run's tombstone."""
     return path + RESET + paths.DOT.pack(writer, first)
+
+
+def run_of(path: bytes) -> Dot | None:
+    """Reverse `tombstone`. Return None for any other path."""
+    head = paths.head(path)
+    is_tombstone = head.endswith(paths.COUNTER) and path.startswith(head + RESET)
+    return paths.DOT.unpack(path[len(head) + 1 :]) if is_tombstone else None
 
 
 def _amount(entries: Entries, path: bytes, entry: Entry) -> int:
     """Return how much of a total still counts."""
     first, total = read_total(entry[3])
-    resets = entries.at(_tombstone(path, entry[1], first))
+    resets = entries.at(tombstone(path, entry[1], first))
     if not resets:
         return total
     return total - max(read_total(each[3]) for each in resets)[1] if entry[0] == path else 0
@@ -115,26 +128,16 @@ def _amount(entries: Entries, path: bytes, entry: Entry) -> int:
 
 def spent_resets(entries: Entries, path: bytes) -> list[Entry]:
     """Return the tombstones of runs that have no total here."""
-    needed = {_tombstone(path, entry[1], read_total(entry[3])[0]) for entry in totals(entries, path)}
+    needed = {tombstone(path, entry[1], read_total(entry[3])[0]) for entry in totals(entries, path)}
     return [entry for entry in entries.under(path + RESET) if entry[0] not in needed]
-
-
-def miscounts(
-    entries: Entries, path: bytes, entry: Entry, sender_saw: VersionVector, seen: VersionVector
-) -> bool:
-    """Return whether an entry from a forgotten node would count wrongly at a replica that has `seen`."""
-    if entry[0] != path:  # A reset or a fold misses the totals that were folded here.
-        return not all(sender_saw.covers(each[1:3]) for each in entries.at(path + FOLDED))
-    run = entry[1], read_total(entry[3])[0]
-    held = entries.at(_tombstone(path, *run)) or any(each[1] == entry[1] for each in entries.at(path))
-    return seen.covers(run) and not held
 
 
 def fold(draft: Draft, path: bytes, stable: VersionVector, ended: Container[int]) -> None:
     """Take one of two steps that replace the totals of `ended` writers with their sum.
 
     The first step claims them. Once the claim is stable, every concurrent reset or claim is here, and any
-    later reset sees the claim and cancels the sum as a whole. Only then does the second step write it.
+    later reset sees the claim and cancels the sum as a whole. Only then does the second step write it. It
+    leaves tombstones, since a writer may only have been silent.
     """
     claims = draft.entries.at(path + CLAIM)
     if not all(stable.covers(claim[1:3]) for claim in claims):
@@ -150,8 +153,11 @@ def fold(draft: Draft, path: bytes, stable: VersionVector, ended: Container[int]
             if amount in _RANGE:
                 draft.drop([claim, *won])
                 draft.put(path + FOLDED, ENCODER.encode((claim[2], amount)) if won else None, ())
+                for _, writer, number, content in (each for each in won if each[0] == path):
+                    first, total = read_total(content)
+                    draft.put(tombstone(path, writer, first), ENCODER.encode((number, total)))
             return
-    dots = [dot for dot in free if dot[0] in ended]
+    dots = [dot for dot, entry in free.items() if dot[0] in ended or entry[0] != path]
     if len(dots) > 1:
         draft.put(path + CLAIM, ENCODER.encode(dots), ())
 
@@ -166,13 +172,11 @@ def missed_resets(
     """
 
     def runs(entries: Iterable[Entry]) -> dict[tuple[bytes, int, int], Entry]:
-        found = (
-            each for each in entries if each[0].endswith(paths.COUNTER) and paths.head(each[0]) == each[0]
-        )
+        found = (each for each in entries if is_total(each[0]))
         return {(each[0], each[1], read_total(each[3])[0]): each for each in found}
 
     ended = runs(gone)
     for run in (ended.keys() & runs(unsent)) - runs(theirs).keys() if ended else ():
         path, writer, number, content = ended[run]
         first, total = read_total(content)
-        yield _tombstone(path, writer, first), *dot, ENCODER.encode((number, total))
+        yield tombstone(path, writer, first), *dot, ENCODER.encode((number, total))

@@ -20,12 +20,24 @@ from . import paths, tree
 from .dots import Dot, Positive, VersionVector
 from .tree import Entry
 
-__all__ = ["EMPTY", "Change", "Delta", "Draft", "Entries", "Entry", "merge", "pack", "pack_encoded", "unpack"]
+__all__ = [
+    "CLEAR",
+    "EMPTY",
+    "Change",
+    "Delta",
+    "Draft",
+    "Entries",
+    "Entry",
+    "merge",
+    "pack",
+    "pack_encoded",
+    "unpack",
+]
 
 Change: TypeAlias = tuple[bytes, tuple[Dot, ...], bytes | None]
 """A path, the dots of the entries that are removed there, and the content of the new entry, if any."""
 
-_CLEAR = b"*"
+CLEAR = b"*"
 """A change whose path starts with this removes, under the rest of its path, every entry up to its dots,
 except tombstones. So the delta that clears a large set is small."""
 
@@ -68,7 +80,7 @@ class Delta(NamedTuple):
         writer, number = dot
         changes: dict[bytes, Change] = {}
         for path, written, content in _read_changes(data):
-            paths.check(path.removeprefix(_CLEAR) if content is None else path, content)
+            paths.check(path.removeprefix(CLEAR) if content is None else path, content)
             replaced = []
             for each in written:
                 old = (writer, number - each) if isinstance(each, int) else each
@@ -130,7 +142,7 @@ class Entries(msgspec.Struct, eq=False, gc=False):
         root = self.root
         (writer, number), changes = delta
         for path, replaced, content in changes:
-            if content is None and path.startswith(_CLEAR):
+            if content is None and path.startswith(CLEAR):
                 root = _cleared(Entries(root), path[1:], VersionVector(replaced)).root
                 continue
             for dot in replaced:
@@ -210,7 +222,7 @@ class Draft(msgspec.Struct, eq=False):
 
     def edits(self, prefix: bytes) -> bool:
         """Return whether something under `prefix` has been edited."""
-        return any(path.removeprefix(_CLEAR).startswith(prefix) for path in self._changes)
+        return any(path.removeprefix(CLEAR).startswith(prefix) for path in self._changes)
 
     def put(self, path: bytes, content: bytes | None, over: Iterable[Entry] | None = None) -> None:
         """Replace entries at `path`, by default all, with one that has `content`, or with none.
@@ -235,12 +247,12 @@ class Draft(msgspec.Struct, eq=False):
         for path, group in groupby(entries, lambda entry: entry[0]):
             self.put(path, None, group)
 
-    def clear(self, prefix: bytes) -> None:
-        """Remove the entries under `prefix`, except tombstones."""
-        doomed = [entry for entry in self.entries.under(prefix) if entry[3] != paths.TOMBSTONE]
+    def clear(self, prefix: bytes, where: Callable[[Entry], bool] = bool) -> None:
+        """Remove the entries under `prefix`, except tombstones. `where` may spare a writer's later ones."""
+        doomed = [each for each in self.entries.under(prefix) if each[3] != paths.TOMBSTONE and where(each)]
         seen = VersionVector(sorted(entry[1:3] for entry in doomed if entry[1:3] != self.dot))
         if seen and len(doomed) > _MAX_LISTED:
-            self._changes[_CLEAR + prefix] = _CLEAR + prefix, tuple(seen.items()), None
+            self._changes[CLEAR + prefix] = CLEAR + prefix, tuple(seen.items()), None
             self.entries = _cleared(self.entries, prefix, seen)
             doomed = [entry for entry in doomed if entry[1:3] == self.dot]
         self.drop(doomed)

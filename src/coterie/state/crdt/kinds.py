@@ -253,14 +253,17 @@ class Kind(Generic[M]):
         self, entries: Entries, fn: Callable[[M], object], dot: Dot, now_s: float
     ) -> tuple[Delta | None, Entries]:
         """Call `fn` with a draft; return the delta, or None if it changed nothing, and the new entries."""
-        draft = Draft(entries, dot, now_s)
+        self.edit(draft := Draft(entries, dot, now_s), fn)
+        return draft.finish()
+
+    def edit(self, draft: Draft, fn: Callable[[M], object]) -> None:
+        """Call `fn` with a view of `draft`, which it can change only during that call."""
         try:
             result = fn(self.view(draft))
         finally:
             draft.open = False
         if result is not None or draft.copies:
             _refuse_lost_changes(self, draft, result)
-        return draft.finish()
 
     def assign(self, draft: M, value: object) -> None:
         """Edit `draft` to equal `value`, which is plain, such as a set or an int, or of the draft's type.

@@ -20,6 +20,8 @@ from .dots import Dot, Positive
 __all__ = ["DOT", "STAMP_BYTES", "TOMBSTONE", "after", "check", "field", "head", "names"]
 
 ADD_WINS, REMOVE_WINS, FLAG, REGISTER, MULTI_VALUE, COUNTER = b"a", b"w", b"f", b"r", b"m", b"c"
+DEADLINE = b"e"
+"""The path of the time at which a key expires."""
 
 DOT = struct.Struct(">QQ")
 """How a dot is written within a path."""

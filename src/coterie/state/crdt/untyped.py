@@ -9,7 +9,7 @@ import msgspec
 
 from ...errors import CorruptData
 from . import paths
-from .counters import Counter, fold, miscounts, spent_resets, totals
+from .counters import Counter, fold, spent_resets, totals
 from .dots import Dot, VersionVector
 from .entries import Delta, Draft, Entries
 from .kinds import Kind, Mergeable
@@ -21,10 +21,10 @@ __all__ = [
     "collect",
     "conflicts",
     "delete",
+    "erase",
     "is_absent",
     "leaves_garbage",
     "may_have_garbage",
-    "meets_collected",
     "render",
 ]
 
@@ -47,13 +47,18 @@ def _kinds(entries: Entries) -> Iterator[Kind[Any]]:
 
 def delete(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
     """Remove what this replica has seen of a key. Concurrent updates survive."""
-    draft = Draft(entries, dot)
-    for kind in _kinds(entries):
+    erase(draft := Draft(entries, dot))
+    return draft.finish()
+
+
+def erase(draft: Draft) -> None:
+    """Do the same within a draft."""
+    for kind in _kinds(draft.entries):
         if kind.cls is Counter:
             kind.view(draft).reset()
         else:
             draft.clear(kind.path)
-    return draft.finish()
+    draft.put(paths.DEADLINE, None)
 
 
 def is_absent(entries: Entries) -> bool:
@@ -103,50 +108,28 @@ def may_have_garbage(entries: Entries, ended: Container[int]) -> bool:
         if head.endswith(paths.COUNTER):
             own = entries.under(head)
             pending = any(entry[0] not in {head, head + paths.FOLDED} for entry in own)
-            if pending or sum(entry[1] in ended for entry in own) > 1:
+            if pending or sum(entry[1] in ended or entry[0] != head for entry in own) > 1:
                 return True
         elif head.endswith(paths.REMOVE_WINS) and any(entry[3] == TOMBSTONE for entry in entries.under(head)):
             return True
     return False
 
 
-def meets_collected(ours: Entries, we_saw: VersionVector, theirs: Entries, they_saw: VersionVector) -> bool:
-    """Return whether our unsent writes to a key may depend on something that the other side has collected."""
-    for head in ours.heads():
-        unsent = [entry for entry in ours.under(head) if not they_saw.covers(entry[1:3])]
-        if head.endswith(paths.COUNTER):
-            harmful = any(miscounts(theirs, head, entry, we_saw, they_saw) for entry in unsent)
-        else:
-            harmful = head.endswith(paths.REMOVE_WINS) and any(
-                content != TOMBSTONE and not theirs.at(path) for path, _, _, content in unsent
-            )
-        if harmful:
-            return True
-    return False
-
-
 def collect(
-    entries: Entries,
-    dot: Dot,
-    stable: VersionVector,
-    ended: Container[int] = (),
-    *,
-    only_resets: bool = False,
+    entries: Entries, dot: Dot, stable: VersionVector, ended: Container[int] = ()
 ) -> tuple[Delta | None, Entries]:
     """Remove tombstones that nobody needs, and fold the counter totals of `ended` writers.
 
     A dot is `stable` if every replica has seen it and every update concurrent with it has arrived here
     (Baquero et al., "Pure operation-based replicated data types", 2017). The value does not change.
-    One call does a bounded amount, so repeat it until it returns no delta. With `only_resets`, it removes
-    only the tombstones of counters.
+    One call does a bounded amount, so repeat it until it returns no delta.
     """
     draft, room = Draft(entries, dot), _MAX_COLLECTED_BYTES
     for head in entries.heads():
         if head.endswith(paths.COUNTER):
-            if not only_resets:
-                fold(draft, head, stable, ended)
+            fold(draft, head, stable, ended)
             draft.drop(entry for entry in spent_resets(draft.entries, head) if stable.covers(entry[1:3]))
-        elif head.endswith(paths.REMOVE_WINS) and not only_resets:
+        elif head.endswith(paths.REMOVE_WINS):
             tombstones = [entry for entry in entries.under(head) if entry[3] == TOMBSTONE]
             recent = {entry[0] for entry in tombstones if not stable.covers(entry[1:3])}
             for path in sorted({entry[0] for entry in tombstones} - recent):

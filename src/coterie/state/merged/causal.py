@@ -1,14 +1,14 @@
 """Causal maps: an operation runs on a replica that has all that its session depends on.
 
-All causal maps share one log, which replicas apply in causal order. So each replica is causally consistent by
-itself, and only a session that moves between replicas has to wait.
+All causal maps share one log, whose records and tails are in causal order. So each replica is causally
+consistent by itself, and only a session that moves between replicas has to wait.
 """
 
 from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -21,11 +21,10 @@ from ...kernel.sessions.session import Dependency, Session, Sessions, open_sessi
 from ...ports.background import backoff_s
 from ...ports.context import Call, current
 from .access import Access, Source
-from .contacts import Contacts
 from .frontier import Frontier
-from .local import LocalReplica, Row, State
-from .log import Mutator
-from .messenger import TIMEOUT_S, Messenger
+from .local import LocalReplica, Row
+from .messenger import TIMEOUT_S, Contact, Messenger
+from .outbox import Outbox
 from .spec import MapSpec
 
 __all__ = ["CausalAccess"]
@@ -34,9 +33,8 @@ T = TypeVar("T")
 
 _RETRY_AFTER_S = 0.01
 """Lets a client's retry policy try another node, which may have the changes."""
-_FIRST_READS = frozenset({"read", "serving"})
-_FIRST_WRITE = "borrow"
-"""With these questions an operation chooses its replica. The questions after them are never refused."""
+_FIRST = "read"
+"""With this question an operation chooses its replica. The questions after it are never refused."""
 
 
 class _InSession(NamedTuple):
@@ -52,24 +50,18 @@ class CausalAccess(Access):
     """The binding of the causal maps. A mere caller has no `frontier`."""
 
     def __init__(
-        self, runtime: Runtime, contacts: Contacts, local: LocalReplica | None, frontier: Frontier | None
+        self,
+        runtime: Runtime,
+        messenger: Messenger,
+        local: LocalReplica | None,
+        outboxes: Mapping[str, Outbox],
+        frontier: Frontier | None,
     ) -> None:
-        super().__init__(runtime, contacts, local)
-        self._messenger = _SessionMessenger(runtime, contacts.messenger)
-        self._frontier = frontier
-        self._time = asyncio.get_running_loop().time
+        super().__init__(runtime, _SessionMessenger(runtime, messenger), local, outboxes)
+        self._frontier, self._counters = frontier, messenger.counters
         if frontier is not None:
-            contacts.messenger.serve("session", _InSession, partial(_answer, frontier, contacts.messenger))
+            messenger.serve("session", _InSession, partial(_answer, frontier, messenger))
             runtime.bindings[Sessions].confirm = partial(self._confirm, frontier)
-
-    async def read(self, mapping: MapSpec[Any], key: str, quorum: int) -> State:
-        return await self._run(partial(super().read, mapping, key, quorum), reads=True, alone=quorum == 1)
-
-    async def write(self, mapping: MapSpec[Any], key: str, mutate: Mutator, quorum: int) -> State:
-        return await self._run(partial(super().write, mapping, key, mutate, quorum), reads=False)
-
-    async def _cover(self, mapping: MapSpec[Any]) -> dict[Source, list[str]]:
-        return await self._run(partial(super()._cover, mapping), reads=True)
 
     async def watch(self, mapping: MapSpec[Any], prefix: str) -> AsyncGenerator[Row | None, None]:
         async with aclosing(super().watch(mapping, prefix)) as rows:
@@ -79,19 +71,19 @@ class CausalAccess(Access):
                     _session().advance(self._frontier.dots())
                 yield row
 
-    async def _run(self, work: Callable[[], Awaitable[T]], *, reads: bool, alone: bool = True) -> T:
-        """Run `work` once a replica has caught up with the session. `alone`: one replica is enough."""
-        session, frontier = _session(), self._frontier
+    async def _run(self, mapping: MapSpec[Any], work: Callable[[Source], Awaitable[T]], *, reads: bool) -> T:
+        """Run `work` once a replica has caught up with the session."""
+        session, frontier, run = _session(), self._frontier, partial(super()._run, mapping, work, reads=reads)
         needed, until = list(session.dependencies), self._until(session, current().deadline)
         if frontier is None:
-            return await self._elsewhere(work, until, stale=reads and session.stale)
+            return await self._elsewhere(run, until, stale=reads and session.stale)
         reached = frontier.has(needed) or await frontier.wait(needed, until)
         if not reached:
             self._give_up(frontier.behind(), stale=reads and session.stale)
         await frontier.compact()
         try:
-            return await (work() if alone else self._elsewhere(work, until, stale=session.stale))
-        finally:  # A failed update has read the value, and one without a quorum has even changed it.
+            return await run()
+        finally:  # A failed update has read the value, and may even have changed it.
             session.advance(frontier.dots(), needed if reached else ())
 
     def _until(self, session: Session, deadline: float | None) -> float:
@@ -137,14 +129,14 @@ class _SessionMessenger(Messenger):
 
     def __init__(self, runtime: Runtime, plain: Messenger) -> None:
         super().__init__(runtime)
-        self.counters, self.channels = plain.counters, plain.channels
+        self.counters, self.channels, self.clock = plain.counters, plain.channels, plain.clock
 
     async def ask(
-        self, node: Any, question: str, body: object, tp: type[T], timeout_s: float = TIMEOUT_S
+        self, node: Contact, question: str, body: object, tp: type[T], timeout_s: float = TIMEOUT_S
     ) -> T:
         session = _session()
         needed = sorted(session.dependencies)
-        required = question == _FIRST_WRITE or (question in _FIRST_READS and not session.stale)
+        required = question == _FIRST and not session.stale
         reply, dots, reached = await super().ask(
             node,
             "session",

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 
-from ...errors import AlreadyExists, CorruptData, InvalidConfiguration
+from ...errors import AlreadyExists, CorruptData
 from ...kernel import NodeConfig, Runtime
 from ...ports.codec import EncryptionKeys
-from .roster import ReplicaState, Roster, describe_log, read_roster
-from .schema import check_stored
-from .storage import Storage, is_in_use
+from .changes import batch_of
+from .gossip import PEERS, read_contacts
+from .journal import Journal
+from .messenger import Contact
+from .replica import Replica
+from .storage import META, Storage, is_in_use
 
-__all__ = ["IMPORTED", "Orphans", "has_import", "open_storage", "replicas_directory"]
+__all__ = ["Orphans", "open_storage", "remembered_nodes", "replicas_directory"]
 
-IMPORTED = "imported+"
-"""What the directory of a restored backup starts with. No node has such a name."""
 _log = logging.getLogger("coterie.replication")
 
 
@@ -26,15 +28,23 @@ def replicas_directory(app: str, config: NodeConfig) -> Path:
     return Path(config.data, f"{app}.replicas").absolute()
 
 
-async def open_storage(
-    runtime: Runtime, families: Mapping[str, EncryptionKeys | None], now: Callable[[], float]
-) -> Storage:
+def remembered_nodes(root: Path) -> list[Contact]:
+    """Return the nodes that the replicas in `root` know of."""
+    nodes: dict[str, Contact] = {}
+    for lock in sorted(root.glob("*/lock")):
+        with suppress(CorruptData, OSError):  # Its node may be rewriting the files.
+            for name, record in Journal(lock.parent, lambda: None).read():
+                nodes |= {each.name: each for each in read_contacts(record)} if name == META + PEERS else {}
+    return list(nodes.values())
+
+
+async def open_storage(runtime: Runtime, keys: Mapping[str, EncryptionKeys | None]) -> Storage[Replica]:
     """Open the directory of the node's name. A node without a name takes the first free `unnamed-N`."""
     root, name = replicas_directory(runtime.app.name, runtime.config), runtime.config.name
     numbers = itertools.count(1)
     while True:
         folder = f"_{name}" if name.startswith(".") else name or f"unnamed-{next(numbers)}"
-        storage = Storage(root / folder, families, entropy=runtime.ports.entropy, now=now)
+        storage = Storage(root / folder, keys, runtime.ports.entropy, Replica)
         try:
             await storage.open()
         except BaseException as error:
@@ -45,46 +55,26 @@ async def open_storage(
             return storage
 
 
-def has_import(storage: Storage) -> bool:
-    """Return whether a replica has merged a backup."""
-    return any(key.startswith(f"adopted/{IMPORTED}") for key in storage.meta)
-
-
 class Orphans:
-    """Merges the replicas beside this one that no node uses, so that their writes are not stranded.
+    """Delivers the tails of the replicas beside this one that no node uses.
 
     They are left when a node gets another name, or when fewer nodes start than were killed. Their files stay
     as they are.
     """
 
-    def __init__(self, runtime: Runtime, storage: Storage, roster: Roster) -> None:
+    def __init__(self, runtime: Runtime, storage: Storage[Replica]) -> None:
         self._entropy = runtime.ports.entropy
         self._storage = storage
         self._unused: dict[Path, bytes] = {}
-        self._roster = roster
-        self._unused_at_start = dict(self._find())
 
     async def adopt(self) -> None:
-        """Merge each replica that has been unused since the last call, unless it was merged before."""
+        """Take the tail of each replica that has been unused since the last call, unless that was done."""
         storage, before = self._storage, self._unused
         self._unused = dict(self._find())
         for directory, files in self._unused.items():
             key = f"adopted/{directory.name}"
-            settled = before.get(directory) == files or directory.name.startswith(IMPORTED)
-            if settled and storage.meta.get(key) != files:
-                await self._merge(directory)
+            if before.get(directory) == files != storage.meta.get(key) and await self._take(directory):
                 await storage.put_meta(key, files)
-            if settled:
-                self._retire(directory, files)
-
-    def _retire(self, directory: Path, files: bytes) -> None:
-        """Count the node of a merged directory as stopped, so that nobody waits for its partitions."""
-        id_ = self._storage.meta.get(f"adopted-id/{directory.name}", b"").decode()
-        for record in [each for each in self._roster.records.values() if id_ and each.id == id_]:
-            # A node that has died beside running ones is probably about to restart.
-            gone = record.state is ReplicaState.AWAY or self._unused_at_start.get(directory) == files
-            if gone and record.claims and record.name != self._roster.me:
-                self._roster.mark(record.name, ReplicaState.STOPPED)
 
     def _find(self) -> Iterator[tuple[Path, bytes]]:
         own = self._storage.directory
@@ -93,30 +83,30 @@ class Orphans:
                 files = sorted((each.name, each.stat().st_size) for each in directory.iterdir())
                 yield directory, repr(files).encode()
 
-    async def _merge(self, directory: Path) -> None:
+    async def _take(self, directory: Path) -> bool:
+        """Return False if it has to be tried again."""
         storage = self._storage
-        orphan = Storage(directory, storage.families, entropy=self._entropy, now=storage.now)
+        orphan = Storage(
+            directory, {n: seal.keys for n, seal in storage.seals.items()}, self._entropy, Replica
+        )
         try:
             await orphan.load()
-            check_stored(storage, orphan)
-        except (CorruptData, InvalidConfiguration, OSError) as error:
-            _log.warning("the unused replica in %s was not merged: %s", directory, error)
-            return
+        except (CorruptData, OSError) as error:
+            _log.warning("the unused replica in %s cannot be read: %s", directory, error)
+            return True
         finally:
             await orphan.close()
-        if is_in_use(directory):  # Its node has started meanwhile.
-            return
-        owner = read_roster(orphan.meta["roster"])[0] if "roster" in orphan.meta else ""
-        if any(self._roster.quarantined(owner, name) for name in orphan.logs):
-            _log.warning("the replica in %s is quarantined, so it was not merged: start its node", directory)
-            return
-        for name, log in orphan.logs.items():
-            if name in storage.logs and not storage.log(name).seen.dominates(log.seen):
-                _log.info("merging %s from the unused replica in %s", describe_log(name), directory)
-                await storage.log(name).join(log.table, log.seen)
-        storage.receipts.merge(orphan.receipts)
-        if "roster" in orphan.meta and not directory.name.startswith(IMPORTED):
-            name, records = read_roster(orphan.meta["roster"])
-            node = next(each for each in records if each.name == name)
-            if node.maps.keys() <= self._roster.shapes.keys():
-                await storage.put_meta(f"adopted-id/{directory.name}", node.id.encode())
+        for name, theirs in orphan.logs.items():
+            ours, tail = storage.logs[name], iter(theirs.view.changes.values())
+            generation = theirs.logged.generation or ours.logged.generation
+            is_behind = (
+                generation == ours.logged.generation and ours.logged.head.count < theirs.logged.head.count
+            )
+            if is_in_use(directory) or is_behind:
+                return False
+            while batch := batch_of(tail):
+                if not await ours.adopt(generation, batch):
+                    text = "%s has changes of %s from before a restore: start a node on it to deliver them"
+                    _log.warning(text, directory, ours)
+                    break
+        return True

@@ -1,7 +1,7 @@
 """`Frontier`: compares sessions with this node's copy of the causal maps.
 
-Whoever has a change also has all that its writer had before. So the dots that have arrived since this node's
-last write stand for its whole copy, however many writers there have been.
+A session depends on a number of records of a generation, and on dots of the tail. The first is written as a
+dot too, with the generation for its writer. Whoever has a change of a tail has all that came before it there.
 """
 
 from __future__ import annotations
@@ -14,135 +14,98 @@ from contextlib import suppress
 from ...errors import CoterieError, NotHereYet
 from ...kernel.sessions.session import Dependency
 from ...ports.repeats import Repeats
-from ..crdt import Delta, VersionVector
-from .contacts import Contacts
-from .history import Numbers
-from .registry import Registry
-from .roster import CAUSAL, ReplicaState
-from .sync import Synchronizer
+from ..crdt import Delta
+from .follower import Follower
+from .messenger import Counters
 
 __all__ = ["Frontier"]
 
 _log = logging.getLogger("coterie.replication")
 
-MAX_DOTS = 16
-_COMPACT_EVERY_S = 10.0
-"""Empty changes are dots too, so many nodes could otherwise keep each other writing."""
-_TOKEN_DOTS = 150
-"""More dots than this may not fit into a token, so they are compacted at once."""
-_SEARCH_EVERY_S = 0.1
-_STEP_S = 2.0
-_LOST_FOR_S = 10.0
+LOST_AFTER_S = 60.0
+"""A change that the Log still lacks after this time counts as lost with its disk."""
+_MAX_DOTS = 100
+"""More dots may not fit into a token."""
+_LOOK_S = 0.1
 _MAX_MISSING = 10_000
 
 
 class Frontier:
-    """Waits for what sessions depend on, and finds out when no replica has it."""
+    """Waits for what sessions depend on, on the node `name`."""
 
-    def __init__(self, contacts: Contacts, registry: Registry, sync: Synchronizer, any_map: str) -> None:
-        self._roster, self._messenger, self._registry = contacts.roster, contacts.messenger, registry
-        self._sync, self._log = sync, sync.log(CAUSAL)
+    def __init__(self, name: str, follower: Follower, counters: Counters, any_map: str) -> None:
+        self._name, self._follower, self._replica, self._counters = name, follower, follower.replica, counters
         self._empty_key = f"{any_map}/"  # No program can write it.
         self._time = asyncio.get_running_loop().time
-        self._missing: set[Dependency] = set()
-        self._lost: dict[Dependency, float] = {}  # Until when each counts as lost.
-        self._wanted = asyncio.Event()
-        self._compacted_at = float("-inf")
+        self._missing_since: tuple[dict[Dependency, float], ...] = {}, {}
+        """Those that only clients claim, and the others. So forged tokens cannot crowd out real ones."""
         self._repeats = Repeats()
-        self._messenger.serve("causal", object, self._report)
 
     def dots(self) -> list[Dependency]:
         """Return dependencies that imply everything in this copy."""
-        return [Dependency(*dot) for dot in self._log.raised_since(self._log.implied).items()]
+        replica, ahead = self._replica, dict(self._replica.view.ahead)
+        if len(ahead) > _MAX_DOTS:
+            ahead = {}
+            for writer, number in reversed(replica.view.changes):
+                ahead.setdefault(writer, number)
+                if writer == replica.writer:
+                    break
+        read = [(replica.logged.generation, replica.logged.head.count)] if replica.logged.generation else []
+        return [Dependency(*dot) for dot in (*read, *ahead.items())]
+
+    async def compact(self) -> None:
+        """Write an empty change if `dots` would make a long token. It implies all before it."""
+        if len(self._replica.view.ahead) > _MAX_DOTS and len(self.dots()) > _MAX_DOTS:
+            with suppress(CoterieError):
+                await self._replica.write(self._empty_key, lambda entries, dot: (Delta(dot, ()), entries))
 
     def has(self, needed: Collection[Dependency]) -> bool:
-        """Return whether all of `needed` is here or lost for good. If not, start to search for it."""
-        if missing := self._lacks(needed):
-            full = len(self._missing) >= _MAX_MISSING  # Forged tokens must not crowd out the real ones.
-            self._missing.update(each for each in missing if each.verified or not full)
-            self._wanted.set()
-        return not missing
-
-    def _lacks(self, needed: Collection[Dependency]) -> list[Dependency]:
-        seen, lost = self._log.seen, self._lost
-        return [
+        """Return whether all of `needed` is here, or lost for good."""
+        logged, seen = self._replica.logged, self._replica.view.seen
+        missing = [
             each
             for each in needed
-            if seen.get(each.writer, 0) < each.number and (each not in lost or lost[each] < self._time())
+            if each.number
+            > (logged.head.count if each.writer == logged.generation else seen.get(each.writer, 0))
+            and each.writer not in logged.head.generations[:-1]
         ]
+        generations = {each.writer for each in needed}.intersection(logged.head.generations)
+        if not missing or (generations and logged.generation not in generations):
+            return True  # A restore ends a session.
+        return all([self._is_lost(each) for each in missing])  # noqa: C419 - each has to be noted
+
+    def _is_lost(self, dependency: Dependency) -> bool:
+        now, missing = self._time(), self._missing_since[dependency.verified]
+        if dependency not in missing and len(missing) >= _MAX_MISSING:
+            del missing[next(iter(missing))]
+        if now < (due := missing.setdefault(dependency, now) + LOST_AFTER_S):
+            return False
+        if self._follower.read_at < due:
+            self._follower.hurry()
+            return False
+        self._counters.lost_dependencies += dependency.verified
+        if dependency.verified and self._repeats.admit("lost", now):
+            _log.warning(
+                "a session has seen changes of causal maps that have not reached the engine for a minute, "
+                "and goes on without them. Their node is cut off, or has lost its disk. Writes with "
+                "durable=True are safe from that"
+            )
+        return True
 
     async def wait(self, needed: Collection[Dependency], until: float) -> bool:
         """Like `has`, but wait until a time of the loop's clock."""
-        vector = VersionVector(each[:2] for each in sorted(needed))
         while not self.has(needed):
             if self._time() >= until:
                 return False
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(min(until, self._time() + _SEARCH_EVERY_S)):
-                    await self._log.wait_for(vector)
+                async with asyncio.timeout_at(min(until, self._time() + _LOOK_S)):
+                    await self._replica.changed()
         return True
 
     def behind(self) -> NotHereYet:
         """Return the error for a session that is ahead of this copy."""
-        message = f"{self._roster.me} has not yet received changes that this session has seen"
-        hint = "try again or use another node; stale=True or the header Coterie-Stale allows stale reads"
-        peers = self._sync.peers.items()
-        if silent := [name for name, peer in peers if peer.failures and peer.record.declares(CAUSAL)]:
-            message += f", and cannot reach {', '.join(silent[:5])}"
-            hint += "; if a node is gone for good, run `coterie maps forget`"
-        return NotHereYet(message, hint=hint)
-
-    async def compact(self) -> None:
-        """Write an empty change if `dots` would make a long token."""
-        rested = self._time() > self._compacted_at + _COMPACT_EVERY_S
-        if len(self._log.raised_since(self._log.implied)) > (MAX_DOTS if rested else _TOKEN_DOTS):
-            with suppress(CoterieError):
-                await self._log.write(self._empty_key, lambda entries, dot: (Delta(dot, ()), entries))
-            self._compacted_at = self._time()
-
-    async def search(self) -> None:
-        """Wait until a session misses changes, and find out whether any replica has them."""
-        await self._wanted.wait()
-        await asyncio.sleep(_SEARCH_EVERY_S)  # Most of them are on their way.
-        missing, self._missing = self._lacks(self._missing), set()
-        self._wanted.clear()
-        with suppress(CoterieError, TimeoutError):
-            async with asyncio.timeout(_STEP_S):
-                if missing and (lost := await self._find_lost(missing)):
-                    self._declare_lost(lost)
-
-    async def _find_lost(self, missing: list[Dependency]) -> list[Dependency]:
-        """Return those that no replica has. Every replica must answer, and all must have the same roster."""
-        roster, peers = self._roster, self._sync.peers.values()
-        if any(peer.failures and peer.record.state is ReplicaState.ACTIVE for peer in peers):
-            return []
-        # A stranger enters the roster, so that operators can see and forget it. Its own record outranks this.
-        roster.merge(each for each in await self._registry.read() if each.name != roster.me)
-        digest, everything = roster.digest, VersionVector()
-        for peer in [each for each in self._sync.peers.values() if each.record.declares(CAUSAL)]:
-            if peer.record.state is ReplicaState.STOPPED:  # It has handed off its writes, perhaps in vain.
-                missing = [each for each in missing if not each.verified]
-                continue
-            seen, theirs = await self._messenger.ask(peer.record, "causal", None, tuple[Numbers, int])
-            if theirs != digest:
-                return []
-            everything.join(seen)
-        await self._log.wait_for(everything)  # The causes of a lost change may have survived.
-        return self._lacks(missing)
-
-    def _declare_lost(self, lost: list[Dependency]) -> None:
-        now = self._time()
-        recent = list(self._lost.items())[-_MAX_MISSING:]
-        self._lost = {each: until for each, until in recent if until > now}
-        self._lost.update(dict.fromkeys(lost, now + _LOST_FOR_S))
-        if real := sum(each.verified for each in lost):
-            self._messenger.counters.lost_dependencies += real
-            if self._repeats.admit("lost", now):
-                _log.warning(
-                    "a session has seen changes of causal maps that no replica has, and continues without "
-                    "them. A disk was lost or restored, or its node forgotten; write=2 protects against that"
-                )
-
-    async def _report(self, _request: object) -> tuple[Numbers, int]:
-        self._sync.wake(CAUSAL)
-        return self._log.seen, self._roster.digest
+        message = f"{self._name} has not yet received changes that this session has seen"
+        return NotHereYet(
+            message + ", and cannot reach the engine" * self._follower.is_cut_off,
+            hint="try again or use another node; stale=True or the header Coterie-Stale allows stale reads",
+        )

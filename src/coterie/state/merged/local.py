@@ -3,27 +3,38 @@
 from __future__ import annotations
 
 import asyncio
-import heapq
 import itertools
-from collections.abc import AsyncGenerator, Collection, Iterator, Sequence
-from contextlib import suppress
-from functools import partial
+from collections.abc import AsyncGenerator, Collection, Iterator, Mapping
+from contextlib import asynccontextmanager
 from typing import TypeAlias
 
 from ...errors import CoterieError, Outcome, Overloaded, Unavailable
 from ...ports.background import wait_at_most
-from ..crdt import Delta, Dot, Entries, VersionVector, unpack
-from .log import Mutator, ReplicaLog
+from ...ports.context import current
+from ..crdt import Dot, Entries, unpack
+from .changes import Mutator
+from .durable import Durable
+from .follower import Follower
 from .messenger import Counters
-from .roster import Roster, describe_log
-from .sync import Synchronizer
+from .spec import describe_log
 
-__all__ = ["POLL_S", "LocalReplica", "Row", "State", "page_of"]
+__all__ = [
+    "POLL_S",
+    "Feed",
+    "LocalReplica",
+    "Row",
+    "Written",
+    "engine_in_time",
+    "page_of",
+    "patience_s",
+    "scan",
+]
 
 Row: TypeAlias = tuple[str, Entries]
-State: TypeAlias = tuple[Entries, VersionVector]
-"""The entries of a key, and the version vector of their log. Copy the vector before you await."""
+Written: TypeAlias = tuple[Entries, Dot | None]
+"""The entries of a key after an update, and the update's dot unless it has changed nothing."""
 
+PATIENCE_S = 5.0
 POLL_S = 5.0
 MAX_FEEDS = 10_000
 MAX_FEED_KEYS = 10_000
@@ -32,180 +43,139 @@ _PAGE_KEYS = 1000
 _PAGE_BYTES = 512 * 1024
 
 
-class _Feed:
-    """The keys that have changed since a watcher last asked."""
+def patience_s() -> float:
+    """Return how long to wait for the engine. The caller should learn the reason before its deadline."""
+    deadline = current().deadline
+    left_s = PATIENCE_S if deadline is None else 0.9 * (deadline - asyncio.get_running_loop().time())
+    return min(PATIENCE_S, left_s)
 
-    def __init__(self, logs: Sequence[ReplicaLog], prefix: str) -> None:
-        self.keys: dict[str, ReplicaLog] = {}
-        self.changed = asyncio.Event()
-        self.expires = 0.0
-        self._prefix = prefix
-        self._overflown = False
-        self._listeners = [(log, log.writer, partial(self._note, log)) for log in logs]
-        for log, _, listener in self._listeners:
-            log.listeners.append(listener)
 
-    @property
-    def complete(self) -> bool:
-        return not self._overflown and all(log.writer == epoch for log, epoch, _ in self._listeners)
+@asynccontextmanager
+async def engine_in_time(
+    follower: Follower, *, has_written: bool, wait_s: float | None = None
+) -> AsyncGenerator[None, None]:
+    """Limit a wait for the engine, and give its errors the outcome of the whole operation."""
+    outcome = Outcome.UNKNOWN if has_written else Outcome.NOT_APPLIED
+    hint = (
+        "the change is stored and will spread, so repeat it only if that does no harm"
+        if has_written
+        else "try again; without fresh= and durable=, and outside of steps and handlers, the map works alone"
+    )
+    try:
+        async with asyncio.timeout(wait_s := patience_s() if wait_s is None else wait_s):
+            yield
+    except TimeoutError:
+        reason = follower.problem or f"it did not answer in {wait_s:.3g} s"
+        message = f"that needs the engine of {follower.replica}: {reason}"
+        raise Unavailable(message, hint=hint, outcome=outcome) from None
+    except CoterieError as error:
+        error.outcome = outcome
+        raise
 
-    def _note(self, log: ReplicaLog, keys: Collection[str]) -> None:
-        if len(self.keys) + len(keys) > MAX_FEED_KEYS:
-            self._overflown = True
+
+class Feed:
+    """The keys with a prefix that have changed since a watcher last asked."""
+
+    def __init__(self, copy: Durable, prefix: str) -> None:
+        self.expires: float = 0.0
+        self._copy, self._view, self._prefix = copy, copy.view, prefix
+        self._keys: dict[str, None] = {}
+        self._changed = asyncio.Event()
+        self._is_whole = True
+        copy.listeners.append(self._note)
+
+    def _note(self, keys: Collection[str]) -> None:
+        if self._copy.view is not self._view or len(self._keys) > MAX_FEED_KEYS:
+            self._is_whole = False
         else:
-            self.keys.update((key, log) for key in keys if key.startswith(self._prefix))
-        if self.keys or self._overflown:
-            self.changed.set()
+            self._keys.update((key, None) for key in keys if key.startswith(self._prefix))
+        if self._keys or not self._is_whole:
+            self._changed.set()
 
-    def take(self) -> Iterator[Row]:
-        for key in list(self.keys):
-            yield key, self.keys.pop(key).get(key)
-        self.changed.clear()
+    async def poll(self) -> list[Row] | None:
+        """Wait up to `POLL_S` for changed keys. Return None if some were missed."""
+        await wait_at_most(self._changed, POLL_S)
+        return page_of(self._take()) if self._is_whole else None
+
+    def _take(self) -> Iterator[Row]:
+        for key in list(self._keys):
+            del self._keys[key]
+            yield key, self._view.get(key)
+        self._changed.clear()
 
     def close(self) -> None:
-        self._overflown = True
-        self.changed.set()
-        for log, _, listener in self._listeners:
-            log.listeners.remove(listener)
+        """Stop collecting."""
+        self._is_whole = False
+        self._changed.set()
+        self._copy.listeners.remove(self._note)
 
 
 class LocalReplica:
-    """With `strict`, an operation is refused unless the copy has caught up: see `Synchronizer.is_current`."""
+    """The copies of the node `name`, by log."""
 
-    def __init__(self, sync: Synchronizer, roster: Roster, counters: Counters) -> None:
-        self.name: str = roster.me
-        self._sync = sync
-        self._roster = roster
+    def __init__(self, name: str, followers: Mapping[str, Follower], counters: Counters) -> None:
+        self.name: str = name
+        self._followers = followers
         self._counters = counters
-        self._feeds: dict[str, _Feed] = {}
+        self._feeds: dict[str, Feed] = {}
         self._time = asyncio.get_running_loop().time
 
-    def log(self, name: str) -> ReplicaLog:
-        """Return a log, in whatever state it is."""
-        return self._sync.log(name)
+    def follower(self, log: str) -> Follower:
+        """Return the follower of a log. Raises `Unavailable` if this program has no such map."""
+        if log not in self._followers:
+            message = f"{self.name} does not declare {describe_log(log):.120}"
+            raise Unavailable(message, outcome=Outcome.NOT_APPLIED)
+        return self._followers[log]
 
-    def readable(self, name: str, *, strict: bool) -> ReplicaLog:
-        """Return a log that may answer a read. Raises `Unavailable`."""
-        if not self._sync.placement.is_complete(name) or (strict and not self._sync.is_current(name)):
-            raise Unavailable(
-                f"{self.name} has no current copy of {describe_log(name)}", outcome=Outcome.NOT_APPLIED
-            )
-        return self._sync.log(name)
+    async def read(self, log: str, key: str, *, fresh: bool, wait_s: float | None = None) -> Entries:
+        """Return the entries of a key. With `fresh`, read the Log to its end first."""
+        follower = self.follower(log)
+        if fresh:
+            async with engine_in_time(follower, has_written=False, wait_s=wait_s):
+                await follower.read_to_end()
+        return follower.replica.view.get(key)
 
-    async def serving(self, logs: Sequence[str]) -> dict[str, bool]:
-        """Return those of `logs` that are readable, each with whether it also is with `strict`."""
-        return {name: self._sync.is_current(name) for name in logs if self._sync.placement.is_complete(name)}
+    async def write(self, log: str, key: str, mutate: Mutator, *, durable: bool) -> Written:
+        """Change a key. With `durable`, read the Log to its end first, and wait until it has the change."""
+        if durable:
+            await self.read(log, key, fresh=True)
+        return await self.change(log, key, mutate, durable=durable)
 
-    async def read(self, name: str, key: str, *, strict: bool) -> State:
-        """Return the state of a key."""
-        log = self.readable(name, strict=strict)
-        return log.get(key), log.seen.copy()
-
-    async def peek(self, name: str, key: str) -> tuple[State, int]:
-        """Return what this node has of a key, even if that is only a hint, and the digest of its roster."""
-        log = self.log(name)
-        return (log.get(key), log.seen.copy()), self._roster.digest
-
-    async def repair(self, name: str) -> None:
-        """Send the other replicas what they lack of a log."""
-        self._sync.wake(name)
-
-    async def write(
-        self,
-        name: str,
-        key: str,
-        mutate: Mutator,
-        *,
-        quorum: int,
-        wait_s: float,
-        strict: bool,
-        writer: int = 0,
-    ) -> State:
-        """Change a key, and wait up to `wait_s` until `quorum` of its owners have the change on disk."""
-        log = self.readable(name, strict=strict)
-        entries, dot = await log.write(key, mutate, writer)
+    async def change(
+        self, log: str, key: str, mutate: Mutator, *, durable: bool, wait_s: float | None = None
+    ) -> Written:
+        """Do as `write`, without reading first."""
+        follower = self.follower(log)
+        entries, dot = await follower.replica.write(key, mutate)
         self._counters.updates += dot is not None
-        if quorum > 1 or ("#" in name and self._roster.replicas(name) == 1):
-            await self._replicated(log, dot, quorum, wait_s)
-        return entries, log.seen
+        if durable:  # Also if nothing has changed: the caller counts on what has made that unnecessary.
+            async with engine_in_time(follower, has_written=dot is not None, wait_s=wait_s):
+                await follower.delivered(follower.replica.view.ahead.copy())
+        return entries, dot
 
-    async def hint(self, name: str, key: str, mutate: Mutator, refusal: CoterieError) -> State:
-        """Keep a change in this node's copy of a partition until the owners have it, or raise `refusal`."""
+    def scan(self, log: str, prefix: str) -> AsyncGenerator[Row, None]:
+        """Yield the keys that start with `prefix`, in order, from a snapshot."""
+        return scan(self.follower(log).replica, prefix)
 
-        def blindly(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
-            delta, entries = mutate(entries, dot)
-            if delta is None or all(content is None for _, _, content in delta.changes):
-                raise refusal  # A removal takes only what it sees, so it would be lost without notice.
-            return delta, entries
+    def page(self, log: str, prefix: str, after: str) -> list[Row]:
+        """Return the next of those keys above `after`."""
+        rows = self.follower(log).replica.view.snapshot().items(prefix, after)
+        return page_of((key, unpack(packed)) for key, packed in rows)
 
-        if not self._sync.placement.is_known:
-            raise refusal
-        entries, _ = await self.log(name).write(key, blindly)
-        self._counters.updates += 1
-        self._counters.hinted_writes += 1
-        return entries, self.log(name).seen
-
-    async def _replicated(self, log: ReplicaLog, dot: Dot | None, quorum: int, wait_s: float) -> None:
-        # If nothing has changed, the caller still counts on the state that made the change unnecessary.
-        needed = log.seen.copy() if dot is None else dict([dot])
-
-        def confirmed() -> int:
-            holders, peers = self._roster.holders(log.name), self._sync.peers
-            vectors = (peers[name].vector(log.name) for name in holders if name in peers)
-            return (self.name in holders) + sum(
-                each is not None and each.dominates(needed) for each in vectors
-            )
-
-        def moving() -> int:
-            """Return how many holders there are beyond `replicas`. Each raises the quorum by one."""
-            roster = self._roster
-            return max(0, len(roster.holders(log.name)) - roster.replicas(log.name)) if "#" in log.name else 0
-
-        if dot is None or any(peer.failures for peer in self._sync.peers.values()):
-            self._sync.wake(log.name)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(wait_s):
-                while confirmed() < quorum + moving():
-                    await self._sync.progress.wait()
-                return
-        self._counters.quorum_failures += 1
-        hint = f"it is stored on {self.name} and will spread, so repeat it only if that does no harm"
-        if moving():
-            hint += ". A former owner still counts: if it is gone for good, run `coterie maps forget`"
-        raise Unavailable(
-            f"only {confirmed()} of the {quorum + moving()} replicas that write={quorum} needs "
-            "confirmed the change",
-            hint=hint,
-            outcome=Outcome.UNKNOWN,
-        )
-
-    def rows(self, logs: Sequence[str], prefix: str, after: str = "") -> Iterator[Row]:
-        """Yield the keys of `logs` above `after` that start with `prefix`, in order, from a snapshot."""
-        tables = [self._sync.log(name).table.copy().items(prefix, after) for name in logs]
-        return ((key, unpack(packed)) for key, packed in heapq.merge(*tables, key=lambda row: row[0]))
-
-    async def scan(self, logs: Sequence[str], prefix: str) -> AsyncGenerator[Row, None]:
-        """Yield the same, and let other tasks run in between."""
-        for count, row in enumerate(self.rows(logs, prefix), 1):
-            yield row
-            if count % _PAGE_KEYS == 0:
-                await asyncio.sleep(0)
-
-    async def subscribe(self, watcher: str, logs: Sequence[str], prefix: str) -> None:
+    async def subscribe(self, watcher: str, log: str, prefix: str) -> None:
         """Begin to collect changed keys for `poll`."""
         self.unsubscribe(watcher)
         if len(self._feeds) >= MAX_FEEDS:
             raise Overloaded(f"{self.name} has {MAX_FEEDS:,} watches already", hint="watch wider prefixes")
-        self._feeds[watcher] = _Feed([self._sync.log(name) for name in logs], prefix)
+        self._feeds[watcher] = Feed(self.follower(log).replica, prefix)
         self._feeds[watcher].expires = self._time() + _FEED_S
 
     async def poll(self, watcher: str) -> list[Row] | None:
-        """Wait up to `POLL_S` for changed keys. Return None if some were missed."""
+        """See `Feed.poll`."""
         if (feed := self._feeds.get(watcher)) is None:
             return None
         feed.expires = self._time() + _FEED_S
-        await wait_at_most(feed.changed, POLL_S)
-        return page_of(feed.take()) if feed.complete else None
+        return await feed.poll()
 
     def unsubscribe(self, watcher: str) -> None:
         """Stop collecting for a watcher."""
@@ -216,6 +186,14 @@ class LocalReplica:
         """Unsubscribe the watchers that no longer poll."""
         for watcher in [name for name, feed in self._feeds.items() if feed.expires < self._time()]:
             self.unsubscribe(watcher)
+
+
+async def scan(copy: Durable, prefix: str) -> AsyncGenerator[Row, None]:
+    """Yield the keys that start with `prefix`, in order, from a snapshot. Other tasks run in between."""
+    for count, (key, packed) in enumerate(copy.view.snapshot().items(prefix), 1):
+        yield key, unpack(packed)
+        if count % _PAGE_KEYS == 0:
+            await asyncio.sleep(0)
 
 
 def page_of(rows: Iterator[Row]) -> list[Row]:

@@ -16,6 +16,8 @@ from ...errors import (
     outcome_of,
 )
 from ...kernel.executions import (
+    Ask,
+    Execution,
     NoEffects,
     current_scope,
     digest_of,
@@ -28,10 +30,13 @@ from ...kernel.synchronous import Synchronous
 from ...kernel.tenancy import Budgets, tenant_of, tenant_prefix
 from ...ports.background import backoff_s
 from ...ports.context import bound, current
-from ..crdt import Delta, Dot, Entries, Mergeable, delete, is_absent
+from ..crdt import EMPTY, Delta, Dot, Entries, Mergeable, is_absent
+from ..crdt.deadlines import has_expired, set_deadline
+from ..crdt.entries import Draft
+from ..crdt.untyped import erase
 from ..strong import Item, MapChange
 from .access import Access
-from .once import Once
+from .changes import NO_DOT
 from .spec import MapSpec
 
 __all__ = ["MergedMap"]
@@ -40,34 +45,33 @@ M = TypeVar("M", bound=Mergeable)
 
 MAX_KEY_BYTES = 1000
 _WATCH_ATTEMPTS = 6
-_NO_DOT: Dot = (1, 1)
 
 
 class MergedMap(MapSpec[M], Synchronous):
-    """A map from text to mergeable values. Every replica takes writes, also alone, and all of them converge.
+    """A map from text to mergeable values. Every node takes writes, also alone, and all of them converge.
 
     Declared with `app.map(name, type, consistency="eventual")`. Keys are non-empty text of up to 1,000 bytes.
-    An absent key reads as an empty value. A write returns once it is on the disk of `write` replicas.
+    An absent key reads as an empty value. A write returns once it is on its node's disk, and reaches the
+    engine a moment later. With `durable=True` it first reads all that the engine has, and returns once the
+    engine has it. With `fresh=True` a read does the first of these. Both raise `Unavailable` without the
+    engine.
 
-    In a handler, a workflow step, a job, an actor or an `@idempotent` method, a write is recorded in the
+    In a handler, a workflow step, a job, an actor or an `@idempotent` method, a write goes through the
     engine, and is not repeated when the code runs again. In a transaction, it raises `InvalidArgument`.
 
-    Not promised: a read may be stale, and even with quorums it is not linearizable.
+    Not promised: a plain read may be stale, and a plain write is lost with its disk until the engine has it.
     """
 
     def __repr__(self) -> str:
         return f"MergedMap({self.name!r}, {self.kind.name})"
 
-    async def get(self, key: str, *, read: int = 1) -> M:
-        """Return a snapshot of the value of `key`, merged from `read` replicas.
-
-        Raises `Unavailable` if fewer answer.
-        """
-        access, stored = self._locate(key, "read", read)
+    async def get(self, key: str, *, fresh: bool = False) -> M:
+        """Return a snapshot of the value of `key`."""
+        access, stored = self._locate(key, "read", fresh=fresh)
 
         async def live() -> Entries:
             with access.operations.begin("get", self.name, stored):
-                return (await access.read(self, stored, read))[0]
+                return self.visible(await access.read(self, stored, fresh=fresh), access.now())
 
         async def encoded() -> bytes:
             return (await live()).encode()
@@ -78,46 +82,61 @@ class MergedMap(MapSpec[M], Synchronous):
             Entries.decode(await recorded(f"get {self.name}", encoded, bytes, stored, keys=self.encrypt))
         )
 
-    async def update(self, key: str, fn: Callable[[M], object], *, write: int = 1, once: bool = True) -> M:
+    async def update(
+        self, key: str, fn: Callable[[M], object], *, durable: bool = False, once: bool = True
+    ) -> M:
         """Call `fn` with a draft of the value, store what it does as one change, and return the new value.
 
-        `fn` must have no other effect. If it raises, nothing changes. If fewer than `write` replicas confirm
-        the change, `Unavailable` has the outcome `unknown`, and the change still spreads. A change of more
-        than 4 MiB raises `TooLarge`. `once=False` saves two commits in the engine where code may run again,
-        for a change that does no harm twice.
+        `fn` must have no other effect. If it raises, nothing changes. If the engine does not take a `durable`
+        change, `Unavailable` has the outcome `unknown`, and the change still spreads. A change of more than
+        512 KiB raises `TooLarge`. Where code may run again, `once=False` makes a change that does no harm
+        twice without a commit in the Store.
         """
-        access, stored = self._locate(key, "write", write)
+        access, stored = self._locate(key, "write", durable=durable, once=once)
         access.operations.authorize("read", self.name, key)  # `fn` sees the value.
-        return self.kind.view(await self._write(access, stored, fn, write, once=once))
+        return self.kind.view(await self._write(access, stored, fn, durable=durable, once=once))
 
-    async def put(self, key: str, value: object, *, write: int = 1) -> None:
+    async def put(self, key: str, value: object, *, durable: bool = False) -> None:
         """Make `key` read as `value`: elements for a set, a number for a counter, a dict for a record.
 
-        It replaces what the replica has seen. Concurrent changes still merge in. Errors are as for `update`.
+        It replaces what its node has seen. Concurrent changes still merge in. Errors are as for `update`.
         """
-        access, stored = self._locate(key, "write", write)
-        await self._write(access, stored, lambda draft: self.kind.assign(draft, value), write)
+        access, stored = self._locate(key, "write", durable=durable)
+        await self._write(access, stored, lambda draft: self.kind.assign(draft, value), durable=durable)
 
-    async def delete(self, key: str, *, write: int = 1) -> None:
-        """Remove all that the replica has seen of `key`. Concurrent changes survive."""
-        access, stored = self._locate(key, "write", write)
-        await self._write(access, stored, None, write)
+    async def delete(self, key: str, *, durable: bool = False) -> None:
+        """Remove all that its node has seen of `key`. Concurrent changes survive."""
+        access, stored = self._locate(key, "write", durable=durable)
+        await self._write(access, stored, None, durable=durable)
 
     def _digest(self, edit: Callable[[M], object] | None, captured: bytes) -> bytes:
         """Return what an execution knows a change by: what it does to an empty value, and has captured."""
         try:
-            delta = None if edit is None else self.kind.update(Entries(), edit, _NO_DOT, 0.0)[0]
+            delta = None if edit is None else self.kind.update(Entries(), edit, NO_DOT, 0.0)[0]
         except Exception:  # noqa: BLE001 - the program's own function, which may need a value
             delta = None
         return digest_of((edit is None, delta and delta.changes, captured))
+
+    def _edited(
+        self, entries: Entries, edit: Callable[[M], object] | None, dot: Dot, now_s: float
+    ) -> tuple[Delta | None, Entries]:
+        """Return the delta and the entries after `edit`, or after a deletion."""
+        draft = Draft(entries, dot, now_s)
+        if edit is None or (self.ttl_s and has_expired(entries, now_s)):
+            erase(draft)
+        if edit is not None:
+            self.kind.edit(draft, edit)
+            if self.ttl_s and not is_absent(draft.entries):
+                set_deadline(draft, now_s + self.ttl_s)
+        return draft.finish()
 
     async def _write(
         self,
         access: Access,
         stored: str,
         edit: Callable[[M], object] | None,
-        quorum: int,
         *,
+        durable: bool,
         once: bool = True,
     ) -> Entries:
         """Change a value by `edit`, or delete it."""
@@ -125,15 +144,12 @@ class MergedMap(MapSpec[M], Synchronous):
         if isinstance(current_scope(), NoEffects):
             raise self.no_transactions()
         execution = recording()
-        as_step = call.bindings.get(Once) if once else None
         if execution is not None and not once:
             await keep_reads(execution)
 
         def noted(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
             nonlocal changed
-            delta, entries = (
-                delete(entries, dot) if edit is None else self.kind.update(entries, edit, dot, access.now())
-            )
+            delta, entries = self._edited(entries, edit, dot, access.now())
             if delta is not None and self.per_tenant and (budgets := call.bindings.get(Budgets)):
                 added = sum(
                     len(path) + len(content) for path, _, content in delta.changes if content is not None
@@ -145,12 +161,14 @@ class MergedMap(MapSpec[M], Synchronous):
 
         try:
             with access.operations.begin("update", self.name, stored):
-                if execution is None or as_step is None:
-                    entries, _ = await access.write(self, stored, noted, quorum)
-                else:
+                if execution is not None and once and access.has_outbox:
                     with execution.running(edit) as captured:
-                        digest = self._digest(edit, captured)
-                        entries = await as_step.write(access, self, stored, noted, quorum, digest=digest)
+                        name = f"update {self.name if self.encrypt else stored}"
+                        ask = Ask(name, self._digest(edit, captured), self.encrypt)
+                        entries = await access.write_once(self, stored, noted, execution, ask, fresh=durable)
+                else:  # Work that has ended is not done again, so its changes must not end with a disk.
+                    durable |= isinstance(current_scope(), Execution) and access.has_outbox
+                    entries, _ = await access.write(self, stored, noted, durable=durable)
         except BaseException as error:
             changed = changed and outcome_of(error) is not Outcome.NOT_APPLIED
             raise
@@ -158,14 +176,17 @@ class MergedMap(MapSpec[M], Synchronous):
             call.acted |= changed
         return entries
 
-    async def scan(self, prefix: str = "", *, limit: int | None = None) -> AsyncGenerator[Item[M], None]:
+    async def scan(
+        self, prefix: str = "", *, limit: int | None = None, fresh: bool = False
+    ) -> AsyncGenerator[Item[M], None]:
         """Yield the keys that start with `prefix` and have a value, in order. `version` is always 0."""
+        _check_flags(fresh=fresh)
         access, base = self._locate_prefix(prefix)
 
         async def present(after: str) -> AsyncGenerator[tuple[str, str, bytes], None]:
-            async with aclosing(access.scan(self, base + prefix)) as rows:
+            async with aclosing(access.scan(self, base + prefix, fresh=fresh)) as rows:
                 async for stored, entries in rows:
-                    if stored > after and not is_absent(entries):
+                    if stored > after and not is_absent(self.visible(entries, access.now())):
                         yield stored, stored, entries.encode()
 
         found = recorded_scan(
@@ -179,7 +200,7 @@ class MergedMap(MapSpec[M], Synchronous):
         """Yield each change of the keys that start with `prefix`, beginning with the values that exist.
 
         `initial=False` leaves those out. A slow watcher skips states, but never a key's newest one. `version`
-        is always 0. Raises `Unavailable` if no replica answers for several seconds.
+        is always 0. Raises `Unavailable` if no node answers for several seconds.
         """
         access, base = self._locate_prefix(prefix)
         known: dict[str, int] = {}
@@ -189,9 +210,9 @@ class MergedMap(MapSpec[M], Synchronous):
             try:
                 async with aclosing(access.watch(self, base + prefix)) as rows:
                     async for row in rows:
-                        for stored, entries in [row] if row else [(key, Entries()) for key in unseen]:
+                        for stored, entries in [row] if row else [(key, EMPTY) for key in unseen]:
                             unseen.pop(stored, None)
-                            if _differs(known, stored, entries) and initial:
+                            if _differs(known, stored, self.visible(entries, access.now())) and initial:
                                 value = self.kind.view(entries) if stored in known else None
                                 yield MapChange(stored[len(base) :], value, 0, deleted=value is None)
                         if row is None:
@@ -207,13 +228,10 @@ class MergedMap(MapSpec[M], Synchronous):
         access = bound(Access, self)
         return access, f"{self.name}/{tenant_prefix(self) if self.per_tenant else ''}"
 
-    def _locate(self, key: str, action: Literal["read", "write"], quorum: int) -> tuple[Access, str]:
+    def _locate(self, key: str, action: Literal["read", "write"], **flags: object) -> tuple[Access, str]:
         if not self._checked(key):
             raise InvalidArgument(f"a key of the map {self.name!r} must not be empty")
-        if type(quorum) is not int or not 1 <= quorum <= (self.replicas or 1000):
-            raise InvalidArgument(
-                f"{action}= must be a number of replicas from 1 to {self.replicas or 1000}, not {quorum!r}"
-            )
+        _check_flags(**flags)
         access, base = self._bound()
         if access.operations.has_rules:
             access.operations.authorize(action, self.name, key)
@@ -233,6 +251,12 @@ class MergedMap(MapSpec[M], Synchronous):
         if size > MAX_KEY_BYTES:
             raise TooLarge(f"a key of the map {self.name!r} has {size} bytes; the limit is {MAX_KEY_BYTES}")
         return key
+
+
+def _check_flags(**flags: object) -> None:
+    for name, flag in flags.items():
+        if type(flag) is not bool:
+            raise InvalidArgument(f"{name}= must be True or False, not {flag!r:.60}")
 
 
 def _differs(known: dict[str, int], key: str, entries: Entries) -> bool:

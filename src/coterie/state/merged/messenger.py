@@ -1,9 +1,10 @@
-"""`Messenger`: the requests of replicas to each other, and the counters of the block."""
+"""`Messenger`: the requests to the replicas of other nodes, and the counters of the block."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeAlias, TypeVar
+from hashlib import blake2b
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -19,20 +20,29 @@ from ...errors import (
 )
 from ...kernel import Runtime
 from ...kernel.channels import Channels
-from ...kernel.membership import Member
 from ...kernel.questions import Question
 from ...ports.wire import Failure
-from .roster import Replica, digest_of
 from .skew import CheckedClock
 
-__all__ = ["TIMEOUT_S", "Addressed", "Counters", "Messenger"]
+__all__ = ["TIMEOUT_S", "Contact", "Counters", "Messenger", "digest_of"]
 
 T = TypeVar("T")
-Addressed: TypeAlias = Member | Replica
 
 TIMEOUT_S = 3.0
 _PASSED_ON = {each.code: each for each in (CorruptData, NotHereYet, Overloaded, ProtocolError, TooLarge)}
 _encode = msgspec.msgpack.Encoder().encode
+
+
+def digest_of(value: object) -> int:
+    """Return 48 bits that are the same for equal values, in every process."""
+    return int.from_bytes(blake2b(_encode(value), digest_size=6).digest())
+
+
+class Contact(NamedTuple):
+    """A node, and where it was last known to listen."""
+
+    name: str
+    address: str
 
 
 class Counters(msgspec.Struct):
@@ -41,19 +51,9 @@ class Counters(msgspec.Struct):
     updates: int = 0
     bytes_sent: int = 0
     bytes_received: int = 0
-    state_joins: int = 0
-    read_repairs: int = 0
-    quorum_failures: int = 0
-    hinted_writes: int = 0
-    possible_duplicates: int = 0
-    """Interrupted steps that were repeated although a replica may have stored them."""
-    collected: int = 0
-    """Writes that removed tombstones, or folded a counter."""
     sessions_refused: int = 0
     stale_reads: int = 0
     lost_dependencies: int = 0
-    handoffs: int = 0
-    """Partitions that it dropped because their owners have all of them."""
 
 
 class Messenger:
@@ -89,11 +89,9 @@ class Messenger:
         return answer(msgspec.msgpack.decode(body, type=tp))
 
     async def ask(
-        self, node: Addressed, question: str, body: object, tp: type[T], timeout_s: float = TIMEOUT_S
+        self, node: Contact, question: str, body: object, tp: type[T], timeout_s: float = TIMEOUT_S
     ) -> T:
         """Ask a node. Raises a `CoterieError` with the true outcome."""
-        if not node.address:
-            raise Unavailable(f"{node.name} has never been reached", outcome=Outcome.NOT_APPLIED)
         request, channel = _encode((self._recipient(node.name), body)), self.channels[node.address]
         try:
             reply = await channel.request(f"_node.replica.{question}", request, timeout_s=timeout_s)
@@ -104,9 +102,8 @@ class Messenger:
             raise error(message, hint=failure.hint or None, outcome=failure.outcome) from None
         except DeadlineExceeded as error:
             if self.channels.get(node.address) is channel and not channel.pending:
-                self.channels.drop(
-                    node.address
-                )  # After a long partition, TCP would retry only minutes later.
+                # After a long partition, TCP would retry only minutes later.
+                self.channels.drop(node.address)
             raise Unavailable(
                 f"{node.name} did not answer in {timeout_s:g} s", outcome=error.outcome
             ) from error

@@ -1,9 +1,8 @@
-"""`CheckedClock`: the time for writes, which stays close to that of the other replicas. No I/O."""
+"""`CheckedClock`: the time for writes, which stays close to that of the cluster. No I/O."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection
 
 from ...ports import Clock
 
@@ -15,7 +14,7 @@ MAX_SKEW_S = 10.0
 
 
 class CheckedClock:
-    """Uses this machine's clock, unless that is more than `MAX_SKEW_S` from the median of the replicas.
+    """Uses this machine's clock, unless that is more than `MAX_SKEW_S` from one that it follows.
 
     Another clock is given by its *origin*: what it showed when this machine booted.
     Origins stay valid when this machine's clock is set, so such a jump is noticed at once.
@@ -28,7 +27,7 @@ class CheckedClock:
 
     @property
     def skew_s(self) -> float:
-        """How far this machine's clock is ahead of the replicas; 0 while it is within the limit."""
+        """How far this machine's clock is ahead of the cluster; 0 while it is within the limit."""
         skew_s = 0 if self._origin is None else self._own_origin() - self._origin
         return skew_s if abs(skew_s) > MAX_SKEW_S else 0
 
@@ -36,17 +35,8 @@ class CheckedClock:
         """Return seconds since 1970."""
         return self._clock.time() - self.skew_s
 
-    def compare(self, origins: Collection[float]) -> None:
-        """Check against the peers that answer. Without any, the last median stays in force."""
-        if origins:
-            ordered, last = sorted([self._own_origin(), *origins]), self._origin
-            middle = ordered[len(origins) // 2], ordered[len(ordered) // 2]
-            # A tie goes to the clock that has not jumped, else to the earlier one, which overrides no writes.
-            self._origin = min(middle, key=lambda origin: 0 if last is None else abs(origin - last))
-        self._report()
-
     def follow(self, time_s: float) -> None:
-        """Check against the time that a replica has just sent. A mere caller has nothing else."""
+        """Check against the time of the cluster, or that of a node which has just answered."""
         self._origin = time_s - self._clock.boottime()
         self._report()
 
@@ -57,10 +47,10 @@ class CheckedClock:
         skew_s = self.skew_s
         if skew_s and not self._reported:
             _log.error(
-                "this machine's clock is %s s %s the other replicas, so writes use their time: check NTP",
+                "this machine's clock is %s s %s the cluster, so writes use the cluster's time: check NTP",
                 f"{abs(skew_s):,.0f}",
                 "ahead of" if skew_s > 0 else "behind",
             )
         elif self._reported and not skew_s:
-            _log.info("this machine's clock agrees with the other replicas again")
+            _log.info("this machine's clock agrees with the cluster again")
         self._reported = bool(skew_s)

@@ -1,4 +1,4 @@
-"""`Storage`: the logs of one replica, in memory and in a directory that only this process writes to."""
+"""`Storage`: the copies of one node, in memory and in a directory that only this process writes to."""
 
 from __future__ import annotations
 
@@ -8,79 +8,61 @@ import itertools
 import logging
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Generic, TypeVar
 
-from ...errors import AlreadyExists, CorruptData, CoterieError, InvalidConfiguration, Unavailable
+from ...errors import AlreadyExists, CorruptData, InvalidConfiguration, Outcome, Unavailable
 from ...ports import Entropy
 from ...ports.codec import ENCODER
-from ...ports.codec.encryption import EncryptionKeys, MissingKey, key_id
+from ...ports.codec.encryption import EncryptionKeys, key_id
 from ...ports.forks import keep_from_children, return_to_children
+from ...ports.threads import aside
+from .durable import Disk, Durable
 from .journal import Journal, JournalRecord, sync_directory
-from .log import ReplicaLog
-from .receipts import Receipts
-from .roster import Roster, describe_log
+from .logged import Seal
 
-__all__ = ["Storage", "family_of", "is_in_use"]
+__all__ = ["META", "Storage", "is_in_use"]
+
+D = TypeVar("D", bound=Durable)
 
 _log = logging.getLogger("coterie.replication")
 
-MAX_HISTORY_BYTES = 64 * 1024 * 1024
-_RECEIPTS = "=receipts"
-_META = "="
+META = "="
 """Records whose name starts with this hold an entry of `meta`."""
 
 
-def family_of(log: str) -> str:
-    """Return the name of a log without the number of its partition."""
-    return log.partition("#")[0]
+class Storage(Generic[D]):
+    """Holds a state for each log in `keys`, which has what encrypts its records, or None.
 
-
-class Storage:
-    """Holds the logs of the `families`, each of which has the keys that encrypt its records, or None.
-
-    The records of other families stay on the disk unread, for the version of the program that declares them.
+    The records of other logs stay on the disk unread, for the version of the program that declares them.
     """
 
     def __init__(
         self,
         directory: Path,
-        families: Mapping[str, EncryptionKeys | None],
-        *,
+        keys: Mapping[str, EncryptionKeys | None],
         entropy: Entropy,
-        now: Callable[[], float],
+        make: Callable[[str, Disk], D],
     ) -> None:
         self.directory: Path = directory
-        self.families: Mapping[str, EncryptionKeys | None] = families
-        self.now: Callable[[], float] = now
-        """Returns the time for a write, in seconds since 1970."""
-        self.on_write: Callable[[], None] = lambda: None
-        """Is called when a write of this node has become durable."""
-        self.logs: dict[str, ReplicaLog] = {}
+        self.seals: Mapping[str, Seal] = {
+            name: Seal(name, each, entropy.secret) for name, each in keys.items()
+        }
         self.meta: dict[str, bytes] = {}
-        """Small values that belong to this replica alone."""
-        self.receipts: Receipts = Receipts()
-        self.bulk: asyncio.Lock = asyncio.Lock()
-        """Joins and checkpoints run one at a time."""
+        """Small values that belong to this directory alone."""
         self.journal: Journal = Journal(directory, self._roll_back)
+        self.key_ids: set[tuple[str, bytes]] = set()
+        """The encryption keys that the files need, each with its log."""
         self._entropy = entropy
         self._undeclared: list[JournalRecord] = []
-        self.key_ids: set[tuple[str, bytes]] = set()
-        """The encryption keys that the files need, each with its family."""
         self._lock = -1
-        self._saved_roster = -1  # Its revision.
+        self._saving = asyncio.Lock()
+        self.logs: Mapping[str, D] = {name: make(name, self) for name in keys}
 
     def new_writer(self) -> int:
         """Return a writer id that nobody has used. Those from 2**62 up belong to edge nodes."""
-        return 1 + int.from_bytes(self._entropy.secret(8)) % (2**62 - 1)
-
-    def log(self, name: str) -> ReplicaLog:
-        """Return the log of this name, which is empty at first."""
-        log = self.logs.get(name)
-        if log is None:
-            log = self.logs[name] = ReplicaLog(name, self)
-        return log
+        return 2 + int.from_bytes(self._entropy.secret(8)) % (2**62 - 4)
 
     async def open(self) -> None:
         """Lock the directory and load it. Raises `AlreadyExists`, `CorruptData` or `InvalidConfiguration`."""
@@ -96,7 +78,7 @@ class Storage:
         except OSError as error:
             raise InvalidConfiguration(
                 f"eventual and causal maps cannot be kept in {self.directory}: {error.strerror or error}",
-                hint="set --data to a writable directory that outlives the process",
+                hint="set --data to a writable directory",
             ) from error
 
     async def _claim(self) -> None:
@@ -116,12 +98,11 @@ class Storage:
         work = 0
         try:
             for name, record in self.journal.read():
-                if name == _RECEIPTS:
-                    self.receipts.load(record)
-                elif name.startswith(_META):
-                    self.meta[name.removeprefix(_META)] = record
-                elif family_of(name) in self.families:
-                    await self.log(name).replay(self._decrypted(name, record))
+                if name.startswith(META):
+                    self.meta[name.removeprefix(META)] = record
+                elif name in self.logs:
+                    self.key_ids.add((name, key_id(record)))
+                    self.logs[name].replay(self.seals[name].open(record, "disk"))
                 else:
                     self._undeclared.append((name, record))
                 work += len(record)
@@ -129,94 +110,76 @@ class Storage:
                     work = 0
                     await asyncio.sleep(0)
         except CorruptData as error:
-            hint = (
-                "move the directory away, or restore it from a backup: the node gets the rest from its peers"
-            )
+            hint = "move the directory away. That loses only the changes that it had yet to deliver"
             raise type(error)(
                 f"the replica in {self.directory} cannot be read: {error.message}", hint=error.hint or hint
             ) from error
-        self._roll_back()
+        for log in self.logs.values():
+            log.roll_back()
 
-    def append(self, name: str, record: bytes, publish: Callable[[], None]) -> asyncio.Future[None]:
+    def append(self, name: str, record: object, publish: Callable[[], None]) -> asyncio.Future[None]:
         """Write a record of the log `name`; see `Journal.append`."""
-        return self.journal.append(self._encrypted(name, record), publish)
+        return self.journal.append(self._sealed(name, record), publish)
 
     async def put_meta(self, key: str, value: bytes) -> None:
         """Set an entry of `meta` durably."""
         if self.meta.get(key) != value:
-            await self.journal.append((_META + key, value), partial(self.meta.__setitem__, key, value))
-
-    async def save_roster(self, roster: Roster) -> None:
-        """Return once the latest `roster` is on disk, or the disk has failed: the node still serves reads."""
-        with suppress(CoterieError):
-            while self._saved_roster != (revision := roster.revision) and roster.me in roster.records:
-                saved = ENCODER.encode((roster.me, list(roster.records.values())))
-                await self.put_meta("roster", saved)
-                self._saved_roster = revision
-
-    def limit_history(self) -> None:
-        """Drop the oldest changes if they take too much memory. A peer that lacks them gets the state."""
-        total = sum(log.history.size for log in self.logs.values())
-        if total > MAX_HISTORY_BYTES:
-            for log in self.logs.values():
-                log.history.shrink(log.history.size * MAX_HISTORY_BYTES // total)
-
-    @property
-    def needs_old_keys(self) -> bool:
-        """Whether the files hold records that the current encryption key has not encrypted."""
-        return any((keys := self.families[family]) and keys.current() != id_ for family, id_ in self.key_ids)
+            await self.journal.append((META + key, value), partial(self.meta.__setitem__, key, value))
 
     async def maintain(self) -> None:
         """Keep the files complete and within their bounds. Call it every second or so."""
         if self.journal.vanished:
             _log.error("files in %s were deleted: writing them again from memory", self.directory)
             await self._claim()
-            await self.checkpoint()
+            await self.save(always=True)
         if self.journal.problem:  # Find out whether the disk works again.
             await self.flush()
-        if self.journal.checkpoint_due or self.needs_old_keys:
-            await self.checkpoint()
+        has_old_keys = any(self.seals[name].is_outdated(id_) for name, id_ in self.key_ids)
+        await self.save(always=self.journal.checkpoint_due or has_old_keys)
 
     async def flush(self) -> None:
         """Return once all that was appended is durable."""
-        await self.journal.append((_META, b""), lambda: None)
+        await self.journal.append((META, b""), lambda: None)
 
-    async def checkpoint(self) -> None:
-        """Rewrite the files, so that they hold only the current state. Raises `Unavailable`."""
-        async with self.bulk:
-            current = {(family, keys.current() if keys else b"") for family, keys in self.families.items()}
-            replaced = self.key_ids - current
-            await self.flush()  # The last record of a cancelled join must not part from its rows.
+    async def save(self, *, always: bool = False) -> None:
+        """Rewrite the files with the current state, if the journal has missed any. Raises `Unavailable`."""
+        async with self._saving:
+            if not always and not any(log.gaps for log in self.logs.values()):
+                return
+            await self.flush()
+            gaps, key_ids = dict[D, int](), set[tuple[str, bytes]]()
+
+            def capture() -> Iterator[JournalRecord]:
+                gaps.update((log, log.gaps) for log in self.logs.values())
+                key_ids.update((name, id_) for name, id_ in self.key_ids if self.seals[name].is_outdated(id_))
+                meta = [(META + key, value) for key, value in self.meta.items()]
+                logs = [(name, log.checkpoint()) for name, log in self.logs.items()]
+                records = (self._sealed(name, record) for name, records in logs for record in records)
+                return itertools.chain(meta, self._undeclared, records)
+
             try:
-                await self.journal.checkpoint(self.capture)
+                await self.journal.checkpoint(capture)
             except OSError as error:
-                raise Unavailable(f"no checkpoint can be written to {self.directory}: {error}") from error
-            self.key_ids -= replaced
+                message = f"the replica cannot write to {self.directory}: {error.strerror or error}"
+                raise Unavailable(message, outcome=Outcome.NOT_APPLIED) from error
+            self.key_ids -= key_ids
+            for log, count in gaps.items():
+                log.gaps -= count
 
-    def capture(self) -> Iterator[JournalRecord]:
-        """Return records that restore the state of this moment."""
-        meta = [(_META + key, value) for key, value in self.meta.items()]
-        meta.append((_RECEIPTS, b"".join(self.receipts)))
-        logs = [(name, log.checkpoint()) for name, log in self.logs.items() if log.seen]
-        records = (self._encrypted(name, record) for name, records in logs for record in records)
-        return itertools.chain(meta, self._undeclared, records)
+    async def set_aside(self) -> str:
+        """Copy the files, in place of an earlier copy. Return a sentence that says where they are."""
+        target = self.directory / "before-restore"
+        async with self._saving:
+            try:
+                await aside(_copy_files, self.directory, target)
+            except OSError as error:
+                return f"Its former files could not be kept: {error}"
+        return f"Its former files are in {target}"
 
-    def _encrypted(self, name: str, record: bytes) -> JournalRecord:
-        if keys := self.families[family := family_of(name)]:
-            record = keys.encrypt(record, f"replica/{family}", name, self._entropy.secret)
-        self.key_ids.add((family, key_id(record)))
-        return name, record
-
-    def _decrypted(self, name: str, record: bytes) -> bytes:
-        family = family_of(name)
-        self.key_ids.add((family, key_id(record)))
-        if keys := self.families[family]:
-            return keys.decrypt(record, f"replica/{family}", name)
-        if key_id(record):
-            raise MissingKey(
-                f"the data of {describe_log(family)} is encrypted", hint="declare the map with encrypt="
-            )
-        return record
+    def _sealed(self, name: str, record: object) -> JournalRecord:
+        sealed = self.seals[name].close(ENCODER.encode(record), "disk")
+        self.key_ids.add((name, key_id(sealed)))
+        return name, sealed
 
     def _roll_back(self) -> None:
         for log in self.logs.values():
@@ -232,6 +195,15 @@ class Storage:
             return_to_children(self._lock)
             os.close(self._lock)
             self._lock = -1
+
+
+def _copy_files(source: Path, target: Path) -> None:
+    target.mkdir(0o700, exist_ok=True)
+    for file in target.iterdir():
+        file.unlink()
+    for file in source.iterdir():
+        if file.suffix in {".journal", ".checkpoint"}:
+            (target / file.name).write_bytes(file.read_bytes())
 
 
 def _lock(directory: Path) -> int:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import re
 from bisect import bisect_right
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import TypeAlias
 
 import msgspec
@@ -13,7 +12,7 @@ from ...ports.codec import record_decoder
 from ..crdt import EMPTY, Entries, pack, unpack
 from ..crdt.entries import pack_encoded
 
-__all__ = ["Packed", "Table", "add_rows", "decode_rows", "encode_rows", "load_rows"]
+__all__ = ["Packed", "Table", "encode_rows", "load_rows"]
 
 Packed: TypeAlias = bytes | Entries
 
@@ -76,14 +75,6 @@ class Table:
             start = self._firsts[index] if index < len(self._firsts) else None
             yield from rows
 
-    def written_by(self, writers: Collection[int]) -> Iterator[str]:
-        """Yield all keys that have an entry of `writers`, and perhaps a few others. It decodes nothing."""
-        search = re.compile(b"|".join(re.escape(msgspec.msgpack.encode(each)) for each in writers)).search
-        for page in self._pages:
-            for key, packed in page.items():
-                if search(packed) if isinstance(packed, bytes) else any(e[1] in writers for e in packed):
-                    yield key
-
     def copy(self) -> Table:
         """Return a snapshot. It costs time for each page, not for each key."""
         self._shared = [True] * len(self._pages)
@@ -107,19 +98,7 @@ def encode_rows(rows: Iterable[tuple[str, Packed]]) -> Iterator[bytes]:
         yield msgspec.msgpack.encode(chunk)
 
 
-def decode_rows(chunk: bytes) -> Iterator[tuple[str, Entries]]:
-    """Yield the keys of a chunk with their entries. Raises `CorruptData`."""
-    return ((key, Entries.decode(encoded)) for key, encoded in _decode(chunk))
-
-
 def load_rows(table: Table, chunk: bytes) -> None:
-    """Write the keys of a chunk from this node's own files, which have checksums, to `table`."""
-    nothing = EMPTY.encode()
+    """Reverse `encode_rows`, into `table`. The entries were checked when they were written."""
     for key, encoded in _decode(chunk):
-        table.set_packed(key, None if encoded == nothing else pack_encoded(encoded))
-
-
-def add_rows(table: Table, chunk: bytes) -> None:
-    """Write the keys of a chunk to `table`. Raises `CorruptData`."""
-    for key, entries in decode_rows(chunk):
-        table.set(key, entries)
+        table.set_packed(key, pack_encoded(encoded))

@@ -13,7 +13,7 @@ from ....edge.disk import subscriptions
 from ....kernel import Block
 from ....node import App
 from ....state.crdt import Dot, Entries
-from ....state.merged.log import WriteObserver
+from ....state.merged.durable import WriteObserver
 from ....state.merged.maps import MergedMap
 from ....state.strong import StrongMap
 from ..nodes import Watch, load_app, run_edge
@@ -91,7 +91,9 @@ class Edges:
         for name, copy in block.disk.copies.items():
             prefixes = tuple(f"{name}/{each}" for each in copy.subscribed)
             for key in self._ledger.keys:
-                if key.startswith(prefixes) and copy.log.get(key) != centre.storage.log(name).get(key):
+                if key.startswith(prefixes) and copy.log.view.get(key) != centre.storage.logs[name].view.get(
+                    key
+                ):
                     return f"differs from {status.centre} in {key!r}"
         return ""
 
@@ -110,6 +112,5 @@ class _EdgeWrites(WriteObserver):
         ledger, noted = self._ledger, self._under_way.pop(dot)
         ledger.book.ok(noted, f"{len(after)} entries")
         ledger.book.add(noted, ledger.book.merged)
-        recorded = ledger.keys[key].writes[dot]
-        recorded.acknowledged, recorded.quorum = noted, 0  # No centre node has it yet.
+        ledger.keys[key].writes[dot].acknowledged = noted
         ledger.checks["writes of edges"] += 1

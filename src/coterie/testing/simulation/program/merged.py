@@ -1,7 +1,7 @@
 """The oracle of eventual and causal maps. It works on entries, so it serves every type. No I/O.
 
 A state *reflects* a write if it holds nothing that the write has replaced, and all that the write has added,
-unless a write that the replica claims to have has replaced that. The oracle tracks each session's causal past
+unless it reflects a write that has replaced that. The oracle tracks each session's causal past
 by itself, and never looks at tokens.
 """
 
@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
 from ....state.crdt import Dot, Entries
-from ....state.merged.local import State
 from ...history.checkers.causal import GUARANTEES
 from .broken import Broken
 from .evidence import Noted
@@ -59,9 +58,8 @@ class Write:
     replaced: set[_EntryId]
     acknowledged: Noted | None = None
     past: Past = field(default_factory=Past)
-    quorum: int = 1
-    departed: tuple[object, ...] = ()
-    """The nodes that had left before it began."""
+    is_durable: bool = False
+    """Whether its author was told that the engine has it."""
 
 
 class KeyHistory:
@@ -73,15 +71,12 @@ class KeyHistory:
 
     def add(self, dot: Dot, before: Entries, after: Entries, number: int) -> None:
         """Note the universe's write with this `number`, by what it did on its own replica."""
+        if dot in self.writes:  # Every node reads a keeper's write.
+            return
         old, new = _ids(before), _ids(after)
         write = self.writes[dot] = Write(1 << number, new - old, old - new)
         for entry in write.replaced:
             self._replacers[entry].append(dot)
-
-    def stored_as(self, dot: Dot) -> Write | None:
-        """Return the write drafted with `dot`. A replica may give a caller's write a later number."""
-        later = (each for each in self.writes if each[0] == dot[0] and each >= dot)
-        return self.writes.get(dot) or self.writes.get(min(later, default=dot))
 
     def shown_by(self, entries: Entries, past: Past) -> Past:
         """Return the past of a session that has read `entries`."""
@@ -90,13 +85,20 @@ class KeyHistory:
                 past = past.after_reading(write)
         return past
 
-    def check(self, read: Noted, state: State, writes: Iterable[Write], promise: str = "") -> Broken | None:
+    def check(self, read: Noted, state: Entries, writes: Iterable[Write], promise: str = "") -> Broken | None:
         """Return how `state` fails to reflect one of `writes`, if it does."""
-        held, covers = _ids(state[0]), state[1].covers
+        held, reflected = _ids(state), set[Dot]()
+
+        def has_lost(write: Write) -> bool:
+            return any(reflected.isdisjoint(self._replacers[each]) for each in write.added - held)
+
+        for dot, write in reversed(self.writes.items()):
+            if write.replaced.isdisjoint(held) and not has_lost(write):
+                reflected.add(dot)
         for write in writes:
             if not write.replaced.isdisjoint(held):
                 anomaly, problem = "resurrected", "still holds what was deleted or replaced by"
-            elif not all(any(map(covers, self._replacers[each])) for each in write.added - held):
+            elif has_lost(write):
                 anomaly, problem = "lost", "lacks"
             else:
                 continue
@@ -111,7 +113,7 @@ class KeyHistory:
             )
         return None
 
-    def check_session(self, read: Noted, state: State, past: Past) -> Broken | None:
+    def check_session(self, read: Noted, state: Entries, past: Past) -> Broken | None:
         """Return the session guarantee that a read breaks, if there is one."""
         checked = 0
         for guarantee, bits in zip(GUARANTEES, past, strict=True):

@@ -16,15 +16,16 @@ from ....ports.log import Record
 from ....state.crdt import Delta, Dot, Entries, render
 from ....state.merged.access import Access
 from ....state.merged.block import ReplicationBlock
-from ....state.merged.local import State
-from ....state.merged.log import Mutator, WriteObserver
+from ....state.merged.changes import Mutator
+from ....state.merged.durable import WriteObserver
+from ....state.merged.local import Written
 from ....state.merged.maps import MergedMap
 from ...history import MODELS
 from ...history.operations import show
 from ..world import World
 from .broken import Broken
 from .evidence import Noted
-from .merged import KeyHistory, Past, Write
+from .merged import KeyHistory, Past
 from .notebook import Notebook
 from .recording import SERVED
 
@@ -71,7 +72,7 @@ class ReplicaLedger(Observer, WriteObserver):
             bindings[Access, mapping] = _RecordedAccess(bindings[Access, mapping], self)
         if block.storage is not None:
             self._nodes[socket.gethostname()] = block
-            for log in block.storage.logs.values():  # Garbage collection writes, too.
+            for log in block.storage.logs.values():  # The keeper writes, too.
                 log.observers.append(self)
 
     def staged(self, key: str, dot: Dot, before: Entries, after: Entries) -> None:
@@ -104,13 +105,9 @@ class ReplicaLedger(Observer, WriteObserver):
                 self.checks["events in sessions"] += any(past)
                 self.past(past)
 
-    def departed(self) -> tuple[ReplicationBlock, ...]:
-        """Return the nodes that are not running."""
-        return tuple(each for host, each in self._nodes.items() if not self._world.host(host).running)
-
-    def replicas(self, mapping: MergedMap[Any], write: Write) -> int:
-        """Return the number that two quorums must exceed: by default, the nodes since the write."""
-        return mapping.replicas or sum(each not in write.departed for each in self._nodes.values())
+    def has_given_up(self) -> bool:
+        """Return whether a node has waited a minute for a session's changes, and has gone on without them."""
+        return any(each.messenger.counters.lost_dependencies for each in self._nodes.values())
 
     def judged(self, promise: str, broken: Broken | None) -> None:
         """Count a check, and keep the first broken promise."""
@@ -139,20 +136,19 @@ class ReplicaLedger(Observer, WriteObserver):
             acknowledged = [each for each in history.writes.values() if each.acknowledged]
             declared = {host: block.maps[name] for host, block in nodes.items() if name in block.maps}
             for host, mapping in declared.items():
-                block, log = nodes[host], mapping.log_name(key)
-                if block.storage is not None and host in block.roster.owners(log):
-                    entries, read = block.storage.log(log).get(key), self.book.begin(host, "read", key)
+                if (follower := nodes[host].followers.get(mapping.log)) is not None:
+                    entries, read = follower.replica.view.get(key), self.book.begin(host, "read", key)
                     self.book.ok(read, f"{_text(entries)} from {[entry[1:3] for entry in entries]}")
                     reads.append(read.interval())
-                    if broken := history.check(read, (entries, block.storage.log(log).seen), acknowledged):
+                    if broken := history.check(read, entries, acknowledged):
                         yield broken
             if (verdict := MODELS["convergence"].decide(reads)).anomaly:
                 yield Broken("merged maps: diverged", verdict.sentence, verdict.witness)
-            wanted = min(
-                (min(each.replicas or len(declared), len(declared)) for each in declared.values()), default=0
-            )
-            if len(reads) < wanted:
-                yield Broken("merged maps: replicas", f"{key!r} has {len(reads)} of its {wanted} replicas")
+        for host, block in nodes.items():
+            for follower in block.followers.values():
+                if tail := follower.replica.view.changes:
+                    sentence = f"{host} cannot deliver {len(tail)} changes of {follower.replica}"
+                    yield Broken("merged maps: undelivered", sentence)
 
 
 class _RecordedAccess:
@@ -174,49 +170,50 @@ class _RecordedAccess:
             book.error(noted, error)
             raise
 
-    async def read(self, mapping: MergedMap[Any], key: str, quorum: int) -> State:
+    async def read(self, mapping: MergedMap[Any], key: str, *, fresh: bool) -> Entries:
         ledger = self._ledger
         past, history = ledger.past(), ledger.keys[key]
-        acknowledged = [each for each in history.writes.values() if each.acknowledged]
+        durable = [each for each in history.writes.values() if each.is_durable] if fresh else []
         with self._noted("get", key) as noted:
-            entries, seen = await self._inner.read(mapping, key, quorum)
+            entries = await self._inner.read(mapping, key, fresh=fresh)
         ledger.book.ok(noted, _text(entries))
-        if overlapping := [e for e in acknowledged if e.quorum + quorum > ledger.replicas(mapping, e)]:
-            ledger.judged("quorum reads", history.check(noted, (entries, seen), overlapping, "quorum"))
+        if durable:
+            ledger.judged("fresh reads", history.check(noted, entries, durable, "fresh"))
         if mapping.consistency == "causal":
-            if any(past) and not CURRENT.get().session.stale:
-                ledger.judged("operations in sessions", history.check_session(noted, (entries, seen), past))
+            if any(past) and not CURRENT.get().session.stale and not ledger.has_given_up():
+                ledger.judged("operations in sessions", history.check_session(noted, entries, past))
             ledger.past(history.shown_by(entries, past))
-        return entries, seen
+        return entries
 
-    async def write(self, mapping: MergedMap[Any], key: str, mutate: Mutator, quorum: int) -> State:
+    async def write(self, mapping: MergedMap[Any], key: str, mutate: Mutator, *, durable: bool) -> Written:
         ledger = self._ledger
         past, history = ledger.past(), ledger.keys[key]
-        departed = ledger.departed()
-        drafts: list[tuple[Entries, Delta | None]] = []
+        earlier = [each for each in history.writes.values() if each.is_durable] if durable else []
+        drafts: list[Entries] = []
 
         def drafted(before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
-            delta, after = mutate(before, dot)
-            drafts.append((before, delta))
-            return delta, after
+            drafts.append(before)
+            return mutate(before, dot)
 
         with self._noted("update", key) as noted:
-            entries, seen = await self._inner.write(mapping, key, drafted, quorum)
+            entries, dot = await self._inner.write(mapping, key, drafted, durable=durable)
         ledger.book.ok(noted, _text(entries))
-        before, delta = drafts[-1]
-        write = delta and history.stored_as(delta.dot)
-        if delta and not write:
+        before, write = drafts[-1], dot and history.writes.get(dot)
+        if earlier:
+            ledger.judged("fresh reads", history.check(noted, before, earlier, "fresh"))
+        if dot and not write:
             ledger.broken = Broken(
                 "merged maps: lost", f"no replica stored an update of {key!r}", (noted.interval(),)
             )
         if mapping.consistency == "causal":
-            ledger.judged("operations in sessions", history.check_session(noted, (before, seen), past))
+            if not ledger.has_given_up():
+                ledger.judged("operations in sessions", history.check_session(noted, before, past))
             past = history.shown_by(before, past)
             ledger.past(past.join(Past(write.bit if write else 0)))
         if write:
             ledger.checks["acknowledged writes"] += 1
-            write.acknowledged, write.past, write.quorum, write.departed = noted, past, quorum, departed
-        return entries, seen
+            write.acknowledged, write.past, write.is_durable = noted, past, durable
+        return entries, dot
 
 
 def _identity(record: Record) -> tuple[str, bytes, str]:

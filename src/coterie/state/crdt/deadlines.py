@@ -1,0 +1,19 @@
+"""When a key expires: an entry that no type shows. Of concurrent deadlines, the latest holds."""
+
+from __future__ import annotations
+
+from .entries import Draft, Entries
+from .paths import DEADLINE, STAMP_BYTES
+
+__all__ = ["has_expired", "set_deadline"]
+
+
+def set_deadline(draft: Draft, time_s: float) -> None:
+    """Let the key expire at a time, in seconds since 1970."""
+    draft.put(DEADLINE, max(0, int(time_s * 1000)).to_bytes(STAMP_BYTES))
+
+
+def has_expired(entries: Entries, now_s: float) -> bool:
+    """Return whether the key has a deadline, and that has come."""
+    deadlines = entries.at(DEADLINE)
+    return bool(deadlines) and max(int.from_bytes(each[3]) for each in deadlines) <= now_s * 1000

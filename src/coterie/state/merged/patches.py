@@ -1,0 +1,46 @@
+"""`Patch`: the difference between two states of a key, as edge nodes exchange it. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import reduce
+from typing import TypeAlias
+
+import msgspec
+
+from ..crdt import Entries, tree
+from ..crdt.dots import Natural, Positive
+
+__all__ = ["Entry", "Patch", "Spans"]
+
+Entry: TypeAlias = tuple[bytes, Positive, Positive, bytes]
+Spans: TypeAlias = dict[Positive, tuple[Natural, Positive]]
+"""For each writer, `(after, last)`: patches stand for its updates with `after < number <= last`. The entries
+of those updates that no patch adds were replaced. That is a delta-interval (Almeida et al., 2018)."""
+
+
+class Patch(msgspec.Struct, frozen=True, array_like=True):
+    """The difference between two states of a key. A removed entry is named by its path and its dot."""
+
+    key: str
+    added: list[Entry]
+    removed: list[tuple[bytes, Positive, Positive]]
+
+    @classmethod
+    def between(cls, key: str, old: Iterable[Entry], new: Iterable[Entry]) -> Patch:
+        """Return what turns `old` into `new`."""
+        if isinstance(old, Entries) and isinstance(new, Entries):
+            old, new = tree.difference(old.root, new.root)
+        before, after = set(old), set(new)
+        return cls(key, sorted(after - before), sorted(entry[:3] for entry in before - after))
+
+    def __bool__(self) -> bool:
+        return bool(self.added or self.removed)
+
+    def applied_to(self, entries: Entries) -> Entries:
+        """Return the entries after this patch, in a time that depends on the size of the patch."""
+        root, added = entries.root, {entry[:3]: entry for entry in self.added}
+        removed = dict.fromkeys((*self.removed, *added))
+        if len(entries) < 10 * len(removed):
+            return Entries.of([*(each for each in entries if each[:3] not in removed), *added.values()])
+        return Entries(reduce(tree.insert, added.values(), reduce(tree.remove, removed, root)))
