@@ -43,8 +43,6 @@ class Journal:
         self.directory: Path = directory
         self.problem: str = ""
         """Why the last write failed; empty if it succeeded."""
-        self.sealed: bool = False
-        """Whether the files that `read` found were closed by the process that last wrote to them."""
         self._roll_back = roll_back
         self._first = self._generation = self._end = self._checkpoint_bytes = 0
         self._descriptor = -1
@@ -100,7 +98,6 @@ class Journal:
                     break
                 records = _decode(body)
                 yield from records
-                self.sealed = last and not records
                 complete = complete or not records  # A checkpoint ends with an empty frame.
                 self._end += len(header) + length
         if not complete:

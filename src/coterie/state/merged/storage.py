@@ -98,6 +98,12 @@ class Storage(Generic[D]):
         work = 0
         try:
             for name, record in self.journal.read():
+                if name == META + "roster":
+                    raise CorruptData(
+                        "it is from a version that kept eventual and causal maps only on the nodes' disks",
+                        hint="save the values with that version (coterie map scan), move the directory away, "
+                        "and put them again",
+                    )
                 if name.startswith(META):
                     self.meta[name.removeprefix(META)] = record
                 elif name in self.logs:
