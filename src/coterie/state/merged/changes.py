@@ -101,7 +101,9 @@ def batch_of(changes: Iterable[Change]) -> list[Change]:
 class State:
     """Keys, and the version vector of the changes that have led to them."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, knows_causes: bool = True) -> None:
+        self.knows_causes: bool = knows_causes
+        """False on an edge node, whose version vector lacks the writers of the entries that it downloads."""
         self.table: Table = Table()
         self.seen: VersionVector = VersionVector()
 
@@ -119,7 +121,8 @@ class State:
             return None
         if not change.key:
             return self.carry_out(patching([change.dot], _read_patches(change.delta)))
-        if not (delta := change.decoded()).ready(self.seen):
+        delta = change.decoded()
+        if self.knows_causes and not delta.ready(self.seen):
             return None
         return self.carry_out(Effect([change.dot], {change.key: partial(apply_update, delta, change.added)}))
 
@@ -139,7 +142,7 @@ class Layer(State):
     """A state with further changes on top, which leave the layer when the state gets them itself."""
 
     def __init__(self, below: State) -> None:
-        super().__init__()
+        super().__init__(knows_causes=below.knows_causes)
         self.seen = below.seen.copy()
         self.changes: dict[Dot, Change] = {}
         """Causes first."""

@@ -73,7 +73,7 @@ class Durable:
         self.name: str = name
         self.writer: int = disk.new_writer()
         """New at each start, so that a copy of the disk cannot repeat a dot."""
-        self.view: State = State()
+        self.view: State = State(knows_causes=False)
         """What is published."""
         self.staged: Layer = Layer(self.view)
         """The same with the changes that a failure of the disk may still take back."""
