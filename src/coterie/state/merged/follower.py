@@ -57,7 +57,14 @@ class Follower:
         self._wanted = asyncio.Event()
         self._busy_since: float | None = None
         self._wants_end = False
-        replica.on_write = self._wanted.set
+        replica.on_write = self._note_tail
+        self._note_tail()
+
+    def _note_tail(self) -> None:
+        """The wait counts from now, also while `run` hangs, pauses after a failure, or has yet to begin."""
+        if self.replica.view.changes and self._busy_since is None:
+            self._busy_since = self._time()
+        self._wanted.set()
 
     @property
     def waiting_s(self) -> float:
@@ -74,9 +81,8 @@ class Follower:
         replica, until = self.replica, 0
         try:
             while True:
+                self._note_tail()
                 self._wanted.clear()
-                if replica.view.changes and self._busy_since is None:
-                    self._busy_since = self._time()
                 if self._wants_end or self.problem:
                     self._wants_end = False
                     await self.read_to_end()
