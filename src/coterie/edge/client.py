@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from ..errors import Conflict, CoterieError, InvalidArgument, Outcome, PermissionDenied, Unavailable
 from ..kernel import Runtime
@@ -87,6 +88,7 @@ class Edge:
         self._give_up_at = math.inf
         self._changed, self._wanted, self._progress = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._begun = self._finished = self._failures = 0  # A round syncs every map once.
+        self._waiting = 0  # Calls of `sync`.
         self._refusals: dict[
             str, tuple[float, CoterieError]
         ] = {}  # By map, with the time of the next attempt.
@@ -110,7 +112,12 @@ class Edge:
         needed = self._begun + 1
         self._wanted.set()
         self._changed.set()
-        if not await self._until(lambda: self._finished >= needed, timeout_s):
+        self._waiting += 1
+        try:
+            has_synced = await self._until(lambda: self._finished >= needed, timeout_s)
+        finally:
+            self._waiting -= 1
+        if not has_synced:
             raise Unavailable(
                 f"the edge did not sync in {timeout_s:.3g} s: {self._problem or 'it is still trying'}"
             )
@@ -269,10 +276,11 @@ class Edge:
         while name not in self._refusals:
             request, more = copy.next_upload()
             try:
-                more |= await connection.exchange(copy, request)
+                more |= await connection.exchange(copy, replace(request, fresh=self._waiting > 0))
             except (PermissionDenied, InvalidArgument) as error:
                 self._refusals[name] = now + _RETRY_REFUSED_S, error
             else:
                 if not more:
                     return
-        await connection.exchange(copy, Exchange(name))  # Downloads continue while uploads are refused.
+        # Downloads continue while uploads are refused.
+        await connection.exchange(copy, Exchange(name, fresh=self._waiting > 0))

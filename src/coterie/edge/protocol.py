@@ -184,6 +184,8 @@ class Exchange(Message, frozen=True, tag=4):
     spans: Annotated[dict[EdgeWriter, tuple[Number, Number]], Meta(max_length=MAX_SPANS)] = {}
     patches: Annotated[list[Patch], Meta(max_length=2 * BATCH_BYTES // ENTRY_BYTES)] = []
     follow: Followed = []
+    fresh: bool = False
+    """Whether the node first reads the Log to its end."""
 
 
 class Changes(Message, frozen=True):

@@ -212,6 +212,9 @@ class EdgeSession:
         return Welcome(runtime.name, numbers, horizons, round(now))
 
     async def _exchange(self, feed: Feed, request: Exchange) -> Changes:
+        if request.fresh:
+            async with engine_in_time(feed.follower, has_written=False):
+                await feed.follower.read_to_end()
         if request.spans or request.patches:
             admit("write", request.map)
             check_upload(request.patches, request.spans, feed.prefixes, feed.log.seen)
