@@ -46,7 +46,8 @@ _log = logging.getLogger("coterie.replication")
 _GOSSIP_S = 1.0
 _SETTLE_S = 0.05
 _CLOCK_S = 60.0
-_LEAVE_S = 5.0
+_LEAVE_S = 4.0
+"""Less than all blocks have together, so that the others still give back their leases."""
 
 
 class ReplicationBlock(Block):
@@ -244,13 +245,8 @@ class ReplicationBlock(Block):
                     if follower.replica.staged.changes:
                         await follower.replica.flush()
                     await follower.delivered(follower.replica.view.ahead.copy())
-        if left := sum(len(each.own) for each in self.storage.logs.values()):
-            error = Unavailable(
-                f"{left:,} of this node's changes to eventual or causal maps have not reached the engine",
-                hint=f"they are in {self.storage.directory}: start a node on it again",
-            )
+        if error := _left_behind(self.storage):
             _log.error("%s", error)
-            self.runtime.left_behind = error
 
     async def close(self) -> None:
         await self._background.stop()
@@ -259,6 +255,17 @@ class ReplicationBlock(Block):
         await self.messenger.channels.close()
         if self.storage is not None:
             await self.storage.close()
+            # Not in `leave`: without the engine, the time for that may run out before this block's turn.
+            self.runtime.left_behind = _left_behind(self.storage)
+
+
+def _left_behind(storage: Storage[Replica]) -> Unavailable | None:
+    if not (left := sum(len(each.own) for each in storage.logs.values())):
+        return None
+    return Unavailable(
+        f"{left:,} of this node's changes to eventual or causal maps have not reached the engine",
+        hint=f"they are in {storage.directory}: start a node on it again",
+    )
 
 
 def keys_by_log(maps: Iterable[MergedMap[Any]]) -> dict[str, EncryptionKeys | None]:
