@@ -22,7 +22,7 @@ from coterie.node import Node, NodeConfig
 from coterie.ports.context import current
 from coterie.security.api_keys import ApiKeys
 from coterie.state.merged.block import ReplicationBlock
-from coterie.state.merged.log import ReplicaLog
+from coterie.state.merged.logged import Logged
 from coterie.testing import Cluster
 
 T = TypeVar("T")
@@ -102,8 +102,24 @@ class Halls(Cluster):
     def url(self, index: int = 0) -> str:
         return self.nodes[index].http_address.replace("http", "ws")
 
-    def log(self, name: str, index: int = 0) -> ReplicaLog:
-        return self.nodes[index].runtime.block(ReplicationBlock).storage.log(name)
+    def log(self, name: str, index: int = 0) -> Logged:
+        """Return what a node has read of a map in the engine."""
+        return self.nodes[index].runtime.block(ReplicationBlock).followers[name].replica.logged
+
+    def isolate(self, index: int) -> None:
+        for other in ("log", *(each.name for each in self.nodes if each is not self.nodes[index])):
+            self.network.cut(self.nodes[index].name, other)
+
+    def rejoin(self, index: int) -> None:
+        for other in ("log", *(each.name for each in self.nodes)):
+            self.network.heal(self.nodes[index].name, other)
+
+    async def replace_engine(self) -> None:
+        """Lose all data of the centre."""
+        while self.nodes:
+            await self.stop(0)
+        await self._open_engine()
+        await self.add()
 
     async def again(self, edge: Node, /, **changes: Any) -> Node:
         """Stop an edge, and start it with other settings."""

@@ -2,9 +2,8 @@
 
 import asyncio
 import itertools
-import random
 import zlib
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 from unittest.mock import patch
@@ -17,7 +16,7 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from coterie import CoterieError, Overloaded, PermissionDenied, Unavailable
-from coterie.edge import centre, centre_block, checks, quotas, relay
+from coterie.edge import centre_block, checks, quotas, relay
 from coterie.edge.centre_block import CentreBlock
 from coterie.edge.connection import CentreConnection
 from coterie.edge.protocol import (
@@ -46,9 +45,7 @@ from coterie.ports.context import Principal
 from coterie.ports.store import Page
 from coterie.ports.wire import Failure
 from coterie.security.api_keys import ApiKeys
-from coterie.state.crdt import Entries, VersionVector, merge
-from coterie.state.merged.table import Table
-from coterie.state.merged.uploads import Patch, Upload
+from coterie.state.merged.patches import Patch
 
 MINE, VICTIM = FIRST_WRITER + 1, FIRST_WRITER + 2
 
@@ -65,7 +62,7 @@ async def raw(c: Halls, token: str, index: int = 0) -> AsyncIterator[CentreConne
 
 
 def hello(name: str = "counts", prefix: str = "eve/", kind: Any = None) -> Hello:
-    return Hello("halls", "eve", {name: Subscribed([prefix], kind or {}, [], {})})
+    return Hello("halls", "eve", {name: Subscribed([prefix], kind or {}, [], (0, 0))})
 
 
 def upload(
@@ -223,7 +220,7 @@ async def test_a_refused_change_waits_until_it_is_discarded_and_revocation_ends_
         edge = await c.sensor("eve", "tags")
         for key in ("bob/1", "eve/1"):
             await on(edge, tags.put(key, {"x"}))
-        await tags.put("news", {"y"})
+        await tags.put("news", {"y"}, durable=True)
         with pytest.raises(PermissionDenied, match="the key is 'bob/1'"):
             await edge.edge.sync()
         assert "y" in await on(edge, tags.get("news"))
@@ -258,57 +255,28 @@ async def test_a_rotated_http_token_ends_its_connections() -> None:
 
 async def test_an_edge_that_contradicts_itself_cannot_split_the_centre() -> None:
     async with Halls(2, api_keys=True) as c:
-        token, names = await c.key("eve"), [node.name for node in c.nodes]
-        c.network.cut(*names)
-        for index, key in enumerate(("eve/a/1", "eve/b/1")):
-            async with raw(c, token, index) as eve:
-                await eve.ask(hello(prefix=key), object)
-                await eve.ask(upload(key), object)
-                with pytest.raises(CoterieError, match="has arrived"):
-                    await eve.ask(upload(key), object)
-        with patch.object(centre, "_SEARCH_KEY_S", 1000):
-            c.network.heal(*names)
-            await until(lambda: c.log("counts", 0).seen == c.log("counts", 1).seen)
-        assert await on(c.nodes[0], totals()) == await on(c.nodes[1], totals())
-        assert throttle_of(c, "eve").pause_s  # It pays for the search.
-
-
-@pytest.mark.parametrize("padding", [0, 2000], ids=["packed", "large"])
-def test_any_uploads_lead_to_one_state_in_any_order_and_by_state_transfer(padding: int) -> None:
-    def random_upload() -> Upload:
-        last = dice.randint(1, 3)
-        added = (
-            [
-                (b"m", MINE, n, encode("x" * (padding + dice.randrange(2))))
-                for n in range(1, last + 1)
-                if dice.random() < 0.7
-            ]
-            for _ in itertools.count()
-        )
-        return Upload([Patch(key, next(added), []) for key in dice.sample("abc", 2)], {MINE: (0, last)})
-
-    def state(uploads: Iterable[Upload]) -> tuple[list[Entries], VersionVector]:
-        table, seen = Table(), VersionVector({MINE: 0})
-        for each in uploads:
-            for key, entries in each.results(seen, table.entries, table.written_by).items():
-                table.set(key, entries)
-            seen.join({MINE: each.spans[MINE][1]})
-        return list(map(table.entries, "abc")), seen
-
-    dice = random.Random(padding)
-    for _ in range(100):
-        uploads = [random_upload() for _ in range(3)]
-        (ours, we_saw), (theirs, they_saw) = state(uploads[:1]), state(uploads[1:])
-        merged = [merge(a, we_saw, b, they_saw) for a, b in zip(ours, theirs, strict=True)]
-        assert all(state(order)[0] == merged for order in itertools.permutations(uploads))
+        token = await c.key("eve")
+        async with raw(c, token, 0) as first, raw(c, token, 1) as second:
+            for eve in (first, second):
+                await eve.ask(hello(), object)
+            await asyncio.gather(first.ask(upload("eve/a"), object), second.ask(upload("eve/b"), object))
+            assert await on(c.nodes[0], totals()) == await on(c.nodes[1], totals())
+            found = await totals()
+            assert found in ({"eve/a": 5}, {"eve/b": 5})
+            (taken,) = found
+            await counts.delete(taken, durable=True)
+            await second.ask(upload(taken), object)
+            with pytest.raises(CoterieError, match="has arrived"):
+                await first.ask(upload(taken, spans={MINE: (0, 2)}), object)
+        assert await on(c.nodes[0], totals()) == await on(c.nodes[1], totals()) == {}
 
 
 async def test_the_quota_holds_across_nodes_and_restarts_and_deleting_frees_it() -> None:
     async with Halls(2, api_keys=True, max_edge_bytes=3000) as c:
         edge = await c.sensor("eve", "tags,counts=eve/")
         await c.move(edge, 0)
-        await on(edge, tags.put("eve/1", {"x" * 2800}, write=2))
-        await on(edge, tags.put("eve/1", {"y" * 2800}, write=2))  # Replacing takes no further room.
+        await on(edge, tags.put("eve/1", {"x" * 2800}, durable=True))
+        await on(edge, tags.put("eve/1", {"y" * 2800}, durable=True))  # Replacing takes no further room.
         await until(lambda: c.log("tags", 0).seen == c.log("tags", 1).seen)
         await edge.crash()
         edge = await c.again(edge, edge=c.url(1))  # A new writer, on a node that has never met the edge.
@@ -316,8 +284,8 @@ async def test_the_quota_holds_across_nodes_and_restarts_and_deleting_frees_it()
         with pytest.raises(TooLarge, match="quota of 3,000 bytes"):
             await edge.edge.sync()
         assert "quota" in (await findings(c))["edge_refused"]
-        await on(await c.sensor("bob", "counts=bob/"), counts.put("bob/1", 1, write=2))
-        await on(c.nodes[1], tags.delete("eve/1"))
+        await on(await c.sensor("bob", "counts=bob/"), counts.put("bob/1", 1, durable=True))
+        await on(c.nodes[1], tags.delete("eve/1", durable=True))
         await edge.edge.sync()
         assert (await on(c.nodes[1], totals()))["eve/2"] == 1
         assert "edge_refused" not in await findings(c)
@@ -342,7 +310,7 @@ async def test_a_busy_principal_waits_even_if_it_reconnects_and_others_do_not() 
 
 
 MUTANTS = {
-    "overlapping uploads replace entries": test_an_edge_that_contradicts_itself_cannot_split_the_centre,
+    "an upload follows the last one": test_an_edge_that_contradicts_itself_cannot_split_the_centre,
     "quotas of edges span nodes": test_the_quota_holds_across_nodes_and_restarts_and_deleting_frees_it,
     "busy edges are throttled": test_a_busy_principal_waits_even_if_it_reconnects_and_others_do_not,
 }
@@ -387,8 +355,8 @@ async def test_the_doctor_warns_a_month_ahead_and_an_expired_key_loses_nothing()
 
 async def test_an_edge_recovers_from_a_hostile_centre() -> None:
     lies = {
-        "not readable": Changes([Patch("a/1", [(b"c", 5, 1, b"junk")], [])], {}, {}),
-        "does not subscribe": Changes([Patch("b/1", [(b"c", 5, 1, encode((1, 1)))], [])], {}, {}),
+        "not readable": Changes([Patch("a/1", [(b"c", 5, 1, b"junk")], [])], {}, (0, 0)),
+        "does not subscribe": Changes([Patch("b/1", [(b"c", 5, 1, encode((1, 1)))], [])], {}, (0, 0)),
         "AttributeError": None,
         r"\x1b[2J": Unavailable("\x1b[2J"),
     }

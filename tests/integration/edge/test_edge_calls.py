@@ -64,7 +64,7 @@ async def test_a_slow_call_delays_nothing_and_outcomes_are_true() -> None:
         with c.on(edge):
             slow = asyncio.create_task(office.wait("cut"))
             await until(lambda: "cut" in GATES)
-            await counts.put("a/1", 1, write=2)
+            await counts.put("a/1", 1, durable=True)
             with pytest.raises(DeadlineExceeded), deadline(0.05):
                 await office.wait("late")
             await edge.edge.sleep()

@@ -24,8 +24,8 @@ hours = app.map("hours", Counter, consistency="eventual", read=SENSOR, write=SEN
 
 @app.service
 class Hall:
-    async def add(self, write: int = 1) -> int:
-        return (await hours.update("hall-7/now", lambda parts: parts.add(), write=write)).value
+    async def add(self) -> int:
+        return (await hours.update("hall-7/now", lambda parts: parts.add())).value
 """
 COTERIE = (sys.executable, "-m", "coterie")
 

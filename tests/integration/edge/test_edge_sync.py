@@ -25,16 +25,15 @@ from coterie import (
     Transaction,
     Unavailable,
     as_tenant,
+    deadline,
 )
 from coterie.edge import client, copy, feeds, this_edge
 from coterie.edge.connection import CentreConnection
 from coterie.edge.protocol import FIRST_WRITER, MAX_UPDATE_ENTRIES
 from coterie.errors import InvalidConfiguration, TooLarge, Unsupported
 from coterie.gateway.admin.edges import edges
-from coterie.gateway.admin.replicas import replication
 from coterie.node import Node, NodeConfig
-from coterie.state.merged import garbage
-from coterie.state.merged.block import ReplicationBlock
+from coterie.state.merged import keeper
 from coterie.testing import Cluster
 from coterie.work.schedules import Tick
 
@@ -43,7 +42,7 @@ async def test_only_subscribed_keys_travel_and_changes_are_pushed() -> None:
     async with Halls(2) as c:
         await add("b/secret")
         edge = await c.add_edge("a", "counts=a/")
-        await on(edge, counts.update("a/1", lambda count: count.add(5), write=2))
+        await on(edge, counts.update("a/1", lambda count: count.add(5), durable=True))
         await until(lambda: all(c.log("counts", index).get("counts/a/1") for index in (0, 1)))
         async with aclosing(counts.watch("a/")) as changes:
             assert (await on(edge, anext(changes))).value.value == 5
@@ -55,34 +54,45 @@ async def test_only_subscribed_keys_travel_and_changes_are_pushed() -> None:
             each.read_bytes() for each in edge.config.edge_directory("halls").iterdir() if each.is_file()
         )
         assert (b"a/1" in stored, b"secret" in stored) == (True, False)
-        assert not any(each.runtime.block(ReplicationBlock).counters.state_joins for each in c.nodes)
-        assert all(
-            each.counters.bytes_sent and each.counters.bytes_received
-            for each in (await replication(c.nodes[0].runtime)).nodes
-        )
         (listed,) = await edges(c.nodes[0].runtime)
         assert (listed.name, listed.connected, listed.sync) == ("a", True, ["counts=a/"])
         assert 0 < listed.bytes_sent <= edge.edge.status().bytes_sent
         assert "coterie_edge_bytes_total" in {family.name for family in edge.collect()}
 
 
+async def test_an_edge_removes_what_others_have_written_and_a_crash_does_not_undo_that() -> None:
+    async with Halls() as c:
+        await tags.put("a/1", {"x", "y"}, durable=True)
+        await counts.put("a/1", 5, durable=True)
+        edge = await c.add_edge("a", "tags,counts")
+        await edge.edge.sync()
+        await edge.edge.sleep()
+        await on(edge, tags.update("a/1", lambda found: found.remove("x")))
+        await on(edge, counts.put("a/1", 2))
+        assert (set(await on(edge, tags.get("a/1"))), await on(edge, totals())) == ({"y"}, {"a/1": 2})
+        await edge.crash()
+        await (await c.again(edge)).edge.sync()
+        assert (set(await tags.get("a/1")), await totals()) == ({"y"}, {"a/1": 2})
+
+
 async def test_bytes_follow_the_difference_and_not_the_history_or_the_size() -> None:
     async with Halls() as c:
         await asyncio.gather(*(add(f"a/{n}") for n in range(2000)))
+        await until(lambda: len(c.log("counts").table) == 2000)
         edge = await c.add_edge("a", "counts=a/")
         await edge.edge.sync()
         assert await resync(edge) < 250
         await edge.edge.sleep()
         for _ in range(200):
             await on(edge, add("a/7"))
-        await counts.delete("a/1234")
+        await counts.delete("a/1234", durable=True)
         assert await resync(edge) < 1200
         assert await on(edge, totals("a/")) == await totals()
         assert (await totals())["a/7"] == 201
 
 
 async def test_an_absent_edge_holds_nothing_back_and_a_reset_stays() -> None:
-    with patch.object(garbage, "COLLECT_S", 0.05), patch("coterie.state.merged.block.COLLECT_S", 0.05):
+    with patch.object(keeper, "TIDY_S", 0.01):
         async with Halls() as c:
             edge, log = await c.add_edge("a", "counts=a/"), c.log("counts")
             for key in ("a/continued", "a/old"):
@@ -90,8 +100,9 @@ async def test_an_absent_edge_holds_nothing_back_and_a_reset_stays() -> None:
             await edge.edge.sync()
             await edge.edge.sleep()
             for key in ("a/continued", "a/old"):
-                await counts.delete(key)
-            await until(lambda: not len(log.table) and not len(log.history))
+                await counts.delete(key, durable=True)
+            with patch.object(keeper, "MARK_S", 0):
+                await until(lambda: not len(log.table))
             await on(edge, add("a/continued", 1))
             await resync(edge)
             assert await totals() == await on(edge, totals("a/")) == {"a/continued": 1}
@@ -99,7 +110,7 @@ async def test_an_absent_edge_holds_nothing_back_and_a_reset_stays() -> None:
 
 async def test_a_changed_subscription_deletes_nothing_and_loses_nothing() -> None:
     async with Halls() as c:
-        await add("b/1")
+        await counts.put("b/1", 1, durable=True)
         edge = await c.add_edge("a", "counts=a/")
         await edge.edge.sleep()
         await on(edge, add("a/unsent"))
@@ -133,18 +144,20 @@ async def test_an_edge_avoids_a_stale_node_and_its_overlapping_uploads_converge(
     async with Halls(2) as c:
         edge = await c.add_edge("a", "tags=a/")
         await c.move(edge, 0)
-        c.network.cut(*(node.name for node in c.nodes))
-        await on(edge, tags.update("a/1", lambda found: found.add("gone", "kept", "taken"), write=2))
+        c.isolate(1)
+        await on(edge, tags.update("a/1", lambda found: found.add("gone", "kept", "taken"), durable=True))
         await edge.edge.sleep()
-        await tags.update("a/1", lambda found: found.remove("taken"))
+        await tags.update("a/1", lambda found: found.remove("taken"), durable=True)
         await on(edge, tags.update("a/1", lambda found: found.remove("gone")))
         await c.move(edge, 1)
         await until(lambda: edge.edge.status().problem or edge.edge.status().centre)
         assert "lacks changes" in edge.edge.status().problem
         with patch.object(client, "PATIENCE_S", 0):
+            await c.move(edge, 1)
+            await until(lambda: "refuses to answer" in edge.edge.status().problem)
+            c.rejoin(1)
             await edge.edge.sync()
         await edge.edge.sleep()  # The centre has to agree without its help.
-        c.network.heal(*(node.name for node in c.nodes))
         await until(lambda: c.log("tags", 0).seen == c.log("tags", 1).seen)
         await c.restart(await c.stop(0))  # Its journal must lead to the same state.
         for node in c.nodes:
@@ -156,17 +169,66 @@ async def test_a_removal_waits_until_the_node_has_what_it_removes() -> None:
         async with Halls(2) as c:
             edge = await c.add_edge("a", "tags=a/")
             await c.move(edge, 0)
-            c.network.cut(*(node.name for node in c.nodes))
-            await tags.put("a/1", {"x"})
+            c.isolate(1)
+            await tags.put("a/1", {"x"}, durable=True)
             await edge.edge.sync()
             await edge.edge.sleep()
             await on(edge, tags.delete("a/1"))
             await c.move(edge, 1)
-            await edge.edge.sync()
-            c.network.heal(*(node.name for node in c.nodes))
+            await until(lambda: "refuses to answer" in edge.edge.status().problem)
+            c.rejoin(1)
             await until(lambda: c.log("tags", 1).seen.dominates(c.log("tags", 0).seen))
             await edge.edge.sync()
             assert not set(await on(c.nodes[1], tags.get("a/1")))
+
+
+async def test_an_edge_sees_and_is_confirmed_only_what_the_engine_has() -> None:
+    async with Halls() as c:
+        edge = await c.add_edge("a", "counts=a/")
+        await edge.edge.sync()
+        c.isolate(0)
+        await add("a/centre")
+        await edge.edge.sleep()
+        synced_at = edge.edge.status().synced_at
+        edge.edge.wake()
+        await until(lambda: edge.edge.status().synced_at != synced_at)
+        await on(edge, add("a/edge"))
+        await until(lambda: "refuses to answer" in edge.edge.status().problem)
+        assert edge.edge.status().pending_keys == 1
+        assert (await totals(), await on(edge, totals("a/"))) == ({"a/centre": 1}, {"a/edge": 1})
+        c.rejoin(0)
+        await until(lambda: c.log("counts").get("counts/a/centre"))
+        await edge.edge.sync()
+        assert await totals() == await on(edge, totals("a/")) == {"a/centre": 1, "a/edge": 1}
+
+
+async def test_a_fresh_read_on_an_edge_never_misses_a_durable_write() -> None:
+    async with Halls(2) as c:
+        edge = await c.add_edge("a", "counts=a/")
+        await c.move(edge, 1)
+        await edge.edge.sync()
+        c.isolate(1)
+        await counts.put("a/1", 5, durable=True)
+        with c.on(edge), deadline(0.5), pytest.raises(Unavailable) as refused:
+            await counts.get("a/1", fresh=True)
+        assert refused.value.outcome is Outcome.NOT_APPLIED
+        c.rejoin(1)
+        assert (await on(edge, counts.get("a/1", fresh=True))).value == 5
+
+
+async def test_an_edge_sends_its_own_writes_again_to_an_engine_that_has_lost_them() -> None:
+    async with Halls() as c:
+        edge, own = await c.add_edge("a", "counts=a/"), {f"a/{n}": 1 for n in range(6)}
+        await counts.put("a/centre", 1, durable=True)
+        for key in own:  # Each by another writer.
+            await on(edge, counts.put(key, 1, durable=True))
+            await edge.crash()
+            edge = await c.again(edge)
+        await edge.edge.sleep()
+        await c.replace_engine()
+        await c.move(edge, 0)
+        await edge.edge.sync()
+        assert await totals() == await on(edge, totals("a/")) == own
 
 
 async def test_a_tick_that_fails_offline_is_not_repeated() -> None:
@@ -187,15 +249,15 @@ async def test_a_tick_that_fails_offline_is_not_repeated() -> None:
 
 
 NARROWS = test_a_changed_subscription_deletes_nothing_and_loses_nothing
-OVERLAPS = test_an_edge_avoids_a_stale_node_and_its_overlapping_uploads_converge
 MUTANTS = {
     "edges make up for missed resets": test_an_absent_edge_holds_nothing_back_and_a_reset_stays,
     "ticks of edges run at most once": test_a_tick_that_fails_offline_is_not_repeated,
     "a narrower edge gives up its writers": NARROWS,
     "an edge uploads before it narrows": NARROWS,
-    "stale centre nodes refuse edges": OVERLAPS,
-    "overlapping uploads replace entries": OVERLAPS,
-    "overlapping uploads add nothing twice": OVERLAPS,
+    "stale centre nodes refuse edges": test_an_edge_avoids_a_stale_node_and_its_overlapping_uploads_converge,
+    "edges send again what a restore has lost": (
+        test_an_edge_sends_its_own_writes_again_to_an_engine_that_has_lost_them
+    ),
     "edges hold removals for a stale node": test_a_removal_waits_until_the_node_has_what_it_removes,
     "one disk continues a writer": test_a_clean_restart_keeps_the_writer_and_a_restored_disk_does_not,
 }
@@ -228,6 +290,7 @@ async def test_a_crash_at_every_message_loses_nothing_and_the_sync_resumes(
             edge, keys = await c.add_edge("a", f"counts={number}/"), [f"{number}/{n}" for n in range(40)]
             await edge.edge.sleep()
             await asyncio.gather(*map(add, keys), *(on(edge, add(key, 10)) for key in keys * 2))
+            await until(lambda keys=keys: all(c.log("counts").get(f"counts/{key}") for key in keys))
             left = number
             edge.edge.wake()
             await until(lambda edge=edge: not left or not edge.edge.status().pending_keys)  # noqa: B023
@@ -250,6 +313,7 @@ async def test_an_edge_that_falls_behind_compares_again(monkeypatch: pytest.Monk
     async with Halls() as c:
         edge = await c.add_edge("a", "counts")
         await asyncio.gather(*(add(f"a/{n}") for n in range(50)))
+        await until(lambda: len(c.log("counts").table) == 50)
         await edge.edge.sync()
         assert len(await on(edge, totals())) == 50
 
@@ -269,10 +333,10 @@ async def test_two_versions_keep_each_others_fields() -> None:
     async with Cluster(older, nodes=1, edge_maps="hours") as c:
         behind, c.app = await c.add_edge("a", "hours"), newer
         ahead = await c.add_edge("b", "hours")
-        await on(ahead, new.put("k", {"parts": 1, "faults": 7}, write=2))
+        await on(ahead, new.put("k", {"parts": 1, "faults": 7}, durable=True))
         await behind.edge.sync()
-        await on(behind, old.update("k", lambda hour: hour.parts.add(), write=2))
-        hour = await on(ahead, new.get("k", read=2))
+        await on(behind, old.update("k", lambda hour: hour.parts.add(), durable=True))
+        hour = await on(ahead, new.get("k", fresh=True))
         assert (hour.parts.value, hour.faults.value) == (2, 7)
 
 
@@ -308,11 +372,11 @@ async def test_an_edge_uses_the_maps_of_its_tenant_within_the_quota() -> None:
     async with Halls(api_keys=True) as c:
         edge = await c.sensor("a", "visits=acme/a/", tenant="acme")
         with c.on(edge), as_tenant("acme"):
-            await visits.put("a/1", {"x"}, write=2)
+            await visits.put("a/1", {"x"}, durable=True)
             await prices.put("a/1", 5)
             assert [(each.key, each.value) async for each in prices.scan("a/")] == [("a/1", 5)]
             with pytest.raises(TooLarge, match="stored_bytes=5000"):
-                await visits.put("a/1", {"x" * 6000}, write=2)
+                await visits.put("a/1", {"x" * 6000}, durable=True)
         for tenant, expected in (("acme", ({"x"}, 5)), ("rival", (set(), None))):
             with as_tenant(tenant):
                 assert (set(await visits.get("a/1")), await prices.get("a/1")) == expected
@@ -323,14 +387,17 @@ async def test_the_centre_takes_the_largest_update_that_an_edge_accepts() -> Non
         edge, elements = await c.add_edge("a", "tags"), set(map(str, range(MAX_UPDATE_ENTRIES)))
         for change in (
             lambda s: s.add(*elements),
-            lambda s: s.add(*elements),
+            lambda s: s.add(*sorted(elements)[:8500]),  # An entry that replaces another takes twice the room.
             lambda s: (s.add("x"), s.remove("7")),
         ):
             await on(edge, tags.update("k", change))
             await edge.edge.sync()
         assert set(await tags.get("k")) == elements - {"7"} | {"x"}
-        with pytest.raises(TooLarge, match="split it"):
-            await on(edge, tags.put("other", elements | {"x"}))
+        await on(edge, tags.put("long", {"x" * 520_000}, durable=True))
+        assert set(await tags.get("long")) == {"x" * 520_000}
+        for too_large in (elements | {"x"}, {"x" * 530_000}):
+            with pytest.raises(TooLarge, match="split it"):
+                await on(edge, tags.put("other", too_large))
 
 
 async def test_a_clock_a_year_ahead_does_not_win() -> None:
@@ -342,7 +409,7 @@ async def test_a_clock_a_year_ahead_does_not_win() -> None:
         await edge.edge.sleep()
         for node, ahead_s in ((edge, 365 * 86400), (c.nodes[0], 5)):
             with patch.object(type(node.clock), "time", return_value=time.time() + ahead_s):
-                await on(node, modes.put("k", node.name))
+                await on(node, modes.put("k", node.name, durable=node is not edge))
         await resync(edge)
         assert (await modes.get("k")).value == c.nodes[0].name
 
@@ -392,18 +459,16 @@ async def test_schedules_run_on_an_edge_and_the_rest_refuses() -> None:
         ({"sync": "plain="}, "MAP=PREFIX"),
         ({"sync": "plan"}, "no eventual map 'plan'"),
         ({"sync": "causal"}, "is causal"),
-        ({"sync": "spread"}, "is partitioned"),
         ({"sync": "tenants"}, "per tenant"),
         ({"local_services": "Nope"}, "no service 'Nope'"),
         ({"edge_ca": "missing.pem"}, "cannot be loaded"),
-        ({"edge": "", "edge_maps": "spread"}, "is partitioned"),
+        ({"edge": "", "edge_maps": "causal"}, "is causal"),
         ({"edge": "", "edge_maps": "plan"}, "no map 'plan'"),
     ],
 )
 async def test_wrong_settings_are_refused_at_the_start(settings: Any, message: str, tmp_path: Path) -> None:
     app = App("wrong")
     app.map("causal", Counter, consistency="causal")
-    app.map("spread", Counter, consistency="eventual", replicas=2)
     app.map("tenants", Counter, consistency="eventual", per_tenant=True)
     with pytest.raises(InvalidConfiguration, match=message):
         await Node(app, NodeConfig(**{"edge": "wss://localhost:1", "data": str(tmp_path)} | settings)).start()
