@@ -61,7 +61,11 @@ def stamp_all_writes_alike(patch: pytest.MonkeyPatch) -> None:
 @safeguard("a delete keeps tombstones")
 def delete_tombstones(patch: pytest.MonkeyPatch) -> None:
     """Deleting a key lets additions win against removals that they have not seen."""
-    patch.setattr(Draft, "clear", lambda draft, prefix: draft.drop(draft.entries.under(prefix)))
+
+    def clear(draft: Draft, prefix: bytes, where: Callable[[Any], bool] = bool) -> None:
+        draft.drop(filter(where, draft.entries.under(prefix)))
+
+    patch.setattr(Draft, "clear", clear)
 
 
 @safeguard("tombstones of resets")

@@ -19,11 +19,12 @@ import pytest
 from guarded_shop import bearer
 from virtual import on_cluster, virtual
 
-from coterie import ANYONE, Actor, App, InvalidArgument, Register, Retry, Unavailable, step
+from coterie import ANYONE, Actor, App, InvalidArgument, NotHereYet, Register, Retry, Unavailable, step
 from coterie.gateway import create_asgi
 from coterie.kernel.sessions.session import Dependency, Session
 from coterie.node import Node, NodeConfig
 from coterie.ports.context import current
+from coterie.state.merged.frontier import LOST_AFTER_S
 from coterie.testing import Cluster
 
 TOKEN, PRIVATE = "t" * 16, "ada@example.org"
@@ -149,18 +150,20 @@ async def test_only_the_app_learns_why_a_node_is_not_ready(tmp_path: Path) -> No
 
 auctions = App("auctions")
 titles = auctions.map("titles", Register[str], consistency="causal")
-entered: list[bool] = []
+entered: list[str] = []
 
 
 @auctions.actor
 class Auction(Actor[int]):
     async def describe(self) -> None:
-        entered.append(all(each.number != 777 for each in current().session.dependencies))
+        session = current().session
+        is_forged = any(each.number == 777 for each in session.dependencies)
+        entered.append(f"forged, waits {session.wait_s:g} s" if is_forged else "repaired")
         await titles.get(self.key)
 
 
 @on_cluster(auctions, nodes=2)
-async def test_a_forged_session_is_repaired_before_it_holds_an_actor() -> None:
+async def test_a_forged_session_never_waits_within_an_actor_and_is_repaired_in_the_end() -> None:
     async def describe(writer: int) -> None:
         forged = Session()
         forged.advance([Dependency(writer, 777)])
@@ -168,8 +171,12 @@ async def test_a_forged_session_is_repaired_before_it_holds_an_actor() -> None:
             await auctions.client(Auction).for_key(str(writer % 4)).describe()
 
     entered.clear()
+    refusals = await asyncio.gather(*map(describe, range(100, 140)), return_exceptions=True)
+    assert ({*map(type, refusals)}, {*entered}) == ({NotHereYet}, {"forged, waits 0 s"})
+    entered.clear()
+    await asyncio.sleep(LOST_AFTER_S)
     await asyncio.gather(*map(describe, range(100, 140)))
-    assert entered == [True] * 40
+    assert entered == ["repaired"] * 40
 
 
 doors = App("doors")

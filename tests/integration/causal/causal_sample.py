@@ -1,4 +1,4 @@
-"""An app that passes a session along every route, and tools to run it on two nodes that are cut apart."""
+"""An app that passes a session along every route, and tools to run it on nodes that are cut apart."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from coterie import Actor, App, NotHereYet, Register, Session, Transaction, idempotent, step, wait_for
 from coterie.node import Connection, Node, NodeConfig, Ports, connect
 from coterie.ports.context import CURRENT
+from coterie.state.merged.maps import MergedMap
 from coterie.testing import Cluster
 
 app = App("notes")
@@ -19,6 +20,9 @@ replies = app.map("replies", Register[str], consistency="causal")
 tokens = app.map("tokens", str)
 news = app.topic("news", str, partitions=1)
 go = app.signal("go", bool)
+
+bystander = App("notes")
+bystander_notes = bystander.map("notes", Register[str], consistency="causal")
 
 
 @app.error
@@ -116,13 +120,17 @@ async def at(node: Node, seen: str = "", *, wait_s: float = 0, stale: bool = Fal
         CURRENT.reset(outer)
 
 
+def notes_of(node: Node) -> MergedMap[Register[str]]:
+    return notes if node.app is app else bystander_notes
+
+
 async def protects(cluster: Cluster, seen: str, key: str = "key") -> bool:
-    """Return whether the node that has the write shows it to this session, and the other one refuses."""
+    """Return whether the nodes that have the write show it to this session, and the others refuse."""
     answers: set[Any] = set()
     for node in cluster.nodes:
         async with at(node, seen):
             try:
-                answers.add((await notes.get(key)).value)
+                answers.add((await notes_of(node).get(key)).value)
             except NotHereYet:
                 answers.add(NotHereYet)
     return answers == {"written", NotHereYet}

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any
 
 import pytest
 from causal_sample import app, at, caller, notes, protects, replies, write
 from safeguards import fails_without
 
-from coterie import InvalidArgument, NotHereYet, Outcome, Session, Unavailable, deadline
+from coterie import InvalidArgument, NotHereYet, Outcome, Register, Session, Unavailable, deadline
 from coterie.kernel.sessions.session import Dependency
 from coterie.node import Node
+from coterie.ports.background import cancel_and_wait
 from coterie.state.crdt import Delta
 from coterie.state.merged import frontier
 from coterie.state.merged.block import ReplicationBlock
-from coterie.state.merged.roster import CAUSAL
+from coterie.state.merged.changes import Change
+from coterie.state.merged.spec import CAUSAL
 from coterie.testing import Cluster
 
 LONG_S = 300
@@ -93,48 +96,60 @@ async def test_the_deadline_ends_the_wait(split: Cluster) -> None:
             await notes.get("key")
 
 
-async def test_a_write_that_misses_its_quorum_still_binds_the_session(split: Cluster) -> None:
+async def test_a_durable_write_that_misses_the_engine_still_binds_the_session(split: Cluster) -> None:
+    def lose_the_engine(note: Register[str]) -> None:
+        note.set("written")
+        split.network.cut("notes-1", "log")
+
+    split.network.heal("notes-1", "log")
     async with at(split.nodes[0]) as session:
-        with deadline(0.01), pytest.raises(Unavailable, match="write=2"):
-            await notes.put("key", "written", write=2)
+        with pytest.raises(Unavailable, match="needs the engine") as caught:
+            await notes.update("key", lose_the_engine, durable=True)
+    assert caught.value.outcome is Outcome.UNKNOWN
     assert await protects(split, session.seen)
 
 
-async def test_an_orphaned_session_recovers_once_its_node_is_forgotten(split: Cluster) -> None:
+async def test_an_orphaned_session_recovers_after_a_while(
+    split: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     seen = await written_on(split.nodes[0])
     await split.kill(0)
-    block = split.nodes[0].runtime.block(ReplicationBlock)
+    split.network.heal("notes-2", "log")
     async with at(split.nodes[0], seen, wait_s=0.4):
         with pytest.raises(NotHereYet):
             await notes.get("key")
-    await block.forget("notes-1")
+    monkeypatch.setattr(frontier, "LOST_AFTER_S", 0)
     async with at(split.nodes[0], seen, wait_s=LONG_S) as session:
         assert (await notes.get("key")).value is None
     assert session.seen != seen
-    assert block.counters.lost_dependencies
+    assert split.nodes[0].runtime.block(ReplicationBlock).messenger.counters.lost_dependencies
 
 
-async def test_the_writes_of_a_node_that_nobody_has_met_are_not_declared_lost() -> None:
-    async with Cluster(app, nodes=1) as cluster:
-        cluster.network.cut("notes-1", "notes-2")
-        seen = await written_on(await cluster.add())
-        newcomer = await cluster.kill(1)
-        async with at(cluster.nodes[0], seen, wait_s=0.5):
-            with pytest.raises(NotHereYet):
-                await notes.get("key")
-        cluster.network.heal("notes-1", "notes-2")
-        await cluster.restart(newcomer)
-        async with at(cluster.nodes[0], seen, wait_s=LONG_S):
-            assert (await notes.get("key")).value == "written"
-
-
-async def test_a_node_that_has_met_nobody_declares_nothing_lost(split: Cluster) -> None:
-    seen = await written_on(split.nodes[0])
-    for node in split.nodes:
-        split.network.cut(node.name, "notes-3")
-    async with at(await split.add(), seen, wait_s=0.5):
+async def test_the_writes_of_a_node_that_is_down_for_a_moment_are_not_declared_lost(split: Cluster) -> None:
+    seen = await written_on(split.nodes[1])
+    writer = await split.kill(1)
+    split.network.heal("notes-1", "log")
+    async with at(split.nodes[0], seen, wait_s=0.5):
         with pytest.raises(NotHereYet):
             await notes.get("key")
+    split.network.heal("notes-2", "log")
+    await split.restart(writer)
+    async with at(split.nodes[0], seen, wait_s=LONG_S):
+        assert (await notes.get("key")).value == "written"
+
+
+async def test_a_node_without_the_engine_declares_nothing_lost(
+    split: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(frontier, "LOST_AFTER_S", 0)
+    async with at(split.nodes[1], await written_on(split.nodes[0]), wait_s=0.5):
+        with pytest.raises(NotHereYet):
+            await notes.get("key")
+
+
+async def test_a_broken_session_that_gives_up_at_once_is_found(split: Cluster) -> None:
+    with fails_without("a session waits a minute for lost changes"):
+        await test_the_writes_of_a_node_that_is_down_for_a_moment_are_not_declared_lost(split)
 
 
 async def test_a_broken_stale_read_that_resets_the_session_is_found(split: Cluster) -> None:
@@ -142,42 +157,53 @@ async def test_a_broken_stale_read_that_resets_the_session_is_found(split: Clust
         await test_a_stale_read_forgets_nothing_and_a_write_is_never_stale(split, remote=False)
 
 
-async def test_a_forged_token_is_replaced_and_changes_no_replica() -> None:
+async def test_a_forged_token_is_replaced_and_changes_no_replica(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(frontier, "LOST_AFTER_S", 0)
     async with Cluster(app, nodes=2) as cluster:
         async with at(cluster.nodes[0]) as honest:
-            await write("key")
+            await notes.put("key", "written", durable=True)
         forged = Session()
         forged.advance(Dependency(writer, 2**60) for writer in (min(honest.dependencies).writer, *range(200)))
         async with at(cluster.nodes[1], forged.seen, wait_s=LONG_S) as session:
             assert (await notes.get("key")).value == "written"
         assert session.seen == honest.seen
-        assert not cluster.nodes[1].runtime.block(ReplicationBlock).counters.lost_dependencies
+        assert not cluster.nodes[1].runtime.block(ReplicationBlock).messenger.counters.lost_dependencies
 
 
 @pytest.mark.parametrize("read", [notes.get, watch])
-async def test_a_token_stays_short_after_hundreds_of_writers(read: Any) -> None:
-    async with Cluster(app, nodes=2) as cluster:
-        storage = cluster.nodes[0].runtime.block(ReplicationBlock).storage
-        assert storage is not None
-        for _ in range(2):  # As in a rebuild, more writers arrive right after the first compaction.
-            log, writers = storage.log(CAUSAL), [storage.new_writer() for _ in range(400)]
-            await asyncio.gather(
-                *(log.write("notes/", lambda old, dot: (Delta(dot, ()), old), each) for each in writers)
-            )
-            seen = await written_on(cluster.nodes[0])
-            assert len(seen) < 40
-            async with at(cluster.nodes[1], seen, wait_s=LONG_S) as session:  # This node only reads.
-                await read("key")
-            assert len(session.seen) < 40
+async def test_a_token_stays_short_after_hundreds_of_writers(split: Cluster, read: Any) -> None:
+    split.network.heal("notes-1", "notes-2")  # Without the Log, the changes of all writers stay in the tails.
+    replica = split.nodes[0].runtime.block(ReplicationBlock).followers[CAUSAL].replica
+    for first in (1000, 2000):  # More writers arrive right after the first compaction.
+        dots = [(2**61 + first + n, 1) for n in range(400)]
+        changes = [Change("notes/", dot, Delta(dot, ()).encode()) for dot in dots]
+        assert await replica.adopt(replica.logged.generation, changes)
+        seen = await written_on(split.nodes[0])
+        assert len(seen) < 80
+        async with at(split.nodes[1], seen, wait_s=LONG_S) as session:  # This node only reads.
+            await read("key")
+        assert len(session.seen) < 80
 
 
-async def test_forged_tokens_cannot_block_the_search_for_lost_changes(
+async def test_forged_tokens_cannot_keep_a_session_waiting_for_lost_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(frontier, "_MAX_MISSING", 0)  # As if they filled the queue all the time.
+    async def forge() -> None:
+        for writer in itertools.count(100):
+            async with app.session("", wait_s=0) as forged:
+                forged.advance([Dependency(writer, 1, verified=False)])
+                with suppress(NotHereYet):
+                    await notes.get("key")
+            await asyncio.sleep(0)
+
+    monkeypatch.setattr(frontier, "_MAX_MISSING", 1)
+    monkeypatch.setattr(frontier, "LOST_AFTER_S", 0.2)
     async with Cluster(app, nodes=1), app.session(wait_s=LONG_S) as session:
+        forging = asyncio.create_task(forge())
         session.advance([Dependency(7, 1)])
         await notes.get("key")
+        assert not forging.done()
+        await cancel_and_wait([forging])
 
 
 @pytest.mark.parametrize(

@@ -98,13 +98,13 @@ async def workflow(key: str) -> None:
     ],
 )
 async def test_a_write_comes_back_to_the_session_that_caused_it(
-    split: Cluster, route: Callable[[str], Awaitable[None]], remote: bool
+    lagging: Cluster, route: Callable[[str], Awaitable[None]], remote: bool
 ) -> None:
-    async with caller(split) if remote or route is message else at(split.nodes[0]):
+    async with caller(lagging) if remote or route is message else at(lagging.nodes[0]):
         await route("key")
-        assert await protects(split, await token())
-        assert await protects(split, await client.token())
-    assert not await protects(split, "")
+        assert await protects(lagging, await token())
+        assert await protects(lagging, await client.token())
+    assert not await protects(lagging, "")
 
 
 async def handled(key: str) -> str:
@@ -116,16 +116,16 @@ async def handled(key: str) -> str:
 @pytest.mark.engines
 @pytest.mark.parametrize("publish", [news.publish, announce, lambda key: news.publish_many([key])])
 async def test_handlers_and_readers_continue_the_session_of_the_publisher(
-    split: Cluster, publish: Callable[[str], Awaitable[None]]
+    lagging: Cluster, publish: Callable[[str], Awaitable[None]]
 ) -> None:
-    async with at(split.nodes[0]):
+    async with at(lagging.nodes[0]):
         await write("key")
         await publish("key")
-        assert await protects(split, await handled("key"))
+        assert await protects(lagging, await handled("key"))
     events: Any = news.read(start="earliest")
-    async with at(split.nodes[1]) as reader, aclosing(events):
+    async with at(lagging.nodes[1]) as reader, aclosing(events):
         assert "coterie-seen" not in (await anext(events)).headers
-    assert await protects(split, reader.seen)
+    assert await protects(lagging, reader.seen)
 
 
 async def test_reminders_and_timers_continue_the_session_that_set_them(split: Cluster) -> None:
@@ -136,33 +136,33 @@ async def test_reminders_and_timers_continue_the_session_that_set_them(split: Cl
         assert await protects(split, await handled("timer"))
 
 
-async def test_a_token_without_a_valid_signature_never_reaches_a_handler(split: Cluster) -> None:
-    async with at(split.nodes[0]) as session:
+async def test_a_token_without_a_valid_signature_never_reaches_a_handler(lagging: Cluster) -> None:
+    async with at(lagging.nodes[0]) as session:
         await write("key")
     forged = session.seen.partition(".")[0] + ".forged"
-    async with caller(split):
+    async with caller(lagging):
         for name, seen in (("signed", session.seen), ("forged", forged)):
             async with app.session(seen):
-                assert await protects(split, await client.token())
+                assert await protects(lagging, await client.token())
                 await client.publish(name)
         await news.publish("header", headers={"coterie-seen": forged.partition(".")[0]})
-        assert await protects(split, await handled("signed"))
+        assert await protects(lagging, await handled("signed"))
         assert await handled("forged") == await handled("header") == ""
 
 
 @pytest.mark.parametrize("writer", ["starter", "step", "signaller"])
-async def test_a_run_keeps_its_session_in_the_store(split: Cluster, writer: str) -> None:
-    async with at(split.nodes[0]):
+async def test_a_run_keeps_its_session_in_the_store(lagging: Cluster, writer: str) -> None:
+    async with at(lagging.nodes[0]):
         if writer == "starter":
             await write("key")
         run = await relay.start("key" if writer == "step" else "")
-        while not (await split.nodes[0].call.bindings[Runs].read(run.path)).signals:
+        while not (await lagging.nodes[0].call.bindings[Runs].read(run.path)).signals:
             await asyncio.sleep(0.01)
-    async with at(split.nodes[0]):
+    async with at(lagging.nodes[0]):
         if writer == "signaller":
             await write("key")
         await run.signal(go, True)
-        assert await protects(split, await run.result())
+        assert await protects(lagging, await run.result())
 
 
 async def test_a_node_without_causal_maps_passes_the_session_on(split: Cluster) -> None:
@@ -189,8 +189,7 @@ async def test_a_node_without_causal_maps_passes_the_session_on(split: Cluster) 
 @pytest.fixture
 async def browser(split: Cluster) -> AsyncIterator[httpx.AsyncClient]:
     """A client behind a load balancer. The header `node` chooses the node."""
-    config = GatewayConfig(topics=("news",), stream_timeout_s=0.2)
-    gateways = [create_asgi(node, config, runtime=node.runtime) for node in split.nodes]
+    gateways = [create_asgi(node, runtime=node.runtime) for node in split.nodes]
 
     async def balance(scope: Any, receive: Any, send: Any) -> None:
         await gateways[int(dict(scope["headers"]).get(b"node", 0))](scope, receive, send)
@@ -241,19 +240,21 @@ async def test_a_client_can_merge_tokens(split: Cluster, browser: httpx.AsyncCli
     assert (await merged(*[old] * 17)).status_code == 400
 
 
-async def test_a_browser_gets_the_token_of_each_event(split: Cluster, browser: httpx.AsyncClient) -> None:
-    async with at(split.nodes[0]) as publisher:
+async def test_a_browser_gets_the_token_of_each_event(lagging: Cluster) -> None:
+    async with at(lagging.nodes[0]) as publisher:
         await write("key")
         await news.publish("key")
-    found = None
-    while found is None:
-        events = await browser.get("/topics/news?start=earliest", headers={"node": "1"})
-        found = re.search(r'data: (.*"message".*)', events.raise_for_status().text)
+    found, node = None, lagging.nodes[1]
+    config = GatewayConfig(topics=("news",), stream_timeout_s=0.2)
+    async with http_client(node, config) as browser:
+        while found is None:
+            events = await browser.get("/topics/news?start=earliest")
+            found = re.search(r'data: (.*"message".*)', events.raise_for_status().text)
     assert msgspec.json.decode(found[1])["seen"] == publisher.seen
 
 
-def http_client(node: Node, **options: Any) -> httpx.AsyncClient:
-    transport = httpx.ASGITransport(create_asgi(node, runtime=node.runtime))
+def http_client(node: Node, config: GatewayConfig | None = None, **options: Any) -> httpx.AsyncClient:
+    transport = httpx.ASGITransport(create_asgi(node, config, runtime=node.runtime))
     return httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1:8001", **options)
 
 
@@ -277,7 +278,7 @@ async def test_another_app_on_the_same_host_leaves_the_cookie_alone(
     assert await protects(split, (await browser.post("/Notes/token")).json())
 
 
-async def test_forward_sessions_gives_a_front_end_sessions_of_its_own(split: Cluster) -> None:
+async def test_forward_sessions_gives_a_front_end_sessions_of_its_own(lagging: Cluster) -> None:
     front = App("notes")
     front.forward_sessions()
     back, events = front.client(Notes), front.topic("news", str, partitions=1)
@@ -291,16 +292,16 @@ async def test_forward_sessions_gives_a_front_end_sessions_of_its_own(split: Clu
             await events.publish("key")
 
     node = Node(
-        front, NodeConfig(name="front", listen="memory:0", http="off"), ports=ports_for(split, "front")
+        front, NodeConfig(name="front", listen="memory:0", http="off"), ports=ports_for(lagging, "front")
     )
     await node.start()
     async with http_client(node) as http:
         seen = (await http.post("/Front/write")).headers["coterie-seen"]
         (await http.post("/Front/publish")).raise_for_status()
     await node.close()
-    async with at(split.nodes[0]):
-        assert await protects(split, seen)
-        assert await protects(split, await handled("key"))
+    async with at(lagging.nodes[0]):
+        assert await protects(lagging, seen)
+        assert await protects(lagging, await handled("key"))
 
 
 async def test_each_run_of_a_job_has_a_new_session() -> None:
