@@ -452,35 +452,31 @@ def test_the_demo_shows_each_side_of_its_partition_and_then_agreement(page: Page
         expect(row(reads, "stock").locator("td")).to_contain_text(["1 left", "1 left", "Refused"])
         expect(row(reads, "carts").locator("td")).to_contain_text(["milk", "milk", "honey"])
         expect(row(page, "Bob reloads")).to_contain_text("refused: not_here_yet")
-        cart = row(panel(page, "Values of carts"), "ada").locator("code")
         page.goto(f"{consoles['berlin']}#maps")
-        expect(page.locator("h1")).to_have_text("sydney cannot be reached.")
-        expect(row(panel(page, "Maps"), "carts")).to_contain_text("2 of 3")
-        expect(cart).to_contain_text(["tea", "tea"])
+        expect(row(panel(page, "Maps"), "carts")).to_contain_text("on 2 of 2 nodes")  # Sydney is no member.
         page.goto(f"{consoles['sydney']}#maps")  # This node has no engine now.
         expect(page.locator("h1")).to_have_text("berlin and paris cannot be reached.")
-        expect(cart).to_have_text(['["honey"]'])
+        sydney = row(panel(page, "Copies of carts"), "sydney")
+        expect(sydney).to_contain_text("Cut off")
         expect(row(panel(page, "Maps"), "stock")).to_contain_text("Unavailable on sydney")
         play(1)
-        expect(page.locator("h1")).to_have_text("All replicas agree.")
-        expect(cart).to_contain_text(["honey"] * 3)
+        expect(page.locator("h1")).to_have_text("All copies agree with the engine.")
+        expect(sydney).to_contain_text("Up")
         expect(row(panel(page, "Maps"), "stock")).to_contain_text("in the engine")
         page.get_by_role("link", name="CAP demo").click()
         expect(page.locator("h1")).to_have_text("The link is back. All agree.")
         expect(reads.locator("ins")).to_have_count(0)
 
 
-def test_a_conflict_is_shown_and_an_unreachable_replica_can_be_forgotten(page: Page, shop: Shop) -> None:
-    page.goto("#maps?only=conflicts")
+def test_an_unreachable_copy_is_shown_until_its_links_are_back(page: Page, shop: Shop) -> None:
+    page.goto("#maps")
     shop.shell("coterie chaos partition shop.py shop-2 --for 300")
-    shop.call("move", user="bob", postcode=MARKUP)
-    shop.call("move", "shop-2", user="bob", postcode="75001")
-    cut_off = row(panel(page, "Replicas of postcodes"), "shop-2")
-    act(cut_off, "Forget")
-    expect(cut_off).to_have_count(0)
+    cut_off = row(panel(page, "Copies of postcodes"), "shop-2")
+    expect(cut_off).to_contain_text("Unreachable")
+    shop.call("move", user="bob", postcode="75001")
     shop.shell("coterie chaos heal shop.py")
     expect(cut_off).to_contain_text("Up")
-    expect(row(page, "bob")).to_contain_text(f'concurrent: "75001" and "{MARKUP}"')
+    expect(page.locator("h1")).to_have_text("All copies agree with the engine.")
 
 
 def test_an_actor_is_found_and_its_reminder_is_cancelled(page: Page, shop: Shop) -> None:

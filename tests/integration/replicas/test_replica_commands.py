@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import shutil
 import subprocess
@@ -13,9 +12,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from coterie.cli.main import main
+from coterie.ports.log import Stored
 
 PROGRAM = """
 from coterie import AddWinsSet, App, Counter, EncryptionKeys, Register
@@ -23,7 +24,7 @@ app = App("shop")
 keys = EncryptionKeys("kQ3v9ZtL0pXw7RbN5mYc2HsD8fJg4UaE")
 app.map("stock", int)
 app.map("carts", AddWinsSet[str], consistency="eventual")
-app.map("likes", Counter, consistency="eventual", replicas=1)
+app.map("likes", Counter, consistency="eventual")
 app.map("cards", Register[str], consistency="causal", encrypt=keys)
 """
 VALUES = {
@@ -31,6 +32,7 @@ VALUES = {
     "likes": {str(n): n for n in range(1, 7)},
     "cards": {"ada": "4111-1111"},
 }
+AGREED = "All copies agree with the engine"
 
 
 class Shell:
@@ -58,6 +60,13 @@ class Shell:
     def node(self, name: str) -> subprocess.Popen[bytes]:
         return self.spawn("run", "--http=off", f"--name={name}")
 
+    def refusal(self, code: int) -> str:
+        """Return what a node prints that does not start."""
+        line = [sys.executable, "-m", "coterie", "run", str(self.program), "--http=off", "--until-eof"]
+        done = subprocess.run(line, input="", capture_output=True, text=True, check=False)
+        assert done.returncode == code, done.stderr
+        return " ".join(done.stderr.split())
+
     def values(self) -> dict[str, Any]:
         rows = {name: map(json.loads, self("map scan", name, "--json").splitlines()) for name in VALUES}
         return {name: {each["key"]: each["value"] for each in rows[name]} for name in VALUES}
@@ -67,7 +76,7 @@ class Shell:
         for name, entries in VALUES.items():
             for key, value in entries.items():
                 self("map put", name, key, json.dumps(value))
-        while "All replicas agree" not in self("maps"):
+        while AGREED not in self("maps"):
             time.sleep(0.1)
 
     def change(self, old: str, new: str) -> None:
@@ -93,11 +102,10 @@ def stop(*nodes: subprocess.Popen[bytes]) -> None:
 
 
 def test_entries_are_read_written_and_watched(shell: Shell) -> None:
-    assert "No replica answers" in shell("maps")
+    assert "No node answers" in shell("maps")
     shell.node("a")
     shell("map put", "carts", "ada", '["tea"]')
     assert shell("map get", "carts", "ada") == '["tea"]\n'
-    assert shell("maps compare", "carts").split() == ["key", "nodes", "value", "ada", "a", '["tea"]']
     assert "Expected `str`" in shell("map put", "carts", "ada", "[1]", code=2)
     assert "only strong maps" in shell("map put", "carts", "ada", "[]", "--expect=1", code=2)
     assert "did you mean carts" in shell("maps", "cart", code=2)
@@ -106,87 +114,52 @@ def test_entries_are_read_written_and_watched(shell: Shell) -> None:
     assert json.loads(watch.stdout.read()) == {"key": "ada", "value": None, "deleted": True}
     without_engine = shell("maps", "--engine=redis://127.0.0.1:1")
     assert "note: " in without_engine
-    assert "All replicas agree" in without_engine
+    assert AGREED in without_engine
 
 
-def test_a_backup_of_running_nodes_survives_the_loss_of_all_disks(shell: Shell) -> None:
-    a, b = shell.node("a"), shell.node("b")
-    shell.fill()
-    assert shell("maps backup", "maps.data") == "10 keys: saved to maps.data\n"
-    assert "already" in shell("maps backup", "maps.data", code=1)
-    lines = map(json.loads, Path("maps.data").read_text().splitlines())
-    saved = b"".join(base64.b64decode(line.get("record", "")) for line in lines)
-    assert (b"cleo" in saved, b"4111-1111" in saved) == (True, False)
-    b.kill()
-    b.wait()
-    assert "b cannot be reached" in shell("maps")
-    assert "--partial" in shell("maps backup", "more.data", code=1)
-    assert "without b" in shell("maps backup", "more.data", "--partial")
-    shell("maps forget", "b")
-    assert [each["name"] for each in json.loads(shell("maps", "--json"))["nodes"]] == ["a"]
-    stop(a)
-    shutil.rmtree(".coterie/shop.replicas")
-    assert shell("data import", "maps.data", "--replace") == "10 replicated keys: imported\n"
-    shell.node("c")
-    assert shell.values() == VALUES
-    assert shell("map get", "stock", "tea") == "5\n"  # --replace has left the engine alone.
-
-
-def test_a_backup_converts_maps_to_another_consistency_and_back(shell: Shell) -> None:
-    def convert(program: str, file: str) -> subprocess.Popen[bytes]:
-        shell("maps backup", file)
-        shell.change(PROGRAM, program)
-        assert "is declared as" in shell("maps backup", "empty.data", code=2)
-        stop(node)
-        assert "is declared as" in shell("data export", "empty.data", code=2)
-        shutil.rmtree(".coterie/shop.replicas")
-        if "accept_plaintext" in program:
-            shell.change(PROGRAM, program.replace("=True", "=False"))
-            assert "not encrypted" in shell("data import", file, code=1)
-            shell.change(PROGRAM, program)
-        shell("data import", file)
-        return shell.node("a")
-
-    node = shell.node("a")
-    shell.fill()
-    changed = (
-        PROGRAM.replace('"causal"', '"eventual"')
-        .replace('"eventual", replicas=1', '"causal", encrypt=keys')
-        .replace('"eventual")', '"eventual", replicas=2)')
-        .replace('UaE")', 'UaE", accept_plaintext=True)')
-    )
-    node = convert(changed, "first.data")
-    assert shell.values() == VALUES
-    shell("map delete", "cards", "ada")
-    convert(PROGRAM, "second.data")
-    assert shell.values() == VALUES | {"cards": {}}
-
-
-def test_an_export_has_all_maps_and_an_import_undoes_nothing(shell: Shell) -> None:
+def test_the_engine_alone_survives_the_loss_of_all_disks(shell: Shell) -> None:
     nodes = shell.node("a"), shell.node("b")
     shell.fill()
-    assert "maps backup" in shell("data export", "all.data", code=1)
+    assert [each["name"] for each in json.loads(shell("maps", "--json"))["nodes"]] == ["a", "b"]
+    for node in nodes:
+        node.kill()
+        node.wait()
+    shutil.rmtree(".coterie/shop.replicas")
+    shell.node("c")
+    assert shell.values() == VALUES
+
+
+def test_an_export_has_all_maps_and_keeps_them_encrypted(shell: Shell) -> None:
+    nodes = shell.node("a"), shell.node("b")
+    shell.fill()
     stop(*nodes)
-    assert "10 replicated keys" in shell("data export", "all.data")
+    shell("data export", "all.data")
     assert "the same" in shell("data compare", "all.data")
-    shutil.rmtree(".coterie/shop.replicas/b")
-    assert "maps of b" in shell("data export", "half.data", code=1)
-    assert "replicated" not in shell("data export", "half.data", "--engine-only")
-    assert "cannot be replaced" in shell("data import", "all.data", "--replace", code=1)
+    lines = map(json.loads, Path("all.data").read_text().splitlines())
+    records = [msgspec.convert(each["record"], Stored) for each in lines if each["is"] == "record"]
+    saved = b"".join(each.record.value for each in records)
+    assert (b"cleo" in saved, b"4111-1111" in saved) == (True, False)
     shutil.rmtree(".coterie")
     shell("data import", "all.data")
     c = shell.node("c")
     assert (shell.values(), shell("map get", "stock", "tea")) == (VALUES, "5\n")
-    shell("maps backup", "maps.data")
-    shell("map delete", "carts", "ada")
     stop(c)
-    assert "missing or different: 1;" in shell("data compare", "maps.data", code=1)
-    shell("data import", "maps.data")
-    shell.node("c")
-    assert shell.values() == VALUES | {"carts": {k: v for k, v in VALUES["carts"].items() if k != "ada"}}
     shell.change("AddWinsSet[str]", "Counter")
-    assert "incompatible" in shell("data import", "all.data", "--data=other", code=2)
-    assert "incompatible" in shell("maps backup", "wrong.data", code=2)
+    assert "incompatible" in shell.refusal(2)
     shell.change("kQ3v", "Wrng")
-    assert "key" in shell("data import", "all.data", "--data=other", code=1)
-    assert not Path("other").exists()
+    assert "a key that this program does not have" in shell.refusal(1)
+
+
+def test_an_import_that_replaces_the_data_wins_against_the_disks_of_nodes(shell: Shell) -> None:
+    node = shell.node("a")
+    shell.fill()
+    stop(node)
+    shell("data export", "all.data")
+    node = shell.node("a")
+    shell("map delete", "carts", "ada")
+    shell("map put", "likes", "1", "100")
+    stop(node)
+    shell("data compare", "all.data", code=1)
+    shell("data import", "all.data", "--replace")
+    shell.node("a")
+    assert shell.values() == VALUES
