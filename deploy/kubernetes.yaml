@@ -73,7 +73,8 @@ spec:
           secret: {secretName: shop, defaultMode: 0440}
         - name: tmp
           emptyDir: {medium: Memory, sizeLimit: 16Mi}
-  # Eventual and causal maps live here. An app without them needs no volume.
+  # The engine keeps eventual and causal maps. This volume holds a node's copy, and the changes that it has
+  # yet to deliver, so they outlive a pod during an outage of the engine. An app without such maps needs none.
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

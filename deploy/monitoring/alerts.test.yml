@@ -148,15 +148,12 @@ tests:
     interval: 1m
     input_series:
       - {series: 'coterie_replication_lag_seconds{job="fine", map="carts"}', values: 1x20}
-      - {series: 'coterie_replication_unreachable_peers{job="fine"}', values: 0x12 1x8}
       - {series: 'coterie_replication_disk_failing{job="fine"}', values: 0x20}
       - {series: 'coterie_replication_lag_seconds{job="cut", map="carts"}', values: 0+60x20}
-      - {series: 'coterie_replication_unreachable_peers{job="cut"}', values: 1x20}
       - {series: 'coterie_replication_disk_failing{job="full"}', values: 1x20}
     promql_expr_test:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 15m
         exp_samples:
           - {labels: '{alertname="CoterieReplicaBehind", job="cut"}', value: 1}
-          - {labels: '{alertname="CoterieReplicaUnreachable", job="cut"}', value: 1}
           - {labels: '{alertname="CoterieReplicaDiskFailing", job="full"}', value: 1}

@@ -127,15 +127,8 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "A replica of {{ $labels.map }} is {{ $value | humanizeDuration }} behind."
-          description: "Reads there are stale. Run `coterie maps APP`."
-      - alert: CoterieReplicaUnreachable
-        expr: max by (job) (coterie_replication_unreachable_peers) > 0
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "A replica of {{ $labels.job }} is unreachable, and may hold writes that no other has."
-          description: "Bring it back, or forget it if it is gone for good. Run `coterie maps APP`."
+          summary: "Changes of {{ $labels.map }} have waited {{ $value | humanizeDuration }} for the engine."
+          description: "Keep the disks of the nodes until they are delivered. Run `coterie maps APP`."
       - alert: CoterieReplicaDiskFailing
         expr: coterie_replication_disk_failing > 0
         for: 1m

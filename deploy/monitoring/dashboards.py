@@ -126,10 +126,10 @@ NODES = {
         chart("Versions", "short", level("sum", "coterie_node_info", "version")),
     ],
     "Eventual and causal maps": [
-        chart("Lag of the slowest replica", "s", level("max", "coterie_replication_lag_seconds", "map")),
-        chart("Changes that it lacks", "short", level("max", "coterie_replication_backlog_changes", "map")),
+        chart("Longest wait for the engine", "s", level("max", "coterie_replication_lag_seconds", "map")),
+        chart("Undelivered", "short", level("max", "coterie_replication_undelivered_changes", "map")),
         chart("Writes", "ops", rate("coterie_replication_updates_total", "instance")),
-        chart("Repairs and refusals", "ops", rate("coterie_replication_events_total", "event")),
+        chart("Sessions refused, stale or lost", "ops", rate("coterie_replication_events_total", "event")),
     ],
 }
 
