@@ -169,7 +169,7 @@ class Desk:
         """Return the books, and how much there is of what must be gone in the end."""
         totals = {"left over": 0, "unfinished": 0} | {item.key: item.value async for item in books.scan()}
         totals["views"] = sum([item.value async for item in spent.scan()])
-        totals["eventual"] = sum([item.value.value async for item in points.scan()])
+        totals["eventual"] = sum([item.value.value async for item in points.scan(fresh=True)])
         for left in (carts, app.maps["Account"]):
             totals["left over"] += len([item async for item in left.scan()])
         for workflow in (checkout, mail, render):

@@ -25,7 +25,7 @@ from coterie.edge import Edge, protocol
 from coterie.edge.websocket import dial
 from coterie.node import Node, NodeConfig
 from coterie.state.crdt import EMPTY, Entries
-from coterie.state.merged.uploads import Patch
+from coterie.state.merged.patches import Patch
 from coterie.testing import Cluster
 
 from ._harness import Goal, Row, Sample, compare, main
@@ -91,7 +91,7 @@ async def _join(stack: AsyncExitStack, url: str, number: int) -> None:
         f"e{number}",
     )
     _, entries = hours.kind.update(EMPTY, partial(_measure, 1, 1.0), (writer, 1), time.time())
-    hello = protocol.Hello(app.name, name, {"hours": protocol.Subscribed([f"{name}/"], {}, [writer], {})})
+    hello = protocol.Hello(app.name, name, {"hours": protocol.Subscribed([f"{name}/"], {}, [writer], (0, 0))})
     for request in (
         hello,
         protocol.Exchange("hours", {writer: (0, 1)}, [Patch(f"{name}/1", [*entries], [])]),
@@ -108,7 +108,7 @@ async def _run(days: int, crowd: int, note: Note) -> None:
         await sensor.edge.sleep()
         with centre.on(sensor):
             await _backlog(sensor.edge, days, note)
-        await hours.update("hall-7/2025-11-01T05", partial(_measure, 1, 1.0), write=2)
+        await hours.update("hall-7/2025-11-01T05", partial(_measure, 1, 1.0), durable=True)
         changed = await _sync(sensor.edge)
         note(_RECONNECT, "nothing changed", await _sync(sensor.edge))
         note(_RECONNECT, f"1 of {days * 24} keys changed", changed)
@@ -120,7 +120,7 @@ async def _run(days: int, crowd: int, note: Note) -> None:
             note(_CROWD, f"the {half} {crowd // 2:,} edges", (time.process_time() - began) * 10)
             if 2 * crowd + 200 > files:
                 await stack.aclose()
-        await hours.update("barrier", partial(_measure, 1, 1.0), write=2)
+        await hours.update("barrier", partial(_measure, 1, 1.0), durable=True)
         note(_RECONNECT, f"{crowd:,} other edges", await _sync(sensor.edge))
 
 

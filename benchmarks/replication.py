@@ -1,11 +1,12 @@
 """Eventual and causal maps on nodes that are processes of their own, and share this machine's cores and disk.
 
-Every update is synced to disk before it counts. The raw limit is a group commit written by hand on sqlite3.
-Convergence is the time from the start of an update until both other nodes have shown it to a watch. Gossip
-alone would need log2(n) + ln(n) rounds for n nodes (Pittel, 1987).
+A plain update counts once it is synced to its node's disk, and a durable one once the engine, SQLite, has it
+too. The raw limit is a group commit written by hand on sqlite3. A change is visible on all nodes when the two
+others have shown it to a watch, counted from the start of its update.
 
 The last part loads a million keys, or `REPLICATION_KEYS`, and runs once. The raw limit there is to insert
-the same rows into one SQLite file, sorted and in one transaction, and to read them into a dict.
+the same rows into one SQLite file, sorted and in one transaction, and to read them into a dict. A node with
+an empty disk loads the engine's snapshot, and the part of the Log that follows it.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
-import math
 import os
 import shutil
 import signal
@@ -28,12 +28,11 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from coterie import App, Register
-from coterie.node import NodeConfig
 
 from ._harness import Goal, Row, Sample, compare, main, take_turns
 from ._sqlite import GET, KEYS, UPSERT, RawWriter, connect_raw
 
-TITLE = "Eventual and causal maps: updates, reads, convergence, a million keys"
+TITLE = "Eventual and causal maps: updates, reads, visibility, a million keys"
 PATIENCE_S = 600
 BATCH = 10_000
 
@@ -73,13 +72,12 @@ class Load:
                 "update strong": lambda key: strong.update(key, lambda _: value()),
                 "update eventual": lambda key: eventual.update(key, change),
                 "update causal": lambda key: causal.update(key, change),
-                "update write=2": lambda key: eventual.update(key, change, write=2),
-                "update write=3": lambda key: eventual.update(key, change, write=3),
+                "update durable": lambda key: eventual.update(key, change, durable=True),
                 "read raw SQLite": select,
                 "read strong": strong.get,
                 "read eventual": partial(read, eventual),
                 "read causal": partial(read, causal),
-                "read read=2": partial(read, eventual, nodes=2),
+                "read fresh": partial(read, eventual, fresh=True),
             }
             return await timed(operations[what], in_flight, seconds)
 
@@ -115,8 +113,8 @@ def key_of(number: int) -> str:
     return f"user-{number * 2654435761 % 2**32:010}"  # Keys do not arrive in order.
 
 
-async def read(mapping: Any, key: str, nodes: int = 1) -> object:
-    return (await mapping.get(key, read=nodes)).value
+async def read(mapping: Any, key: str, *, fresh: bool = False) -> object:
+    return (await mapping.get(key, fresh=fresh)).value
 
 
 async def timed(operation: Callable[[str], Awaitable[object]], in_flight: int, seconds: float) -> Sample:
@@ -194,8 +192,7 @@ def rates(nodes: list[Node], seconds: float, rounds: int) -> Iterator[Row]:
 
     several = len(nodes) > 1
     for verb, in_flight in (("update", 64), ("update", 1), ("read", 1)):
-        quorums = ["write=2", "write=3"] if verb == "update" else ["read=2"]
-        names = ["raw SQLite", "strong", "eventual", "causal", *quorums * several]
+        names = ["raw SQLite", "strong", "eventual", "causal", "durable" if verb == "update" else "fresh"]
         samples = take_turns({n: partial(measure, f"{verb} {n}", in_flight) for n in names}, rounds=rounds)
         yield from compare(f"{verb}s, {len(nodes)} node{'s' * several}", samples, in_flight=in_flight)
 
@@ -214,13 +211,11 @@ def convergence(nodes: list[Node], rounds: int) -> list[Row]:
         nodes[2].process.send_signal(signal.SIGCONT)
         return Sample(1000 * (nodes[2].wait("arrival", number) - began))
 
-    bound = Sample(1000 * NodeConfig().gossip_s * (math.log2(len(nodes)) + math.log(len(nodes))))
-    goals = [Goal("eventual", of="gossip bound", at_most=1)]
-    pushed = take_turns({"gossip bound": lambda: bound, "eventual": spread}, rounds=rounds)
-    woken = take_turns({"gossip bound": lambda: bound, "eventual": after_absence}, rounds=3, warm_up=0)
+    pushed = take_turns({"eventual": spread}, rounds=rounds)
+    woken = take_turns({"eventual": after_absence}, rounds=3, warm_up=0)
     return [
-        *compare("convergence, 3 nodes", pushed, unit="ms", goals=goals),
-        *compare(f"convergence after a pause of {rounds / 8:g} s", woken, unit="ms", goals=goals),
+        *compare("visible on all 3 nodes", pushed, unit="ms", goals=[Goal("eventual", at_most=100)]),
+        *compare(f"visible after a pause of {rounds / 8:g} s", woken, unit="ms"),
     ]
 
 
@@ -256,8 +251,8 @@ def many_keys(nodes: list[Node], count: int) -> Iterator[Row]:
     memory["restarted"] = [Sample(last.memory_mb())]
     last.stop()
     shutil.rmtree(last.data)
-    times["rebuild from peers"] = seconds(last.start, waits[-1])
-    yield from compare(f"{part}: start", times, unit="s")
+    times["empty disk"] = seconds(last.start, waits[-1])
+    yield from compare(f"{part}: start", times, unit="s", goals=[Goal("empty disk", at_most=15)])
     yield from compare(f"{part}: memory of a node", memory, unit="MB")
     raw_mb = Path(first.folder, "raw.db").stat().st_size / 1e6
     yield from compare(
