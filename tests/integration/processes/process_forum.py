@@ -1,13 +1,10 @@
-"""Eventual, partitioned and causal maps behind HTTP, for real partitions."""
+"""Eventual and causal maps behind HTTP, for real partitions."""
 
 from coterie import AddWinsSet, App, Register
 
 app = App("forum")
 posts = app.map("posts", Register[int], consistency="causal")
-SETS = {
-    "everywhere": app.map("everywhere", AddWinsSet[int], consistency="eventual"),
-    "two": app.map("two", AddWinsSet[int], consistency="eventual", replicas=2),
-}
+SETS = {name: app.map(name, AddWinsSet[int], consistency="eventual") for name in ("tags", "labels")}
 
 
 @app.service

@@ -16,9 +16,14 @@ YEAR_S = 365 * 86_400
 PROGRAM = """
 import os, time
 from coterie import App, Counter, Record, Register, RemoveWinsSet
-from coterie.state.merged import block
+from coterie.ports.context import bound
+from coterie.state.merged import keeper, replica
+from coterie.state.merged.access import Access
 
-block.COLLECT_S = 0.2
+if "NO_HORIZON" in os.environ:
+    keeper.MARK_S, keeper.TIDY_S = 0, 0.05
+if "NO_DELIVERY" in os.environ:
+    replica.Replica.undelivered = lambda _: ()
 time.time = lambda real=time.time: real() + float(os.environ.get("AHEAD_S", 0))
 
 class Team(Record):
@@ -36,6 +41,9 @@ class Teams:
 
     async def leave(self, who: str) -> None:
         await teams.update("k", lambda team: team.members.remove(who))
+
+    async def collected(self) -> bool:
+        return not await bound(Access, teams).read(teams, "teams/k", fresh=True)
 
     async def read(self) -> Team:
         return await teams.get("k")
@@ -62,9 +70,6 @@ class Site:
         assert (done.returncode, "Traceback" in done.stderr) == (code, False), done.stderr
         return " ".join((done.stdout + done.stderr).split())
 
-    def get(self, name: str, path: str) -> str:
-        return self._http.get(self._urls[name] + path).text
-
     def call(self, name: str, method: str, **arguments: str) -> Any:
         answer = self._http.post(f"{self._urls[name]}/Teams/{method}", json=arguments).raise_for_status()
         return json.loads(answer.text or "null")
@@ -85,7 +90,7 @@ def test_a_clock_a_year_off_is_reported_and_blocks_no_write(site: Site) -> None:
     site.run("b")
     for ahead_s, said in [(YEAR_S, "ahead of"), (-YEAR_S, "behind")]:
         node = site.run("c", AHEAD_S=str(ahead_s))
-        eventually(lambda: f"s {said} the other replicas" in node.stderr, "the error")  # noqa: B023
+        eventually(lambda: f"s {said} the cluster" in node.stderr, "the error")  # noqa: B023
         for name in "ca":
             site.call(name, "join", who=name)
             site.agree("abc", last=name)
@@ -106,11 +111,13 @@ def test_a_restored_copied_retyped_or_damaged_replica(site: Site, tmp_path: Path
     node.kill()
 
     again = "run shop.py --name=b --data=b --http=off"
+    (journal,) = (tmp_path / "b/shop.replicas/b").glob("*.journal")
+    sound = journal.read_bytes()
+    journal.write_bytes(sound.replace(b"ada", b"eve", 1))
+    assert f"{journal.name} is damaged" in site.shell(again, 1)
+    journal.write_bytes(sound)
     assert "`value.members[]` is int here" in site.shell(again, 2, NEW_TYPE="")
-    assert "coterie maps backup" in site.shell(again, 2, CONSISTENCY="causal")
-    journal = tmp_path / "b/shop.replicas/b/0.journal"
-    journal.write_bytes(journal.read_bytes().replace(b"ada", b"eve", 1))
-    assert "0.journal is damaged" in site.shell(again, 1)
+    assert "its data is eventual" in site.shell(again, 2, CONSISTENCY="causal")
 
     shutil.rmtree(tmp_path / "b")
     (tmp_path / "copy").rename(tmp_path / "b")
@@ -120,22 +127,14 @@ def test_a_restored_copied_retyped_or_damaged_replica(site: Site, tmp_path: Path
 
 
 @pytest.mark.engines
-def test_a_node_that_returns_after_its_tombstones_were_collected(site: Site) -> None:
-    first, second = site.run("a"), site.run("b")
-    first.kill()
+def test_a_node_that_returns_after_the_horizon_loses_no_addition(site: Site) -> None:
+    late = site.run("b", NO_DELIVERY="")
     site.call("b", "join", who="ada")
-    second.kill()
-    site.run("a")
+    late.kill()
+    site.run("a", NO_HORIZON="")
     site.call("a", "leave", who="ada")
-    site.shell("maps forget shop.py b")
-    eventually(lambda: '"collected"} 1' in site.get("a", "/metrics"), "a collection")
-
-    node = site.run("b")
-    eventually(lambda: "'teams/k'" in node.stderr, "the error")
-    assert "b is quarantined" in site.get("b", "/readyz")
-    assert "coterie maps accept" in site.shell("maps shop.py")
-    assert '"ada"' in site.shell("maps compare shop.py teams")
-    assert "not quarantined" in site.shell("maps accept shop.py a", 1)
+    eventually(lambda: site.call("a", "collected"), "a collection")
     assert site.call("a", "read")["members"] == []
-    site.shell("maps accept shop.py b")
+
+    site.run("b")
     site.agree("ab", members=["ada"], visits=1)

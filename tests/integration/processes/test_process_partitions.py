@@ -28,7 +28,7 @@ from coterie.testing.history import Recorder, check
 pytestmark = pytest.mark.servers("redis")
 
 PROGRAM = str(Path(__file__).with_name("process_forum.py"))
-KEYS, SETS = "xyz", ("everywhere", "two")
+KEYS, SETS = "xyz", ("tags", "labels")
 
 
 @pytest.fixture
