@@ -44,7 +44,7 @@ $(DEV): $(RUN)
 
 $(ENGINES): $(DEV)
 	@echo "Installing real engines to test with (etcd is built, which takes a minute) ..."
-	@# Kafka runs on Java.
+	@# Kafka and Cassandra run on Java.
 	@{ command -v java && command -v mvn; } >/dev/null || [ "$$(id -u)" != 0 ] || \
 	  { apt-get update -qq && apt-get install -qq -y default-jre-headless maven; }
 	@$(BIN)/coterie lab install
@@ -96,7 +96,7 @@ test-engines: $(ENGINES) $(PYTHONS) ## All other engines, partitions, the browse
 	$(PYTEST) -m 'engines and not integrations' $(ARGS)
 
 test-integrations: $(ENGINES) ## Heavy foreign systems; run by hand
-	$(PYTEST) -m integrations $(ARGS) || { test $$? = 5 && echo "No test of a foreign system exists yet."; }
+	$(PYTEST) -m integrations $(ARGS)
 
 universe: $(RUN) ## Break the example shop: 200 universes of faults, none may break a promise (ARGS=--help)
 	@$(BIN)/coterie sim examples/shop.py --universes 200 $(ARGS)

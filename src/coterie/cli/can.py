@@ -11,6 +11,7 @@ from ..kernel.rules import Action
 from ..node import App
 from ..ports.context import Principal
 from ..security.permissions import Permissions
+from ..state.large.maps import LargeMap
 from ..state.merged.maps import MergedMap
 from .api_keys import Roles, checked_roles
 from .generator import Program, command
@@ -72,7 +73,7 @@ def _operations(app: App) -> list[tuple[Action, str]]:
     methods = [method.target for service in app.services.values() for method in service.methods.values()]
     targets: dict[tuple[Action, ...], list[str]] = {
         ("call",): methods,
-        ("read", "write"): [*app.maps, *app.declared(MergedMap)],
+        ("read", "write"): [*app.maps, *app.declared(MergedMap), *app.declared(LargeMap)],
         ("publish", "subscribe"): [*app.topics],
         ("start", "manage"): [*app.workflows],
         ("view",): ["pages", "metrics"],

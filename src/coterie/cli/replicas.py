@@ -103,7 +103,7 @@ def _print_maps(maps: list[MapHealth]) -> None:
             "consistency": each.consistency,
             "copies": ("-", "dim"),
         }
-        if each.consistency != "strong":
+        if each.consistency in {"eventual", "causal"}:
             row |= {
                 "copies": _number(len(each.copies)),
                 "keys": _number(each.keys),

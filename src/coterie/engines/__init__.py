@@ -38,6 +38,7 @@ _BUILT_IN = (
     "redis",
     "kafka",
     "rabbitmq",
+    "cassandra",
 )
 
 
@@ -69,9 +70,10 @@ def find_storage(url: str) -> EngineDescriptor:
     engine = find_engine(url)
     if not engine.open:
         others = ", ".join(each.name for each in all_engines() if each.servers and keeps_events(each))
+        hint = f"keep events in one of {others}; to use an existing queue, declare app.topic(..., at=URL)"
         raise InvalidConfiguration(
             f"{engine.name} cannot keep the state or the events of an app",
-            hint=f"keep events in one of {others}; to use an existing queue, declare app.topic(..., at=URL)",
+            hint="it keeps only large maps: give its URL to --rows" if engine.open_rows else hint,
         )
     return engine
 

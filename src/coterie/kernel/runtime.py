@@ -20,6 +20,7 @@ from ..ports.context import Call
 from ..ports.external import ExternalTopic
 from ..ports.participant import Participant
 from ..ports.queue import Queue
+from ..ports.rows import Rows
 from ..ports.store import Entry
 from ..ports.threads import SPARE_THREADS, ProgramThreads, separate_threads
 from ..ports.tls import Credentials
@@ -59,6 +60,8 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     """Only if the node has started without its engine: is set once the engine is open."""
     credentials: Credentials | None = None
     """What the wire uses for mutual TLS, if anything."""
+    rows: Rows | None = None
+    """Where large maps are, if not in the Store."""
     databases: Mapping[str, Participant] = {}
     """The app's other databases, by name."""
     external: Mapping[str, ExternalTopic | Queue] = {}

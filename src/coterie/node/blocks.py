@@ -21,6 +21,7 @@ from ..security.permission_block import PermissionBlock
 from ..security.secret_block import SecretBlock
 from ..security.tenant_block import TenantBlock
 from ..state.coordination import CoordinationBlock
+from ..state.large.block import LargeMapBlock
 from ..state.merged.block import ReplicationBlock
 from ..state.strong import StateBlock
 from ..work.actors.block import ActorBlock
@@ -47,6 +48,8 @@ def blocks_of(app: Declarations | None) -> Iterator[type[Block]]:
     yield from (MembershipBlock, DetectionBlock)
     if uses("replication"):
         yield ReplicationBlock
+    if uses("large maps"):
+        yield LargeMapBlock
     yield from (StateBlock, LimitBlock, CoordinationBlock, ScheduleBlock, ServiceBlock)
     if uses("workflows"):
         yield WorkflowBlock

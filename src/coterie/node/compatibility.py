@@ -14,6 +14,7 @@ from ..calls.services.contracts import Export
 from ..events import Topic
 from ..ports.codec import EncryptionKeys, codec_for, fields_of, parts
 from ..state.crdt.shapes import mismatch, shape_of
+from ..state.large.maps import LargeMap
 from ..state.merged.maps import MergedMap
 from ..work.workflows import Query, Queue, Workflow
 from .app import App
@@ -158,13 +159,13 @@ def _maps(old: App, new: App) -> Iterator[Change]:
 
 
 def _merged_maps(old: App, new: App) -> Iterator[Change]:
-    before, after = old.declared(MergedMap), new.declared(MergedMap)
+    before, after = ({**app.declared(MergedMap), **app.declared(LargeMap)} for app in (old, new))
     for name in (before.keys() & new.maps.keys()) | (after.keys() & old.maps.keys()):
         yield Change(Verdict.BREAKS, f"the map {name!r}", "its consistency has changed: use a new name")
     for name in before.keys() & after.keys():
         what, a, b = f"the map {name!r}", before[name], after[name]
         yield from _protection(what, a, b)
-        if a.log != b.log:
+        if a.log != b.log or type(a) is not type(b):
             yield Change(Verdict.BREAKS, what, "its consistency has changed: use a new name")
         elif reason := mismatch(shape_of(b.kind), shape_of(a.kind)):
             yield Change(Verdict.BREAKS, what, f"new nodes will not start on its data: {reason}")

@@ -32,6 +32,7 @@ from ..ports import (
 )
 from ..ports.external import ExternalTopic
 from ..ports.queue import Queue
+from ..ports.rows import OpenRows, Rows
 from ..ports.tls import Credentials
 from ..security.pki.credentials import FileCredentials, KeyCredentials
 from ..state.strong import Database
@@ -47,6 +48,7 @@ __all__ = [
     "open_databases",
     "open_engine",
     "open_engines",
+    "open_rows",
     "open_served",
     "open_wire",
 ]
@@ -152,6 +154,17 @@ def open_databases(app: Declarations, *, node: bool, entropy: Entropy) -> dict[s
             opener: OpenParticipant = load(engine, engine.open_participant)
             opened[database.name] = opener(url, entropy=entropy)
     return opened
+
+
+def open_rows(url: str) -> Rows:
+    """Return the engine of large maps. It connects when it is first used."""
+    engine = find_engine(url)
+    if not engine.open_rows:
+        raise Unsupported(
+            f"{engine.name} is no engine for rows", hint="leave out --rows, and large maps are in the store"
+        )
+    opener: OpenRows = load(engine, engine.open_rows)
+    return opener(url)
 
 
 def open_topics(app: Declarations, *, entropy: Entropy) -> dict[str, ExternalTopic | Queue]:

@@ -19,6 +19,7 @@ from .engines import (
     check_guarantees,
     open_credentials,
     open_databases,
+    open_rows,
     open_served,
     open_topics,
     open_wire,
@@ -60,7 +61,11 @@ async def open_runtime(
         external = open_topics(app, entropy=ports.entropy)
         for topic in external.values():
             stack.push_async_callback(topic.close)
-        ports = msgspec.structs.replace(ports, databases=databases, external=external)
+        rows = ports.rows
+        if config.rows and "large maps" in app.features:
+            rows = open_rows(config.rows)
+            stack.push_async_callback(rows.close)
+        ports = msgspec.structs.replace(ports, databases=databases, external=external, rows=rows)
         runtime = Runtime(
             app,
             config,

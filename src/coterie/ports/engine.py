@@ -127,7 +127,7 @@ class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
     aliases: tuple[str, ...] = ()
     """Other schemes of its URLs, for instance for TLS."""
     open: str = ""
-    """Reference to the function that opens it: an `OpenEngine`. Empty if it only has `open_topic`."""
+    """Reference to the function that opens it: an `OpenEngine`. Empty if it has no Store or Log."""
     describe: str = ""
     """Reference to a `DescribeEngine`, if `open` creates something on the server. `coterie check` uses it."""
     open_participant: str = ""
@@ -135,6 +135,8 @@ class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
     commits together with it: an `OpenParticipant`. Empty if there is none."""
     open_topic: str = ""
     """Reference to the function that opens topics of other programs: an `OpenTopic`. Empty if it has none."""
+    open_rows: str = ""
+    """Reference to what opens the rows of large maps: an `OpenRows`. Empty if it has none."""
     rotates_login: bool = False
     """Whether it takes the latest user and password of a `RotatingUrl` each time it logs in."""
     cloudevents_prefix: str = "ce-"

@@ -11,6 +11,7 @@ from ..kernel.rules import Who
 from ..ports.codec import EncryptionKeys
 from ..ports.guarantees import Durability
 from .crdt import Mergeable
+from .large.maps import LargeMap
 from .merged.maps import MergedMap
 from .strong.counters import StrongCounter
 from .strong.maps import StrongMap
@@ -61,6 +62,7 @@ class StateDeclarations(Declarations):
         tp: type[M],
         *,
         consistency: Literal["eventual", "causal"],
+        copied: bool = True,
         ttl_s: float | None = None,
         read: Who | None = None,
         write: Who | None = None,
@@ -73,6 +75,7 @@ class StateDeclarations(Declarations):
         tp: type[Any],
         *,
         consistency: str = "strong",
+        copied: bool = True,
         ttl_s: float | None = None,
         durability: Durability = Durability.NONE,
         read: Who | None = None,
@@ -84,7 +87,8 @@ class StateDeclarations(Declarations):
 
         A strong map lives in the engine. An `eventual` or `causal` one holds a mergeable type. Every node has
         a copy of it, and the engine keeps its changes. With `ttl_s`, its keys expire so many seconds after
-        their last update.
+        their last update. With `copied=False`, an eventual map may be larger than a node: no node has a copy,
+        and each operation goes to the engine of `--rows`, or else to the Store.
 
         `durability` is the least that the engine must guarantee for its writes; a node does not start
         on an engine that gives less. `read` and `write` say which principals the app's code may do that for.
@@ -94,7 +98,7 @@ class StateDeclarations(Declarations):
         self.restrict("write", name, write)
         self.declare("map", _MapName(checked_name("a map", name)))
         if consistency != "strong":
-            merged = MergedMap(
+            merged = (MergedMap if copied else LargeMap)(
                 name, tp, consistency=consistency, ttl_s=ttl_s, encrypt=encrypt, per_tenant=per_tenant
             )
             if durability > Durability.POWER_LOSS:
@@ -102,8 +106,11 @@ class StateDeclarations(Declarations):
                     f"durability does not apply to the {consistency} map {name!r}",
                     hint="a write with durable=True is as safe as the engine's Log",
                 )
-            self.features.update({"replication", "sessions"} if consistency == "causal" else {"replication"})
+            self.features.add("replication" if copied else "large maps")
+            self.features.update({"sessions"} if consistency == "causal" else ())
             return self.declare("map", merged)
+        if not copied:
+            raise InvalidConfiguration(f"the strong map {name!r} is never copied", hint="remove copied=False")
         if ttl_s is not None:
             raise InvalidConfiguration(
                 f"the strong map {name!r} takes no ttl_s=", hint="give it to each put or update"

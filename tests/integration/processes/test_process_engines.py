@@ -101,7 +101,10 @@ def test_names_and_numbers_that_make_no_sense_are_told_at_once(tmp_path: Path) -
     told = command("up", str(SAMPLE), "--engine", "mongo", folder=tmp_path)
     assert told.returncode == 2
     assert "--engine is a URL or the name of an engine to start, not 'mongo'" in told.stderr
-    assert [name for name in lab.ENGINES if name not in told.stderr] == ["rabbitmq"]  # It keeps no app.
+    assert [name for name in lab.ENGINES if name not in told.stderr] == [
+        "rabbitmq",
+        "cassandra",
+    ]  # They keep no app.
     told = command("up", str(SAMPLE), "--members", "3", folder=tmp_path)
     assert told.returncode == 2
     assert "--members is of an engine that is started here" in told.stderr

@@ -87,7 +87,7 @@ def test_the_command_line_lists_an_engine_that_another_package_adds(site: Path) 
 
 @pytest.mark.parametrize("engine", list(all_engines()), ids=lambda engine: engine.name)
 def test_what_a_descriptor_refers_to_is_there(engine: Any) -> None:
-    references = engine.open, engine.describe, engine.open_topic, engine.guarantees
+    references = engine.open, engine.describe, engine.open_topic, engine.open_rows, engine.guarantees
     for reference in (*references, *engine.servers.values()):
         assert not reference or load(engine, reference) is not None
 
@@ -96,19 +96,21 @@ def test_client_libraries_are_needed_only_where_they_are_used() -> None:
     program = """
 import sys
 # As if they were not installed.
-sys.modules.update(dict.fromkeys(["aiormq", "asyncpg", "confluent_kafka", "grpc", "nats", "redis"]))
+clients = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "grpc", "nats", "redis"]
+sys.modules.update(dict.fromkeys(clients))
 from coterie.engines import all_engines, engines_that_outlive, load
 from coterie.ports import Durability
 
 assert len(engines_that_outlive(Durability.PROCESS_CRASH)) == 5
 for engine in all_engines():
     try:
-        load(engine, engine.open or engine.open_topic)
+        load(engine, engine.open or engine.open_topic or engine.open_rows)
     except Exception as error:
         print(error)
 """
     ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     hints = [line.partition("pip install ")[2].rstrip(")") for line in ran.stdout.splitlines()]
     assert hints == [
-        f"'coterie[{name}]'" for name in ("nats", "etcd", "postgres", "redis", "kafka", "rabbitmq")
+        f"'coterie[{name}]'"
+        for name in ("nats", "etcd", "postgres", "redis", "kafka", "rabbitmq", "cassandra")
     ]

@@ -9,6 +9,7 @@ import msgspec
 from ...errors import InvalidArgument
 from ...kernel import Runtime
 from ...ports.codec import codec_for, type_name
+from ...state.large.maps import LargeMap
 from ...state.merged.maps import MergedMap
 from ...state.strong import StrongMap
 from ...state.strong.binding import binding_of
@@ -61,7 +62,14 @@ def find_map(runtime: Runtime, name: str) -> StrongMap[Any]:
 
 
 def _declared(runtime: Runtime) -> dict[str, StrongMap[Any] | MergedMap[Any]]:
-    return {**runtime.app.declared(StrongMap), **runtime.app.declared(MergedMap)}
+    app = runtime.app
+    return {**app.declared(StrongMap), **app.declared(MergedMap), **app.declared(LargeMap)}
+
+
+def _consistency(mapping: StrongMap[Any] | MergedMap[Any]) -> str:
+    if isinstance(mapping, LargeMap):
+        return "large"
+    return mapping.consistency if isinstance(mapping, MergedMap) else "strong"
 
 
 @query(
@@ -81,7 +89,7 @@ async def maps(runtime: Runtime) -> list[MapSummary]:
             type_name(each.type),
             each.encrypt is not None,
             each.per_tenant,
-            each.consistency if isinstance(each, MergedMap) else "strong",
+            _consistency(each),
         )
         for name, each in sorted(_declared(runtime).items())
     ]

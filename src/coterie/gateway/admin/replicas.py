@@ -75,8 +75,8 @@ async def replication(runtime: Runtime, *, count: bool = True) -> Replication:
     """Return all maps, and whether the engine has their changes. With `count`, nodes count their keys."""
     summaries, declared = await maps(runtime), runtime.app.declared(MergedMap)
     if runtime.config.edge or not declared:
-        strong = [_health(each, None, {}) for each in summaries if each.consistency == "strong"]
-        summary = "This app has no eventual or causal map."
+        strong = [_health(each, None, {}) for each in summaries if each.name not in declared]
+        summary = "This app has no map that nodes copy."
         if runtime.config.edge:
             summary = "An edge node does not see the replicas; ask in the centre."
         return Replication(healthy=True, summary=summary, detail="", maps=strong, nodes=[])

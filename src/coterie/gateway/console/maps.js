@@ -10,9 +10,12 @@ import { badge, code, faint, footer, headline, link, loaded, panel, pick, prose,
 
 const MAX_EDGES = 100;
 
+/** @param {MapHealth} map */
+const isCopied = ({ consistency }) => consistency === "eventual" || consistency === "causal";
+
 export function maps() {
   return loaded(live("replication", {}, { everyS: 1 }), ({ summary, detail, maps: all, nodes }) => {
-    const merged = all.filter(({ consistency }) => consistency !== "strong");
+    const merged = all.filter(isCopied);
     const chosen = merged.find(({ name }) => name === param("map")) ?? merged.at(0);
     return [
       headline(
@@ -38,7 +41,7 @@ const lag = (seconds) => (seconds ? duration(seconds) : faint("–"));
 /** @param {MapHealth[]} all @param {MapHealth | undefined} chosen @param {ReplicaNode[]} nodes */
 function mapTable(all, chosen, nodes) {
   /** @param {(map: MapHealth) => import("./dom.js").Content} cell @returns {typeof cell} */
-  const merged = (cell) => (map) => map.consistency !== "strong" && cell(map);
+  const merged = (cell) => (map) => isCopied(map) && cell(map);
   const name = merged(({ name }) => pick({ map: name }, name));
   const copied = merged(({ copies = [] }) => `on ${copies.length} of ${nodes.length} nodes`);
   const alone = nodes.filter(({ state }) => state === "cut off").map(({ name }) => name);

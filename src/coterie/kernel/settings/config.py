@@ -91,6 +91,7 @@ class NodeConfig:
     engine: str = _setting("", "The engine; by default SQLite in `data`.", url=True, for_clients=True)
     store: str = _setting("", "The engine for state, if it is not `engine`.", url=True, for_clients=True)
     log: str = _setting("", "The engine for events, if it is not `engine`.", url=True, for_clients=True)
+    rows: str = _setting("", "The engine for large maps; by default the store.", url=True, for_clients=True)
     listen: str = _setting(
         "127.0.0.1:0",
         "Where it listens for other nodes (port 0: any free one), or `unix:/path`.",
@@ -258,7 +259,12 @@ class NodeConfig:
                 "store names the databases of a split, but splits were removed",
                 hint="give store the URL of one database; topics and actors still shard",
             )
-        for name, url in {"engine": self.engine, "store": self.store, "log": self.log}.items():
+        for name, url in {
+            "engine": self.engine,
+            "store": self.store,
+            "log": self.log,
+            "rows": self.rows,
+        }.items():
             if url and ":" not in url:
                 raise InvalidConfiguration(
                     f"{name} must be a URL, not {mask_url(url)!r}",
@@ -280,7 +286,7 @@ class NodeConfig:
 
     def _check_edge(self) -> None:
         parse_sync(self.sync)
-        for name in ("engine", "store", "log", "edge_maps"):
+        for name in ("engine", "store", "log", "rows", "edge_maps"):
             if getattr(self, name):
                 raise InvalidConfiguration(
                     f"{name} is a setting of the centre, and has no effect on an edge", hint="remove it here"

@@ -128,10 +128,15 @@ class ReplicationBlock(Block):
         for follower in self.followers.values():
             await follower.read_to_end()
         for each in self.maps.values():
-            await check_declaration(self.runtime, each, self.followers[each.log].replica)
+            await check_declaration(self.runtime, each, each.consistency, partial(self._is_in_use, each))
         for follower in self.followers.values():
             self._background.run(f"following {follower.replica} in the engine", follower.run)
         self._is_following = True
+
+    def _is_in_use(self, mapping: MergedMap[Any]) -> bool:
+        others = (each for each in self._membership.members if each.id != self.runtime.id)
+        keys = self.followers[mapping.log].replica.view.snapshot().items(f"{mapping.name}/")
+        return any(mapping.log in each.copies for each in others) or any(keys)
 
     async def _connect_later(self) -> None:
         try:

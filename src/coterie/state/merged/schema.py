@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -9,11 +10,9 @@ import msgspec
 
 from ...errors import Conflict, InvalidConfiguration
 from ...kernel import Runtime
-from ...kernel.members import members_of
 from ...kernel.table import Table
 from ...ports.store import ABSENT
 from ..crdt.shapes import Shape, mismatch, shape_of, with_fields_of
-from .replica import Replica
 from .spec import MapSpec
 
 __all__ = ["check_declaration", "incompatible"]
@@ -33,30 +32,27 @@ def incompatible(name: str, other: str, reason: str) -> InvalidConfiguration:
     )
 
 
-async def check_declaration(runtime: Runtime, mapping: MapSpec[Any], replica: Replica) -> None:
+async def check_declaration(
+    runtime: Runtime, mapping: MapSpec[Any], consistency: str, is_in_use: Callable[[], bool]
+) -> None:
     """Record how a map is declared. Raises `InvalidConfiguration` if its data or another node differs."""
     store, name = runtime.ports.store, mapping.name
     table = Table(store, f"{runtime.app.name}/copied/", _Declared, "the declaration of a map")
     while True:
-        row, ours = await table.get(name), _Declared(mapping.consistency, shape_of(mapping.kind))
+        row, ours = await table.get(name), _Declared(consistency, shape_of(mapping.kind))
         if row is not None:
             theirs = row.value
             if theirs.consistency != ours.consistency:
                 raise InvalidConfiguration(
                     f"the map {name!r} is {ours.consistency} here, but its data is {theirs.consistency}",
-                    hint="restore the declaration, or declare a map with a new name and copy the values",
+                    hint="restore the declaration and --rows, or use a new name and copy the values",
                 )
             if not (reason := mismatch(ours.shape, theirs.shape)):
                 ours = _Declared(ours.consistency, with_fields_of(ours.shape, theirs.shape))
-            elif _is_in_use(runtime, mapping, replica):
+            elif is_in_use():
                 raise incompatible(name, "its data", reason)
             if ours == theirs:
                 return
         with suppress(Conflict):
             await store.commit(table.put(name, ours, expect=ABSENT if row is None else row.version))
             return
-
-
-def _is_in_use(runtime: Runtime, mapping: MapSpec[Any], replica: Replica) -> bool:
-    has_others = any(mapping.log in each.copies and each.id != runtime.id for each in members_of(runtime))
-    return has_others or any(replica.view.snapshot().items(f"{mapping.name}/"))

@@ -67,7 +67,7 @@ def install(engine: str, *, tls: bool = False, report: Callable[[str], None] = l
 
 def _install_client(engine: EngineDescriptor, report: Callable[[str], None]) -> None:
     try:
-        load(engine, engine.open or engine.open_topic)
+        load(engine, engine.open or engine.open_topic or engine.open_rows)
     except InvalidConfiguration:
         _pip_install(engine.requirement, report)
 

@@ -88,13 +88,18 @@ def reserve_port(reserved: list[socket.socket]) -> int:
 
 
 class Network:
-    """The addresses and links of one cluster."""
+    """The addresses and links of one cluster. With `fixed_ports`, a proxy has the port of its member."""
 
-    def __init__(self, kind: NetworkKind, keeper: KeeperHandle, hosts: Sequence[str]) -> None:
+    def __init__(
+        self, kind: NetworkKind, keeper: KeeperHandle, hosts: Sequence[str], *, fixed_ports: bool = False
+    ) -> None:
         self.kind = kind
         self.hosts: tuple[str, ...] = tuple(hosts)
         self._keeper = keeper
         self._ip = dict.fromkeys([*hosts, CLIENT], "127.0.0.1")
+        self._fixed_ports = fixed_ports
+        if fixed_ports and kind == "proxy":
+            self._ip |= {host: f"127.0.77.{number}" for number, host in enumerate(hosts, 1)}
         self._reserved: list[socket.socket] = []
         self._listening: dict[tuple[str, str], Address] = {}
         self._proxied: dict[tuple[str | None, str, str], Address] = {}
@@ -143,7 +148,9 @@ class Network:
         key = (source, host, port)
         if key not in self._proxied:
             target = self.listening(host, port)
-            listening = reserve_port(self._reserved)
+            listening = (
+                target.port if self._fixed_ports and source != _ADMIN else reserve_port(self._reserved)
+            )
             await self._keeper.call(
                 "proxy",
                 target=target.host,

@@ -13,6 +13,7 @@ from ...calls.resilience import Policy, deadline
 from ...kernel.executions import once
 from ...kernel.telemetry import otlp
 from ...ports.guarantees import Durability, Scope
+from ...state.large.maps import LargeMap
 from ...state.merged.maps import MergedMap
 from .engine import EngineFacts
 from .mistakes.clocks import is_unique
@@ -30,6 +31,7 @@ _IN_A_PARTITION = {
     "strong": "a node that is cut off from the engine refuses to read or write",
     "causal": "each side reads and writes, but a session that is ahead of its replica waits; then they merge",
     "eventual": "each side reads and writes its own replicas, which may be stale; then they merge",
+    "large": "a node needs one replica, or a majority for counters and steps; without --rows, the Store",
 }
 
 
@@ -204,6 +206,7 @@ def _capacity(engine: EngineFacts) -> _Said:
 def _partitions(program: Program) -> _Said:
     kinds = dict.fromkeys(program.app.maps, "strong")
     kinds |= {name: each.consistency for name, each in program.app.declared(MergedMap).items()}
+    kinds |= dict.fromkeys(program.app.declared(LargeMap), "large")
     names = {kind: [name for name in kinds if kinds[name] == kind] for kind in _IN_A_PARTITION}
     counts = ", ".join(f"{len(each)} {kind}" for kind, each in names.items() if each)
     told = [f"{', '.join(each)} ({kind}): {_IN_A_PARTITION[kind]}" for kind, each in names.items() if each]

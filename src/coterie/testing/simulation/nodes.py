@@ -91,8 +91,15 @@ async def open_ports(engine: StandIn | None) -> AsyncGenerator[Ports, None]:
     here = cast("SimulationLoop", asyncio.get_running_loop()).environment
     client = MemoryEngine(clock=here.clock.without_jumps()) if engine is None else engine.open()
     try:
+        rows = None if isinstance(client, MemoryEngine) else client.rows
         yield Ports(
-            clock=clock, entropy=entropy, store=client.store, log=client.log, wire=wire, engines=(client,)
+            clock=clock,
+            entropy=entropy,
+            store=client.store,
+            log=client.log,
+            rows=rows,
+            wire=wire,
+            engines=(client,),
         )
     finally:
         await wire.close()

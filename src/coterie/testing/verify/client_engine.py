@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from ...errors import CoterieError, Outcome, Unavailable
 from ...ports import Engine
+from .systems.laboratory import OnlyRows
 from .systems.system import System
 from .target import Target
 
@@ -42,8 +43,14 @@ class ClientEngine:
                         outcome=Outcome.NOT_APPLIED,
                     ) from None
                 engine = self._engine
+                rows = engine.rows if isinstance(engine, OnlyRows) else None
                 self._target = Target(
-                    engine.store, engine.log, self._prefix, self._system.trips, self._system.parcels
+                    engine.store,
+                    engine.log,
+                    self._prefix,
+                    self._system.trips,
+                    self._system.parcels,
+                    rows=rows,
                 )
             return self._target
 

@@ -18,7 +18,7 @@ from .plan import Fault, plan_faults, random_for
 from .systems.system import System
 from .terms import Terms
 from .workload import Action, Client, Workload
-from .workloads import WORKLOADS
+from .workloads import DEFAULT_WORKLOADS, WORKLOADS
 
 __all__ = ["Run", "WorkloadRun"]
 
@@ -132,11 +132,17 @@ class Run:
             missing["workflows"] = f"{self.system.name} has no nodes"
         if target.parcels is None:
             missing.setdefault("topics", f"{self.system.name} has no nodes")
-        chosen = [WORKLOADS[name] for name in config.workloads if name not in missing]
+        asked = config.workloads
+        if target.large is None:
+            missing["large"] = f"{self.system.name} has no rows"
+        else:
+            del missing["large"]
+            asked = ("large",) if asked == DEFAULT_WORKLOADS else asked
+        chosen = [WORKLOADS[name] for name in asked if name not in missing]
         if not chosen:
-            reasons = dict.fromkeys(missing[name] for name in config.workloads)
+            reasons = dict.fromkeys(missing[name] for name in asked)
             raise InvalidArgument("; ".join(reasons), hint="choose other workloads")
-        self.left_out.update((name, why) for name, why in missing.items() if name in config.workloads)
+        self.left_out.update((name, why) for name, why in missing.items() if name in asked)
         await target.prepare()
         self._begun_s = self._clock.monotonic()
         for workload in chosen:

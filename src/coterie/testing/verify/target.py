@@ -9,9 +9,14 @@ from typing import Any, TypeVar
 import msgspec
 
 from ...errors import Conflict, CoterieError, Outcome, Unavailable
+from ...kernel.executions import PLAIN
 from ...ports import Log, Store
 from ...ports.log import Record
+from ...ports.rows import Rows
 from ...ports.store import ABSENT, Check, Commit, Fence, Put, version_of
+from ...ports.system import SystemClock, SystemEntropy
+from ...state.crdt import AddWinsSet, Delta, Dot, Entries, kind_of
+from ...state.large.on_rows import OnRows
 from .parcels import Parcels
 from .trips import Trips
 
@@ -27,6 +32,7 @@ OPENING = 100
 """The balance of each account at the beginning."""
 PARTITIONS = ("0", "1")
 
+_NUMBERS = kind_of(AddWinsSet[int])
 _ATTEMPTS = 4
 _SCAN_LIMIT = 10_000
 _DELETED_AT_ONCE = 100
@@ -54,12 +60,15 @@ class Target:
         prefix: str,
         trips: Trips | None = None,
         parcels: Parcels | None = None,
+        *,
+        rows: Rows | None = None,
     ) -> None:
         self.keeps_state: bool = store is not None
         self._store = store
         self.log = log
         self.trips = trips
         self.parcels = parcels
+        self.large: OnRows | None = rows and OnRows(rows, None, SystemEntropy(), SystemClock().time)
         self._prefix = prefix
 
     def _key(self, kind: str, key: str) -> str:
@@ -117,6 +126,23 @@ class Target:
         prefix = self._key("set", f"{key}/")
         page = await _without_effect(self.store.scan(prefix, limit=_SCAN_LIMIT))
         return [int(entry.key.removeprefix(prefix)) for entry in page.entries]
+
+    # large
+
+    async def add_to_large(self, key: str, element: int) -> None:
+        def add(before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+            return _NUMBERS.update(before, lambda numbers: numbers.add(element), dot, 0)
+
+        await self._large.write(self._key("large", key), add, PLAIN, durable=True)
+
+    async def members_of_large(self, key: str) -> list[int]:
+        return sorted(_NUMBERS.view(await self._large.read(self._key("large", key), fresh=True)))
+
+    @property
+    def _large(self) -> OnRows:
+        if self.large is None:
+            raise Unavailable("the engine has no rows", outcome=Outcome.NOT_APPLIED)
+        return self.large
 
     # log
 

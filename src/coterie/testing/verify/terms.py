@@ -32,6 +32,8 @@ class Terms:
     def of(cls, store: StoreGuarantees | None, log: LogGuarantees | None) -> Terms:
         """Return what the ports of an engine promise. What is None is not judged."""
         ports = [port for port in (store, log) if port is not None]
+        if not ports:  # Only rows. The laboratory has them synced to the disks of a quorum.
+            return cls(store_durability=Durability.MACHINE_LOSS, log_durability=Durability.NONE)
         return cls(
             consistency=Consistency.LINEARIZABLE if store is None else store.consistency,
             store_durability=ports[0].durability,

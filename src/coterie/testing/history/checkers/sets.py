@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Iterable
+from functools import partial
 from itertools import pairwise
 
 from msgspec.structs import replace
@@ -17,18 +18,18 @@ __all__ = ["check_set"]
 _EXPECTED = "f to be add, with an element, or read, with a list as its result"
 
 
-def check_set(intervals: Iterable[Interval]) -> Verdict:
+def check_set(intervals: Iterable[Interval], *, ordered: bool = True) -> Verdict:
     """Decide whether each key is a linearizable set to which `add` adds and that `read` lists.
 
     Exact, in time linear in what the reads returned: in a set that only grows, reads can be ordered
     by size, an added element comes just before the first read that has it, and what no read has
     comes last. That order is the only one, up to operations that commute, so it needs only to be
-    held against real time.
+    held against real time. Unless it is `ordered`, a read need only have what was added before it began.
     """
-    return per_key(intervals, _decide)
+    return per_key(intervals, partial(_decide, ordered=ordered))
 
 
-def _decide(group: list[Interval]) -> Verdict:
+def _decide(group: list[Interval], *, ordered: bool) -> Verdict:
     reads: list[tuple[Interval, frozenset[Hashable]]] = []
     adds: dict[Hashable, Interval] = {}
     failed: dict[Hashable, Interval] = {}
@@ -47,6 +48,9 @@ def _decide(group: list[Interval]) -> Verdict:
             if wrong is not None:
                 return wrong
             reads.append((op, elements))
+    if not ordered:
+        missed = ((add, read) for read, has in reads for element, add in adds.items() if element not in has)
+        return next((_too_early(add, read, reads) for add, read in missed if add.precedes(read)), passed())
     reads.sort(key=lambda read: (len(read[1]), read[0].start))
     for (smaller, has), (larger, more) in pairwise(reads):
         if not has <= more:

@@ -26,6 +26,7 @@ from ....ports.store import (
 )
 from ..network.stack import Stack
 from .connection import EngineConnection
+from .rows import StandInRows
 from .server import StandInServer
 
 __all__ = ["StandIn", "StandInClient", "StandInLog", "StandInStore"]
@@ -52,6 +53,7 @@ class StandInClient:
     def __init__(self, server: StandInServer, source: Stack) -> None:
         self.store: StandInStore = StandInStore(EngineConnection(server, source))
         self.log: StandInLog = StandInLog(EngineConnection(server, source))
+        self.rows: StandInRows = StandInRows(EngineConnection(server, source))
 
     def statistics(self) -> dict[str, int | float | str]:
         return {"watches": self.store.watches}
@@ -59,6 +61,7 @@ class StandInClient:
     async def close(self) -> None:
         await self.store.close()
         await self.log.close()
+        await self.rows.close()
 
 
 class StandInStore:

@@ -16,6 +16,7 @@ from ..loop.scope import Scope
 from ..storms import Injected
 from ..tape import Stream
 from ..world import World
+from .rows import LaggingRows
 
 __all__ = ["SHORT_LEASE_S", "StandInServer", "Weakness"]
 
@@ -61,6 +62,7 @@ class StandInServer:
         """How far the replica of a weak engine lags behind."""
         self.host: Host = world.add_host(name)
         self.memory: MemoryEngine = MemoryEngine(clock=self.host.clock.without_jumps())
+        self.rows: LaggingRows = LaggingRows(world, name, lag_s)
         self.long_leases: dict[int, float] = {}
         """When the leases that are not short end, by true time."""
         self.terms: int = 0

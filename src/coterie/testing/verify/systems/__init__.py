@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ....engines import find_storage, keeps_events, keeps_state, load
+from ....engines import find_engine, find_storage, keeps_events, keeps_state, load
 from ....errors import InvalidArgument
 from ..config import VerifyConfig
 from .laboratory import LabSystem
@@ -21,6 +21,8 @@ def system_for(config: VerifyConfig) -> System:
     runs already, `LabError` for a program that is not installed.
     """
     names = [config.engine] if ":" in config.engine else config.engine.split("+")
+    if names == [(first := find_engine(names[0])).name] and first.open_rows:
+        return _in_the_lab(first.name, config)
     state, events = keeps_state(find_storage(names[0])), keeps_events(find_storage(names[-1]))
     if len(names) == 1:
         system = _engine_for(config.engine, config)
@@ -48,6 +50,10 @@ def _engine_for(name: str, config: VerifyConfig) -> System:
         if config.settings:
             raise InvalidArgument(f"{name} runs already, so its settings are what they are")
         return RunningSystem(name)
+    return _in_the_lab(name, config)
+
+
+def _in_the_lab(name: str, config: VerifyConfig) -> System:
     cuts = {"partition", "failover"} & set(config.faults)
     return LabSystem(
         name,

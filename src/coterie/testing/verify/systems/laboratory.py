@@ -4,16 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ....node.engines import open_engine
+from ....engines import find_engine
+from ....node.engines import open_engine, open_rows
 from ....ports import Engine
 from ....ports.system import SystemClock, SystemEntropy
 from ... import lab
 from .system import System
 
-__all__ = ["LabSystem"]
+__all__ = ["LabSystem", "OnlyRows"]
 
 _ALL = frozenset({"kill", "pause", "partition", "restart"})
 _LEADER_S = 3.0
+
+
+class OnlyRows:
+    """An engine for large maps, as an `Engine`."""
+
+    store = log = None
+
+    def __init__(self, url: str) -> None:
+        self.name, self.rows = find_engine(url).name, open_rows(url)
+
+    def statistics(self) -> dict[str, int | float | str]:
+        return {}
+
+    async def close(self) -> None:
+        await self.rows.close()
 
 
 class LabSystem(System):
@@ -42,6 +58,8 @@ class LabSystem(System):
         await self._cluster.__aexit__(None, None, None)
 
     async def open(self, client: int) -> Engine:
+        if find_engine(self.url()).open_rows:
+            return OnlyRows(self.url())
         return await open_engine(self.url(), clock=SystemClock(), entropy=SystemEntropy())
 
     def url(self) -> str:

@@ -8,6 +8,7 @@ from types import MappingProxyType
 from ..workload import Workload
 from .appends import APPEND
 from .bank import BANK
+from .large import LARGE
 from .locks import LOCK
 from .logs import LOG
 from .register import REGISTER
@@ -18,10 +19,13 @@ from .workflows import WORKFLOWS
 __all__ = ["DEFAULT_WORKLOADS", "WORKLOADS"]
 
 WORKLOADS: Mapping[str, Workload] = MappingProxyType(
-    {workload.name: workload for workload in (REGISTER, SET, LOG, LOCK, BANK, APPEND, WORKFLOWS, TOPICS)}
+    {
+        workload.name: workload
+        for workload in (REGISTER, SET, LOG, LOCK, BANK, APPEND, WORKFLOWS, TOPICS, LARGE)
+    }
 )
 """All of them, in the order in which they are shown."""
 DEFAULT_WORKLOADS: tuple[str, ...] = tuple(
-    name for name in WORKLOADS if name not in {WORKFLOWS.name, TOPICS.name}
+    name for name in WORKLOADS if name not in {WORKFLOWS.name, TOPICS.name, LARGE.name}
 )
-"""Those that only need the engine, and no nodes."""
+"""Those that only need a Store and a Log, and no nodes."""

@@ -1,0 +1,46 @@
+"""The URL of a keyspace on Cassandra."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated
+
+from ...errors import InvalidConfiguration
+from ...ports.ranges import Form, Range, Timeout
+from ..common.urls import CERTIFICATES, ClientConfig, as_fields, login_of, options_of, servers_of, split_url
+
+__all__ = ["CassandraConfig"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class CassandraConfig(ClientConfig):
+    """The members to ask first, the login, and the client's limits."""
+
+    servers: tuple[str, ...]
+    """`host:port` of some members. They tell the client of the others."""
+    keyspace: Annotated[str, Form(r"[a-z][a-z0-9_]{0,47}", "up to 48 small letters, digits and _")] = (
+        "coterie"
+    )
+    datacenter: str = ""
+    """Whose members take the requests; by default that of the first server which answers."""
+    replicas: Annotated[int, Range(0, 9)] = 0
+    """For each datacenter, if the keyspace has to be created. By default 3, or 1 for a single member."""
+    operation_timeout_s: Timeout = 10.0
+
+    @classmethod
+    def from_url(cls, url: str) -> CassandraConfig:
+        """Parse `cassandra://user:password@host:9042,host:9042/keyspace?datacenter=NAME`."""
+        parts = split_url(url)
+        if parts.fragment or not parts.netloc:
+            raise InvalidConfiguration(
+                "that is no URL of Cassandra", hint="write cassandra://host:9042,host:9042/keyspace"
+            )
+        options = options_of(parts, ("datacenter", "replicas", "timeout_s", *CERTIFICATES))
+        return cls(
+            url=url,
+            servers=servers_of(parts, 9042),
+            keyspace=parts.path.removeprefix("/") or "coterie",
+            tls=parts.scheme == "cassandras",
+            **login_of(parts),
+            **as_fields(cls, options),
+        )

@@ -1,0 +1,120 @@
+"""`Rows` on Cassandra. A key is one partition, and the number of a row is its timestamp."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from cassandra import AuthenticationFailed, ConsistencyLevel, ReadFailure, RequestValidationException
+from cassandra.cluster import NoHostAvailable
+from cassandra.query import BatchStatement, BatchType
+
+from ...errors import CoterieError, InvalidConfiguration, Outcome, TooLarge, Unavailable
+from ...ports.repeats import Repeats
+from ...ports.rows import Row
+from ...ports.threads import aside
+from .config import CassandraConfig
+from .session import Session, open_session
+
+__all__ = ["CassandraRows"]
+
+_log = logging.getLogger("coterie.cassandra")
+
+_MAX_IN_FLIGHT = 512
+_RETRY_S = 1.0
+"""Between two attempts to connect. The driver logs each failure at length."""
+_TOO_MANY_TOMBSTONES = 1
+"""The reason that a replica gives for a failed read."""
+_NO_QUEUES = (
+    "Cassandra remembers each removal for gc_grace_seconds, 10 days by default. Go on under a new key, and "
+    "use a topic or a task for a queue"
+)
+
+
+class CassandraRows:
+    """The driver has threads of its own. It chooses the members, and repeats requests at the next one."""
+
+    def __init__(self, url: str) -> None:
+        self._config = CassandraConfig.from_url(url)
+        self._config.tls_context()
+        self.place: str = f"the keyspace {self._config.keyspace} of Cassandra"
+        self._opening: asyncio.Future[Session] | None = None
+        self._opened_at = 0.0
+        self._is_closed = False
+        self._room = asyncio.Semaphore(_MAX_IN_FLIGHT)
+        self._repeats = Repeats()
+
+    async def read(self, key: str, *, quorum: bool) -> list[Row]:
+        session = await self._session()
+        rows = await self._execute(session, session.select.bind((key,)), key, quorum, Outcome.NOT_APPLIED)
+        return [(path, writer, number, content or b"") for path, writer, number, content in rows or ()]
+
+    async def write(self, key: str, added: Sequence[Row], removed: Sequence[Row], *, quorum: bool) -> None:
+        session, replaced = await self._session(), {row[:2] for row in added}
+        statements = [session.insert.bind((key, *row, row[2])) for row in added]
+        # A row that is overwritten needs no tombstone. So a counter never slows down.
+        statements += [
+            session.delete.bind((row[2], key, *row[:2])) for row in removed if row[:2] not in replaced
+        ]
+        request = statements[0]
+        if len(statements) > 1:
+            request = BatchStatement(BatchType.UNLOGGED)
+            for statement in statements:
+                request.add(statement)
+        await self._execute(session, request, key, quorum, Outcome.UNKNOWN)
+
+    async def _session(self) -> Session:
+        if self._is_closed:
+            raise Unavailable("the client of Cassandra is closed", outcome=Outcome.NOT_APPLIED)
+        has_failed = self._opening is not None and self._opening.done() and self._opening.exception()
+        if self._opening is None or (has_failed and time.monotonic() > self._opened_at + _RETRY_S):
+            self._opening, self._opened_at = aside(open_session, self._config), time.monotonic()
+        try:
+            return self._opening.result() if self._opening.done() else await asyncio.shield(self._opening)
+        except Exception as error:
+            raise self._translated(error, "", Outcome.NOT_APPLIED) from error
+
+    async def _execute(self, session: Session, request: Any, key: str, quorum: bool, outcome: Outcome) -> Any:
+        request.consistency_level = ConsistencyLevel.QUORUM if quorum else ConsistencyLevel.ONE
+        request.is_idempotent = True
+        loop = asyncio.get_running_loop()
+        answered = loop.create_future()
+
+        def settle(value: object, method: Callable[[Any], None]) -> None:
+            with suppress(RuntimeError):  # The loop has ended.
+                loop.call_soon_threadsafe(lambda: answered.done() or method(value))
+
+        try:
+            async with self._room:
+                sent = session.driver.execute_async(request)
+                sent.add_callbacks(settle, settle, (answered.set_result,), None, (answered.set_exception,))
+                rows = await answered
+        except Exception as error:
+            raise self._translated(error, key, outcome) from error
+        if any("tombstone" in each for each in sent.warnings or ()) and self._repeats.admit(
+            key, time.monotonic()
+        ):
+            _log.warning("so much was removed from %r that it will soon be unreadable. %s", key, _NO_QUEUES)
+        return rows
+
+    def _translated(self, error: Exception, key: str, outcome: Outcome) -> CoterieError:
+        causes = (
+            list(error.errors.values()) if isinstance(error, NoHostAvailable) and error.errors else [error]
+        )
+        server, cause = f"Cassandra at {','.join(self._config.servers)}", causes[0]
+        if isinstance(cause, ReadFailure) and _TOO_MANY_TOMBSTONES in (cause.error_code_map or {}).values():
+            return TooLarge(f"so much was removed from {key!r} that it cannot be read", hint=_NO_QUEUES)
+        if all(isinstance(each, AuthenticationFailed | RequestValidationException) for each in causes):
+            hint = "check the URL. Its login needs SELECT and MODIFY, and CREATE until the table exists"
+            return InvalidConfiguration(f"{server} refuses: {cause!s:.300}", hint=hint)
+        return Unavailable(f"{server}: {str(cause) or type(cause).__name__:.300}", outcome=outcome)
+
+    async def close(self) -> None:
+        opening, self._opening, self._is_closed = self._opening, None, True
+        if opening is not None:
+            with suppress(Exception):  # Then nothing is open.
+                await aside((await opening).driver.cluster.shutdown)

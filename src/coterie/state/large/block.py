@@ -1,0 +1,140 @@
+"""What a node or a caller makes of large maps. Both use the engine directly."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+from typing import Any
+from weakref import WeakValueDictionary
+
+from ...errors import CoterieError, Unavailable
+from ...kernel import Block, Operations, Runtime
+from ...kernel.clock import ClusterClock
+from ...kernel.executions import PLAIN, Ask, Execution, RecordedStep, RecordKind, Step, diverged
+from ...ports.background import Background
+from ..crdt import Delta, Dot, Entries
+from ..merged.access import Access
+from ..merged.changes import NO_DOT, Mutator
+from ..merged.local import Written
+from ..merged.schema import check_declaration
+from ..merged.skew import CheckedClock
+from .maps import LargeMap, check_size
+from .on_rows import OnRows
+from .on_store import OnStore
+
+__all__ = ["LargeMapBlock"]
+
+_log = logging.getLogger("coterie.replication")
+
+_CLOCK_S = 60.0
+
+
+class LargeMapBlock(Block):
+    """Is the binding of large maps, in place of `Access`."""
+
+    name = "large maps"
+    has_outbox = True
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        ports = runtime.ports
+        self.operations: Operations = runtime.operations
+        self._clock = CheckedClock(ports.clock)
+        self._backend = (
+            OnRows(ports.rows, ports.store, ports.entropy, self.now) if ports.rows else OnStore(ports.store)
+        )
+        self._prefix = f"{runtime.app.name}/large/"
+        self._checked: set[str] = set()
+        self._turns = WeakValueDictionary[str, asyncio.Lock]()
+        self._background = Background(ports.entropy.random)
+
+    async def open(self) -> None:
+        for each in self.runtime.app.declared(LargeMap).values():
+            self.runtime.bindings[Access, each] = self
+            self.runtime.bindings.refuse(each, each.no_transactions)
+
+    async def prepare(self) -> None:
+        try:
+            for each in self.runtime.app.declared(LargeMap).values():
+                await self._check(each)
+            await self._backend.read(self._prefix, fresh=False)
+        except Unavailable as error:  # The rest of the program need not wait for that.
+            _log.warning("large maps do not work yet: %s", error)
+
+    async def _check(self, mapping: LargeMap[Any]) -> None:
+        """Before its first use: a process with other settings must not take the map for empty."""
+        if mapping.name not in self._checked:
+            await check_declaration(self.runtime, mapping, f"large, in {self._backend.place}", lambda: True)
+            await self._follow_clock()
+            if not self._checked:
+                self._background.every("comparing clocks", _CLOCK_S, self._follow_clock)
+            self._checked.add(mapping.name)
+
+    async def _follow_clock(self) -> None:
+        self._clock.follow(await self.runtime.bindings[ClusterClock].now())
+
+    async def close(self) -> None:
+        await self._background.stop()
+
+    def now(self) -> float:
+        """Return the time for a write, in seconds since 1970."""
+        return self._clock.now()
+
+    async def read(self, mapping: LargeMap[Any], key: str, *, fresh: bool) -> Entries:
+        """Return the entries of a key."""
+        await self._check(mapping)
+        return await self._backend.read(self._prefix + key, fresh=fresh)
+
+    async def write(self, mapping: LargeMap[Any], key: str, mutate: Mutator, *, durable: bool) -> Written:
+        """Change a key."""
+        return await self._write(mapping, key, mutate, PLAIN, durable=durable), None
+
+    async def write_once(
+        self,
+        mapping: LargeMap[Any],
+        key: str,
+        mutate: Mutator,
+        execution: Execution,
+        ask: Ask,
+        *,
+        fresh: bool,
+    ) -> Entries:
+        """Change a key as a step of `execution`. That is always durable."""
+        failed_on: list[Entries] = []
+
+        def noted(before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+            try:
+                return mutate(before, dot)
+            except Exception as error:
+                failed_on.extend(() if isinstance(error, CoterieError) else [before])
+                raise
+
+        async with RecordedStep(execution, ask) as step:
+            if step.record is None:
+                try:
+                    return await self._write(mapping, key, noted, step, durable=True)
+                finally:
+                    for before in failed_on:
+                        await step.saw(before.encode())
+            if step.record.kind is RecordKind.EFFECT:
+                return await self._backend.finish(self._prefix + key, step.answer)
+            mutate(Entries.decode(step.answer), NO_DOT)  # It has raised, and now does so again.
+            raise diverged(f"the function of {ask.name!r} has failed in an earlier attempt, and does not now")
+
+    async def _write(
+        self, mapping: LargeMap[Any], key: str, mutate: Mutator, step: Step, *, durable: bool
+    ) -> Entries:
+        await self._check(mapping)
+        durable |= "Counter" in mapping.kind.description.values()
+        async with self._turns.setdefault(key, asyncio.Lock()):
+            return await self._backend.write(
+                self._prefix + key, partial(_bounded, key, mutate), step, durable=durable
+            )
+
+
+def _bounded(key: str, mutate: Mutator, before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+    delta, after = mutate(before, dot)
+    if delta is not None:
+        check_size(key, before, delta, after)
+    return delta, after

@@ -1,0 +1,75 @@
+"""The stand-in's `Rows`: three replicas that lag behind each other."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, TypeAlias
+
+from ....ports.rows import Row
+from ..world import World
+
+if TYPE_CHECKING:
+    from .connection import EngineConnection
+
+__all__ = ["LaggingRows", "StandInRows"]
+
+_Cell: TypeAlias = tuple[int, bool, bytes]
+"""A number, whether it is a removal, and the content. The greater one wins."""
+_Cells: TypeAlias = dict[tuple[bytes, int], _Cell]
+
+
+class LaggingRows:
+    """A request reaches one or two replicas at once. A write reaches the others up to `lag_s` later."""
+
+    def __init__(self, world: World, name: str, lag_s: float) -> None:
+        self._world, self._label, self._lag_s = world, f"rows/{name}", lag_s
+        self._replicas = [defaultdict[str, _Cells](dict) for _ in range(3)]
+
+    def _choose(self, key: str) -> list[_Cells]:
+        first = self._world.tape.stream(self._label).below(3)
+        return [self._replicas[(first + step) % 3][key] for step in range(3)]
+
+    async def read(self, key: str, *, quorum: bool) -> list[Row]:
+        """Return the rows of a key. At a quorum, the two replicas also repair each other."""
+        first, second, _ = self._choose(key)
+        if quorum:
+            _merge(first, second.items())
+            _merge(second, first.items())
+        return [(*slot, number, content) for slot, (number, is_gone, content) in first.items() if not is_gone]
+
+    async def write(self, key: str, added: Sequence[Row], removed: Sequence[Row], *, quorum: bool) -> None:
+        """Add and remove rows."""
+        cells = [(row[:2], (row[2], False, row[3])) for row in added]
+        cells += [(row[:2], (row[2], True, b"")) for row in removed]
+        loop, stream = self._world.loop, self._world.tape.stream(self._label)
+        for rank, replica in enumerate(self._choose(key)):
+            if rank <= quorum:
+                _merge(replica, cells)
+            else:
+                loop.call_in_world(loop.time() + stream.uniform(0, self._lag_s), _merge, replica, cells)
+
+
+def _merge(replica: _Cells, cells: Iterable[tuple[tuple[bytes, int], _Cell]]) -> None:
+    for slot, cell in cells:
+        replica[slot] = max(cell, replica.get(slot, cell))
+
+
+class StandInRows:
+    """Those replicas, over a connection."""
+
+    place = "simulated rows"
+
+    def __init__(self, connection: EngineConnection) -> None:
+        self._connection, self._inner = connection, connection.server.rows
+
+    async def read(self, key: str, *, quorum: bool) -> list[Row]:
+        return await self._connection.call(lambda: self._inner.read(key, quorum=quorum))
+
+    async def write(self, key: str, added: Sequence[Row], removed: Sequence[Row], *, quorum: bool) -> None:
+        await self._connection.call(
+            lambda: self._inner.write(key, added, removed, quorum=quorum), writes=True
+        )
+
+    async def close(self) -> None:
+        self._connection.close()

@@ -1,0 +1,101 @@
+"""Large maps on real members of Cassandra."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AbstractAsyncContextManager, suppress
+from pathlib import Path
+
+import pytest
+
+from coterie import AddWinsSet, App, Counter, Record, Register, Unavailable
+from coterie.errors import InvalidConfiguration, TooLarge
+from coterie.node import NodeConfig, connect
+from coterie.testing import lab
+from coterie.testing.verify import VerifyConfig, verify
+
+pytestmark = [pytest.mark.integrations, pytest.mark.timeout(1500)]
+
+
+class Post(Record):
+    likes: Counter
+    tags: AddWinsSet[str]
+    title: Register[str]
+
+
+app = App("shop")
+posts = app.map("posts", Post, consistency="eventual", copied=False)
+sets = app.map("sets", AddWinsSet[str], consistency="eventual", copied=False)
+
+
+def caller(folder: Path, rows: str) -> AbstractAsyncContextManager[object]:
+    return connect(app, config=NodeConfig(engine=f"sqlite:///{folder}/shop.db", rows=rows))
+
+
+async def test_three_members_count_each_update_once_and_refuse_without_a_quorum(tmp_path: Path) -> None:
+    done = failed = 0
+
+    async def edit(name: str) -> None:
+        nonlocal done, failed
+        async with caller(tmp_path, ring.engine_url):
+            for number in range(30):
+                if (name, number) == ("a", 10):
+                    await ring.kill(2)
+                try:
+                    await posts.update("p", lambda post: (post.likes.add(), post.title.set(name)))
+                    done += 1
+                except Unavailable:
+                    failed += 1
+
+    async with lab.start("cassandra", members=3) as ring, caller(tmp_path, ring.engine_url):
+        await sets.put("a\0'; --é", ["x", ""], durable=True)
+        await sets.put("gone", ["x"], durable=True)
+        await asyncio.gather(*map(edit, "abc"))
+        assert 80 <= done <= (await posts.get("p", fresh=True)).likes.value <= done + failed
+        await sets.delete("gone", durable=True)
+        await ring.restart(2)
+        await ring.kill(0)
+        for _ in range(20):  # The member that has missed the deletion is now part of each quorum.
+            with suppress(Unavailable):
+                assert not await sets.get("gone", fresh=True)
+                break
+            await asyncio.sleep(1)
+        else:
+            pytest.fail("two members make no quorum")
+        await ring.kill(1)
+        with pytest.raises(Unavailable):
+            await sets.get("gone", fresh=True)
+        assert await sets.get("a\0'; --é") == {"x", ""}
+
+
+async def test_logins_tls_large_values_and_a_set_that_is_used_as_a_queue(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    settings = {"tombstone_warn_threshold": "8000", "tombstone_failure_threshold": "20000"}
+    async with lab.start("cassandra", user="ann", password="hush", tls=True, settings=settings) as ring:
+        async with caller(tmp_path, ring.engine_url.replace("hush", "wrong")):
+            with pytest.raises(InvalidConfiguration, match="refuses") as refusal:
+                await sets.get("s")
+            assert "wrong" not in str(refusal.value)
+        async with caller(tmp_path, ring.url):  # It does not trust the laboratory's authority.
+            with pytest.raises(Unavailable, match="CERTIFICATE_VERIFY_FAILED"):
+                await sets.get("s")
+        async with caller(tmp_path, ring.engine_url):
+            await posts.update("p", lambda post: post.title.set("x" * 1_000_000))
+            assert (await posts.get("p")).title.value == "x" * 1_000_000
+
+            async def queue() -> None:
+                for start in range(0, 50_000, 5000):
+                    await sets.put("queue", map(str, range(start, start + 5000)))
+
+            with pytest.raises(TooLarge, match="Go on under a new key"):
+                await queue()
+            assert "soon be unreadable" in caplog.text
+            await sets.put("another", ["x"])
+
+
+async def test_no_durable_write_is_missed_under_kills_pauses_and_partitions() -> None:
+    config = VerifyConfig(engine="cassandra", faults=("kill", "pause", "partition"), time_s=90, recovery_s=90)
+    report = await verify(config)
+    assert {each.kind for each in report.faults if each.happened} == set(config.faults)
+    assert {each.verdict.status for part in report.parts for each in part.judgements} == {"ok"}
