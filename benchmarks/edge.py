@@ -22,8 +22,10 @@ from msgspec.msgpack import encode
 
 from coterie import App, Counter, Record, Register
 from coterie.edge import Edge, protocol
-from coterie.edge.websocket import dial
+from coterie.edge.connection import connect
+from coterie.engines.tcp.links import TcpLinks
 from coterie.node import Node, NodeConfig
+from coterie.ports.system import SystemEntropy
 from coterie.state.crdt import EMPTY, Entries
 from coterie.state.merged.patches import Patch
 from coterie.testing import Cluster
@@ -85,10 +87,9 @@ async def _backlog(edge: Edge, days: int, note: Note) -> None:
 
 
 async def _join(stack: AsyncExitStack, url: str, number: int) -> None:
-    link, writer, name = (
-        await stack.enter_async_context(dial(NodeConfig(), url)),
-        _WRITER + number,
-        f"e{number}",
+    links, writer, name = TcpLinks(SystemEntropy()), _WRITER + number, f"e{number}"
+    centre = await stack.enter_async_context(
+        connect(links, NodeConfig(), url, protocol.Traffic(), asyncio.Event())
     )
     _, entries = hours.kind.update(EMPTY, partial(_measure, 1, 1.0), (writer, 1), time.time())
     hello = protocol.Hello(app.name, name, {"hours": protocol.Subscribed([f"{name}/"], {}, [writer], (0, 0))})
@@ -96,9 +97,7 @@ async def _join(stack: AsyncExitStack, url: str, number: int) -> None:
         hello,
         protocol.Exchange("hours", {writer: (0, 1)}, [Patch(f"{name}/1", [*entries], [])]),
     ):
-        await link.send(protocol.encode(request))
-        if failure := protocol.decode(await link.receive(), object, 10_000)[0]:
-            raise RuntimeError(failure)
+        await centre.ask(request, object)
 
 
 async def _run(days: int, crowd: int, note: Note) -> None:

@@ -14,6 +14,7 @@ from coterie.edge.copy import Copy
 from coterie.edge.disk import Disk
 from coterie.edge.protocol import FIRST_WRITER, Changes, Hello
 from coterie.edge.registry import Registry
+from coterie.edge.quotas import Throttle
 from coterie.edge.session import EdgeSession
 from coterie.state.crdt import Kind
 from coterie.state.merged.logged import Logged, Uploaded
@@ -204,4 +205,4 @@ def count_only_known_writers(patch: pytest.MonkeyPatch) -> None:
 @safeguard("busy edges are throttled")
 def never_throttle(patch: pytest.MonkeyPatch) -> None:
     """One edge can take all the time of a centre node."""
-    patch.setattr(EdgeSession, "_metered", lambda _edge, work: work)
+    patch.setattr(Throttle, "charge", lambda _throttle, _work_s: None)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import closing
 from typing import Any, NoReturn, Self, TypeVar
@@ -33,7 +32,6 @@ from .protocol import (
     ENTRY_BYTES,
     MAX_CALLS,
     MAX_UPDATE_ENTRIES,
-    Invoke,
     Read,
     Request,
     Scan,
@@ -143,7 +141,6 @@ class CentreRoute(CentreOnly):
             services, (Endpoint("centre", "centre"),)
         )
         self._edge = edge
-        self._ids = itertools.count()
         self._room = asyncio.Semaphore(MAX_CALLS)
 
     async def wait_changed(self) -> None:
@@ -164,13 +161,18 @@ class CentreRoute(CentreOnly):
                 f"an edge node cannot call the centre for {who}: the call would have the edge's own rights",
                 hint="if that is what you want, call within `with acting_as(None):`",
             )
-        time, tenant = asyncio.get_running_loop().time, who.tenant if who else ""
+        told = Metadata(
+            sent.traceparent,
+            sent.idempotency_key,
+            principal=who,
+            tracestate=sent.tracestate,
+            baggage=sent.baggage,
+        )
+        time = asyncio.get_running_loop().time
         try:
             async with asyncio.timeout_at(until := time() + timeout_s), self._room:
                 left_s, outcome = max(until - time(), 0.001), Outcome.UNKNOWN
-                trace = sent.traceparent, sent.tracestate, sent.baggage
-                call = Invoke(next(self._ids), target, body, left_s, sent.idempotency_key, tenant, *trace)
-                return await self._edge.connection().call(call)
+                return await self._edge.connection().call(target, body, left_s, told)
         except TimeoutError:
             raise DeadlineExceeded(
                 f"the centre did not answer in {timeout_s:.3g} s", outcome=outcome
@@ -203,7 +205,8 @@ class CentreStore(CentreOnly):
 
     async def get(self, key: str) -> Entry | None:
         validate_key(key, self.guarantees.max_key_bytes)
-        return await self._ask(Read(self._name, key.removeprefix(self.prefix)), Entry)
+        found: Any = Entry | None
+        return await self._ask(Read(self._name, key.removeprefix(self.prefix)), found)
 
     async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:
         validate_key(prefix, self.guarantees.max_key_bytes)

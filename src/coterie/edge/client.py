@@ -15,12 +15,12 @@ from msgspec.structs import replace
 
 from ..errors import Conflict, CoterieError, InvalidArgument, Outcome, PermissionDenied, Unavailable
 from ..kernel import Runtime
-from ..ports.background import Background, backoff_s, cancel_and_wait, wait_at_most
+from ..ports.background import Background, backoff_s, wait_at_most
 from ..ports.context import current
 from ..ports.repeats import Repeats
 from ..state.crdt import VersionVector
 from ..state.merged.maps import MergedMap
-from .connection import CentreConnection
+from .connection import CentreConnection, connect
 from .copy import Copy
 from .disk import Disk
 from .protocol import (
@@ -35,7 +35,6 @@ from .protocol import (
     Welcome,
     printable,
 )
-from .websocket import dial
 
 __all__ = ["Edge", "EdgeStatus", "this_edge"]
 
@@ -207,10 +206,9 @@ class Edge:
             await wait_at_most(self._wanted, pause_s)
 
     async def _connect(self, url: str) -> None:
-        config = self._runtime.config
-        async with dial(config, url) as link:
-            connection = CentreConnection(link, self._traffic, self._changed)
-            listening = asyncio.create_task(connection.listen())
+        config, links = self._runtime.config, self._runtime.ports.links
+        assert links is not None  # noqa: S101 - this is an edge
+        async with connect(links, config, url, self._traffic, self._changed) as connection:
             try:
                 await self._greet(connection)
                 await self._round(connection)
@@ -220,7 +218,6 @@ class Edge:
                     await self._round(connection)
             finally:
                 self._connection, self._centre = None, ""
-                await cancel_and_wait([listening])
 
     async def _greet(self, connection: CentreConnection) -> None:
         disk, declared, maps = self._disk, self._runtime.app.declared(MergedMap), {}

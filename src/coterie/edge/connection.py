@@ -3,130 +3,92 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
-from typing import Any, TypeVar
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import asynccontextmanager, suppress
+from typing import TypeVar
+
+import msgspec
 
 from ..calls.services.registry import ErrorRegistry
-from ..errors import CoterieError, Outcome, ProtocolError, Unavailable
+from ..errors import CoterieError, DeadlineExceeded, ProtocolError, TooLarge, Unavailable
+from ..kernel import NodeConfig
+from ..ports.background import cancel_and_wait
+from ..ports.wire import Channel, Failure, Links, Metadata
 from ..state.crdt import EMPTY, Entries, paths
 from ..state.merged.patches import Patch
 from .copy import Copy
+from .deflated import Deflated
 from .protocol import (
-    CHANGED,
+    MAX_BODY_BYTES,
     MAX_RANGES,
     MAX_REPLY_BYTES,
-    MAX_REQUEST_BYTES,
-    RETURNED,
     SILENCE_S,
+    SYNC,
     Changes,
     Compare,
     Exchange,
-    Failure,
     Fetch,
     Fetched,
-    Invoke,
-    Link,
     Range,
     Request,
-    Returned,
     Traffic,
     decode,
-    encode,
 )
 from .ranges import EVERYTHING, Digests
+from .websocket import dial
 
-__all__ = ["CentreConnection"]
+__all__ = ["CentreConnection", "connect"]
 
 T = TypeVar("T")
 
 
+@asynccontextmanager
+async def connect(
+    links: Links, config: NodeConfig, url: str, traffic: Traffic, changed: asyncio.Event
+) -> AsyncGenerator[CentreConnection, None]:
+    """Connect to a centre node. `changed` is set when that has news, and when the connection breaks."""
+
+    async def listen() -> None:
+        with suppress(CoterieError, Failure):
+            async for _ in channel.stream(SYNC, b"", timeout_s=None):
+                changed.set()
+        changed.set()
+
+    async with dial(config, url) as link, links.call(Deflated(link, MAX_REPLY_BYTES, traffic.add)) as channel:
+        listening = asyncio.create_task(listen())
+        try:
+            yield CentreConnection(channel)
+        finally:
+            await cancel_and_wait([listening])
+
+
 class CentreConnection:
-    """Sets `changed` when the centre has news, and when the connection breaks. `listen` must be running."""
+    """The methods raise `Unavailable`, with the true outcome, once the connection is broken."""
 
-    def __init__(self, link: Link, traffic: Traffic, changed: asyncio.Event) -> None:
-        self._link, self._traffic, self._changed = link, traffic, changed
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
         self._turn = asyncio.Lock()
-        self._answered = asyncio.Event()
-        self._answered.set()
-        self._reply = b""
-        self._broken = ""
-        self._calls: dict[int, asyncio.Future[Returned | None]] = {}
 
-    async def listen(self) -> None:
-        """Receive messages until the connection breaks."""
-        try:
-            while True:
-                message = await self._link.receive()
-                self._traffic.received += len(message)
-                if message == CHANGED:
-                    self._changed.set()
-                elif message.startswith(RETURNED):
-                    returned: Returned = decode(message[1:], Returned, MAX_REPLY_BYTES)
-                    self._end_call(returned.id, returned)
-                else:
-                    self._reply = message
-                    self._answered.set()
-        except CoterieError as error:
-            self._broken = error.message
-        finally:
-            self._break("the edge has disconnected")
-
-    def _break(self, reason: str) -> None:
-        self._broken = self._broken or reason
-        self._answered.set()
-        self._changed.set()
-        for id_ in self._calls:
-            self._end_call(id_, None)
-
-    def _end_call(self, id_: int, returned: Returned | None) -> None:
-        if id_ in self._calls and not self._calls[id_].done():
-            self._calls[id_].set_result(returned)
-
-    async def call(self, request: Invoke) -> bytes:
-        """Return the result of a call. Raises the wire's `Failure`, and what `ask` does."""
-        ended = self._calls[request.id] = asyncio.get_running_loop().create_future()
-        try:
-            await self.ask(request, bool)
-            returned: Returned | None = await ended
-        finally:
-            del self._calls[request.id]
-        if returned is None:
-            raise Unavailable(self._broken)
-        if returned.failure is not None:
-            raise returned.failure.received()
-        return returned.body
-
-    async def _wait(self, timeout_s: float) -> None:
-        try:
-            async with asyncio.timeout(timeout_s):
-                await self._answered.wait()
-        except TimeoutError:
-            self._break(f"the centre did not answer in {timeout_s:g} s")
+    async def call(
+        self, target: str, body: bytes, timeout_s: float, metadata: Metadata | None = None
+    ) -> bytes:
+        """Do as `Channel.request`."""
+        if len(body) > MAX_BODY_BYTES:
+            raise TooLarge(f"a request of an edge must have fewer than {MAX_BODY_BYTES:,} bytes")
+        return await self._channel.request(target, body, timeout_s=timeout_s, metadata=metadata)
 
     async def ask(self, request: Request, tp: type[T]) -> T:
-        """Return the centre's answer. Raises its error, or `Unavailable` with the true outcome."""
-        message = encode(request, MAX_REQUEST_BYTES)
-        async with self._turn:
-            await self._wait(SILENCE_S)  # The answer to a cancelled request may still be on its way.
-            if self._broken:
-                raise Unavailable(self._broken, outcome=Outcome.NOT_APPLIED)
-            self._answered.clear()
-            self._traffic.sent += len(message)
-            reply = await self._round_trip(message)
-        answer: Any = tuple[Failure | None, tp | None]  # type: ignore[valid-type]
-        result: T
-        failure, result = decode(reply, answer, MAX_REPLY_BYTES)
-        if failure is not None:
-            raise ErrorRegistry().from_failure(failure.received())
-        return result
-
-    async def _round_trip(self, message: bytes) -> bytes:
-        self._reply = b""
-        await self._link.send(message)
-        await self._wait(SILENCE_S)
-        if not self._reply:
-            raise Unavailable(self._broken)
-        return self._reply
+        """Return the centre's answer, or raise its error."""
+        try:
+            async with self._turn:
+                answer: T = decode(await self.call(SYNC, msgspec.msgpack.encode(request), SILENCE_S), tp)
+        except Failure as failure:
+            raise ErrorRegistry().from_failure(failure) from None
+        except DeadlineExceeded as error:
+            raise Unavailable(
+                f"the centre did not answer in {SILENCE_S:g} s", outcome=error.outcome
+            ) from None
+        return answer
 
     async def reconcile(self, copy: Copy) -> None:
         """Make the mirror equal to what the centre node had when it answered the `Hello`."""

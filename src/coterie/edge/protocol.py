@@ -1,31 +1,27 @@
-"""What an edge and a centre node say to each other. No I/O.
+"""What an edge and a centre node say to each other, over the common wire. No I/O.
 
-The edge sends one request at a time, and the centre answers it. A message is one byte that says whether
-the rest is deflated, followed by a msgpack array. The centre also sends two messages by itself: `CHANGED`,
-and `RETURNED` followed by the end of a call. So a slow method delays neither other calls nor the sync.
+Calls of services are as between nodes. The requests below go to the target `SYNC`, one at a time. The stream
+of that name tells the edge when the centre has changes for it.
 """
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Iterable
-from typing import Annotated, Any, Protocol, TypeAlias
+from typing import Annotated, Any, TypeAlias
 
 import msgspec
 from msgspec import Meta
 
-from ..calls.resilience.keys import MAX_KEY
-from ..errors import Outcome, ProtocolError, RemoteError, TooLarge
+from ..errors import ProtocolError
 from ..kernel.telemetry import Family, counters, gauge
-from ..ports import wire
 from ..state.merged.patches import Patch
 
 __all__ = [
     "BATCH_BYTES",
-    "CHANGED",
     "ENTRY_BYTES",
     "FIRST_WRITER",
     "HEARTBEAT_S",
+    "MAX_BODY_BYTES",
     "MAX_CALLS",
     "MAX_FOLLOWED",
     "MAX_RANGES",
@@ -33,38 +29,35 @@ __all__ = [
     "MAX_REQUEST_BYTES",
     "MAX_SPANS",
     "MAX_UPDATE_ENTRIES",
-    "RETURNED",
     "SILENCE_S",
+    "SYNC",
     "Changes",
     "Compare",
     "Exchange",
-    "Failure",
     "Fetch",
     "Fetched",
     "Hello",
     "Horizon",
-    "Invoke",
-    "Link",
     "Park",
     "Ping",
     "Range",
     "Read",
     "Request",
     "Resume",
-    "Returned",
     "Scan",
     "Subscribed",
     "Traffic",
     "Welcome",
     "Write",
     "decode",
-    "encode",
     "printable",
 ]
 
 FIRST_WRITER = 2**62
 """Edges draw their writer ids from here upwards, and nodes below. So an edge cannot write as a node."""
 MAX_REQUEST_BYTES = 4 * 1024 * 1024
+MAX_BODY_BYTES = 3 * 1024 * 1024
+"""Of a request, and of the result of a call. A frame has room for it, and for the small ones before it."""
 MAX_REPLY_BYTES = 64 * 1024 * 1024
 BATCH_BYTES = 128 * 1024
 """About how much data one message carries before compression. A broken connection loses at most that."""
@@ -77,11 +70,11 @@ ENTRY_BYTES = 24
 """The most that an entry takes besides its path and its content."""
 HEARTBEAT_S = 25.0
 """How often an idle edge sends a request. Proxies often close a connection after 30 or 60 silent seconds."""
-SILENCE_S = 60.0
-"""How long an edge waits for an answer. The centre waits twice as long for the next request."""
+SILENCE_S = 60
+"""How long an edge waits for an answer."""
 MAX_CALLS = 16
 """How many calls an edge has under way. Further ones wait."""
-CHANGED, RETURNED = b"", b"\2"
+SYNC = "_"
 
 Number: TypeAlias = Annotated[int, Meta(ge=0, le=2**48)]
 Writer: TypeAlias = Annotated[int, Meta(ge=1, le=2**63 - 1)]
@@ -95,19 +88,16 @@ Range: TypeAlias = tuple[Key, Key]
 """The keys from the first one up to, but excluding, the second one. An empty second key means no bound."""
 
 
-class Link(Protocol):
-    """One connection. Both methods raise `Unavailable` once it is broken."""
-
-    async def send(self, message: bytes, /) -> None: ...
-
-    async def receive(self) -> bytes: ...
-
-
 class Traffic(msgspec.Struct):
     """The bytes of messages, after compression."""
 
     sent: int = 0
     received: int = 0
+
+    def add(self, sent: int, received: int) -> None:
+        """Count further bytes."""
+        self.sent += sent
+        self.received += received
 
     def families(self, *, connections: int) -> Iterable[Family]:
         """Return the metrics that both sides have."""
@@ -232,55 +222,7 @@ class Write(Message, frozen=True, tag=9):
     expect: Annotated[int, Meta(ge=0, le=2**63 - 1)] | None
 
 
-class Invoke(Message, frozen=True, tag=10):
-    """Starts a call of a service or an actor. `Returned` ends it."""
-
-    id: Number
-    target: Key
-    body: bytes
-    timeout_s: Annotated[float, Meta(gt=0)]
-    idempotency_key: Annotated[str, Meta(max_length=MAX_KEY, pattern=r"^[^\x00-\x1f]+\Z")] | None = None
-    tenant: Key = ""
-    traceparent: Key | None = None
-    tracestate: str | None = None
-    baggage: str | None = None
-
-
-Request: TypeAlias = Hello | Ping | Compare | Fetch | Exchange | Park | Resume | Read | Scan | Write | Invoke
-
-
-class Failure(Message, frozen=True):
-    """An error. An answer is a pair of a failure and a result, of which one is nil."""
-
-    code: str
-    message: str
-    hint: str = ""
-    outcome: Outcome = Outcome.UNKNOWN
-    detail: bytes = b""
-    refused: bool = False
-
-    @classmethod
-    def of(cls, error: wire.Failure, instead: str = "") -> Failure:
-        """Return what an edge may know of an error, perhaps with another message `instead` of its own.
-
-        An undeclared one may hold secrets.
-        """
-        if error.code == RemoteError.code:
-            return cls(error.code, "an internal error of the centre; its log has the details")
-        message, hint = (instead, "") if instead else (error.message, error.hint)
-        return cls(error.code, message, hint, error.outcome, error.detail, error.refused)
-
-    def received(self) -> wire.Failure:
-        """Reverse `of`."""
-        return wire.Failure(**msgspec.structs.asdict(self))
-
-
-class Returned(Message, frozen=True):
-    """The error or the encoded result of a call."""
-
-    id: int
-    failure: Failure | None
-    body: bytes = b""
+Request: TypeAlias = Hello | Ping | Compare | Fetch | Exchange | Park | Resume | Read | Scan | Write
 
 
 def printable(text: str, limit: int) -> str:
@@ -288,21 +230,9 @@ def printable(text: str, limit: int) -> str:
     return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text[:limit])
 
 
-def encode(message: object, max_bytes: int = MAX_REPLY_BYTES) -> bytes:
-    """Encode a message, and compress it if that makes it shorter. Raises `TooLarge`."""
-    plain = msgspec.msgpack.encode(message)
-    if len(plain) >= max_bytes:
-        raise TooLarge(f"a message between an edge and the centre must have fewer than {max_bytes:,} bytes")
-    deflated = zlib.compress(plain, wbits=-15) if len(plain) > 48 else plain
-    return b"\1" + deflated if len(deflated) < len(plain) else b"\0" + plain
-
-
-def decode(data: bytes, tp: Any, max_bytes: int) -> Any:
-    """Decode a message. Raises `TooLarge` before it inflates more than `max_bytes`, or `ProtocolError`."""
+def decode(data: bytes, tp: Any) -> Any:
+    """Decode a message. Raises `ProtocolError`."""
     try:
-        plain = zlib.decompressobj(-15).decompress(data[1:], max_bytes + 1) if data[0] else data[1:]
-        if len(plain) <= max_bytes:
-            return msgspec.msgpack.decode(plain, type=tp)
-    except (zlib.error, msgspec.DecodeError, UnicodeDecodeError, IndexError, RecursionError) as error:
+        return msgspec.msgpack.decode(data, type=tp)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolError(f"a malformed message: {error}"[:200]) from error
-    raise TooLarge(f"a message has more than {max_bytes:,} bytes")

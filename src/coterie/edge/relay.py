@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from ..calls.resilience.keys import check_key
 from ..calls.services import ServiceBlock
 from ..errors import InvalidArgument, Unsupported
 from ..kernel import Runtime
@@ -11,15 +12,17 @@ from ..kernel.telemetry.baggage import checked_baggage
 from ..ports.codec import UNREADABLE, Codec
 from ..ports.context import Metadata, current
 from ..ports.store import Entry, Page
+from ..ports.wire import Request
 from ..state.strong import StrongMap
 from ..state.strong.binding import binding_of
 from ..state.strong.deadlines import deadline_of
 from .checks import admit, for_tenant, within_tenant
-from .protocol import BATCH_BYTES, Invoke, Read, Scan, Write
+from .protocol import BATCH_BYTES, Read, Scan, Write
 
 __all__ = ["invoke", "read", "scan", "write"]
 
 _PAGE_KEYS = 50
+_MAX_TRACEPARENT = 2048
 
 
 async def _plain(mapping: StrongMap[Any], entry: Entry | None) -> Entry | None:
@@ -78,7 +81,7 @@ def _screen(codec: Codec[Any], data: bytes) -> None:
         raise InvalidArgument(f"the centre refuses a value: {error}") from None
 
 
-async def invoke(runtime: Runtime, request: Invoke, timeout_s: float) -> bytes:
+async def invoke(runtime: Runtime, request: Request, timeout_s: float) -> bytes:
     """Call a method as the gateway does for an HTTP client, and return its encoded result."""
     target = request.target.partition("(")[0][:200]
     admit("call", target)
@@ -89,13 +92,14 @@ async def invoke(runtime: Runtime, request: Invoke, timeout_s: float) -> bytes:
     hosted, values = dispatcher.accept(request.target, request.body)
     method = hosted.spec
     arguments = {each.name: value for each, value in zip(method.parameters, values, strict=True)}
-    with for_tenant(request.tenant):
+    sent = request.metadata or Metadata()  # The edge may claim anything in it.
+    with for_tenant(sent.principal.tenant if sent.principal else ""):
         metadata = Metadata(
-            request.traceparent,
-            request.idempotency_key,
+            sent.traceparent and sent.traceparent[:_MAX_TRACEPARENT],
+            sent.idempotency_key and check_key(sent.idempotency_key),
             principal=current().principal,
-            tracestate=request.tracestate,
-            baggage=checked_baggage(request.baggage),
+            tracestate=sent.tracestate,
+            baggage=checked_baggage(sent.baggage),
         )
     if (tracer := runtime.operations.tracer) is not None:
         metadata = tracer.admit(metadata, "edge nodes")

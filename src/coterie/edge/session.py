@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
 from collections import Counter
-from collections.abc import Awaitable, Coroutine
-from contextlib import ExitStack, suppress
+from collections.abc import AsyncGenerator, Awaitable, Coroutine
+from contextlib import ExitStack
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
+
+import msgspec
 
 from ..calls.services import ServiceBlock
 from ..calls.services.outcomes import withheld
@@ -21,12 +25,13 @@ from ..errors import (
     Overloaded,
     PermissionDenied,
     ProtocolError,
+    RemoteError,
     TooLarge,
+    Unsupported,
 )
 from ..kernel.tenancy import Budgets, tenant_of
-from ..ports.background import cancel_and_wait
 from ..ports.context import CURRENT, Call, Metadata, Principal
-from ..ports.wire import to_failure
+from ..ports.wire import Failure, Handlers, Link, Request
 from ..security.permission_block import describe
 from ..state.crdt import tree
 from ..state.merged.block import ReplicationBlock
@@ -36,27 +41,21 @@ from ..state.merged.patches import Patch
 from . import protocol, relay
 from .centre import Centre
 from .checks import admit, check_kind, check_upload, check_value, served, within_tenant
+from .deflated import Deflated
 from .feeds import Feed
-from .protocol import (
-    Changes,
-    Exchange,
-    Failure,
-    Hello,
-    Invoke,
-    Link,
-    Read,
-    Returned,
-    Scan,
-    Welcome,
-    Write,
-    printable,
-)
+from .protocol import SYNC, Changes, Exchange, Hello, Read, Scan, Welcome, Write, printable
 from .quotas import sizes
 from .registry import EdgeRecord
 
 __all__ = ["EdgeSession", "Limits"]
 
+T = TypeVar("T")
+
+_log = logging.getLogger("coterie.edge")
+
 _HELLO_S = 15.0
+_FRAME_S = 0.0005
+"""What the wire may spend on one frame, whatever it holds."""
 _DISCARD = "or undo the change with this_edge().discard()"
 
 
@@ -79,78 +78,116 @@ class EdgeSession:
     def __init__(self, centre: Centre, who: Principal | None, link: Link, limits: Limits) -> None:
         self.who: Principal | None = who
         self.record: EdgeRecord = EdgeRecord("", describe(who), centre.runtime.name, [], 0, 0, 0, "", True)
-        self.calls: dict[asyncio.Task[None], None] = {}
+        self.calls: set[asyncio.Future[None]] = set()
+        """Each is done when a call of a service has ended."""
         self._limits = limits
-        self._centre, self._runtime, self._link = centre, centre.runtime, link
+        self._centre, self._runtime = centre, centre.runtime
+        self._link = Deflated(link, protocol.MAX_REQUEST_BYTES, self._count)
         self._throttle = None if who is None else centre.throttles[who.identity]
         self._feeds: dict[str, Feed] = {}
         self._subscriptions = ExitStack()
         self._changed, self._turn = asyncio.Event(), asyncio.Lock()
-        self._nudged = False
+        self._nudged = self._has_begun = False
+        self._waiting = 0
         self._refusals: dict[str, str] = {}  # By map.
 
     async def serve(self) -> None:
         """Answer requests until the edge leaves, falls silent, or breaks the protocol."""
-        token = CURRENT.set(
-            Call(self._runtime.name, self._runtime.bindings, None, Metadata(principal=self.who))
-        )
-        nudging = asyncio.create_task(self._keep_nudging())
+        runtime, links = self._runtime, self._runtime.ports.links
+        assert links is not None  # noqa: S101 - this is a centre
+        handlers = Handlers(request=self._handle, stream=self._nudges, failure=self._shown)
+        token = CURRENT.set(Call(runtime.name, runtime.bindings, None, Metadata(principal=self.who)))
         try:
-            with self._subscriptions, suppress(TimeoutError, CoterieError):
-                while True:
-                    async with asyncio.timeout(2 * protocol.SILENCE_S if self.record.name else _HELLO_S):
-                        message = await self._link.receive()
-                    async with asyncio.timeout(2 * protocol.SILENCE_S):
-                        while self._throttle and (pause_s := self._throttle.pause_s):  # noqa: ASYNC110
-                            await asyncio.sleep(pause_s + 0.001)
-                        async with self._turn:
-                            await self._metered(self._respond(message))
+            with self._subscriptions:
+                async with links.answer(self, handlers) as lost:
+                    await asyncio.wait([lost], timeout=_HELLO_S)
+                    if self.record.name:
+                        await lost
         finally:
             CURRENT.reset(token)
-            await cancel_and_wait([nudging, *self.calls])
+
+    async def send(self, message: bytes) -> None:
+        """Be the wire's `Link`."""
+        await self._metered(self._link.send(message))
+
+    async def receive(self) -> bytes:
+        """Be the wire's `Link`. A busy principal has to wait."""
+        if self._throttle is None:
+            return await self._link.receive()
+        while pause_s := self._throttle.pause_s:  # noqa: ASYNC110
+            await asyncio.sleep(pause_s + 0.001)
+        message = await self._metered(self._link.receive())
+        self._throttle.charge(_FRAME_S)
+        return message
 
     def remember(self) -> None:
         """Have the edge's record saved, if it has said hello."""
         if self.record.name:
             self._centre.remember(self.record, self.who, self._limits.max_edge_writers)
 
-    def _metered(self, work: Coroutine[Any, Any, None]) -> Awaitable[None]:
+    def _metered(self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
         return work if self._throttle is None else self._throttle.metered(work)
 
-    async def _keep_nudging(self) -> None:
+    def _count(self, sent: int, received: int) -> None:
+        self._centre.traffic.add(sent, received)
+        self.record.bytes_received += sent
+        self.record.bytes_sent += received
+        if received:
+            self.record.seen_at = self._runtime.ports.clock.time()
+
+    def _shown(self, error: BaseException) -> Failure:
+        """Return what an edge may know of an error. An undeclared one may hold secrets."""
+        failure = self._runtime.block(ServiceBlock).app.errors.to_failure(error)
+        if failure.code == RemoteError.code:
+            return Failure(failure.code, "an internal error of the centre; its log has the details")
+        if instead := withheld(error):
+            failure.message, failure.hint = instead, ""
+        failure.traceback = ""
+        return failure
+
+    async def _nudges(self, request: Request) -> AsyncGenerator[bytes, None]:
+        """Yield when the edge is behind, and then not before its next exchange."""
+        if request.target != SYNC:
+            raise Unsupported("an edge cannot call streaming methods")
         while await self._changed.wait():
             async with self._turn:
                 self._changed.clear()
-                if not self._nudged and any(feed.behind for feed in self._feeds.values()):
-                    self._nudged = True
-                    await self._send(protocol.CHANGED)
+                is_due = not self._nudged and any(feed.behind for feed in self._feeds.values())
+                self._nudged |= is_due
+            if is_due:
+                yield b""
 
-    async def _send(self, message: bytes) -> None:
-        self.record.bytes_received += len(message)
-        self._centre.traffic.sent += len(message)
-        await self._link.send(message)
+    async def _handle(self, request: Request) -> bytes:
+        return await self._metered(
+            self._sync(request.body) if request.target == SYNC else self._call(request)
+        )
 
-    async def _respond(self, message: bytes) -> None:
-        record, request = self.record, None
-        record.seen_at = self._runtime.ports.clock.time()
-        record.bytes_sent += len(message)
-        self._centre.traffic.received += len(message)
+    async def _sync(self, body: bytes) -> bytes:
+        if self._waiting > 1:  # One may have been cancelled, and not have ended yet.
+            raise Overloaded("an edge sends one such request at a time")
+        self._waiting, request = self._waiting + 1, None
         try:
-            request = protocol.decode(message, protocol.Request, protocol.MAX_REQUEST_BYTES)
-            reply = protocol.encode((None, await self._answer(request)))
-        except CoterieError as error:
-            lasting = isinstance(error, PermissionDenied | InvalidArgument)
-            if lasting and isinstance(request, Exchange) and request.map in self._feeds:
-                record.problem = self._refusals[request.map] = printable(error.message, 300)
-            await self._send(protocol.encode((Failure.of(to_failure(error), withheld(error)), None)))
-            if request is None or not record.name or isinstance(error, ProtocolError):
-                raise
-        else:
-            await self._send(reply)
+            async with asyncio.timeout(2 * protocol.SILENCE_S), self._turn:
+                request = protocol.decode(body, protocol.Request)
+                return msgspec.msgpack.encode(await self._answer(request))
+        except (PermissionDenied, InvalidArgument) as error:
+            if isinstance(request, Exchange) and request.map in self._feeds:
+                self.record.problem = self._refusals[request.map] = printable(error.message, 300)
+            raise
+        except Exception as error:
+            if not isinstance(error, CoterieError):
+                _log.exception("a request of the edge %r has failed", self.record.name)
+            raise
+        finally:
+            self._waiting -= 1
+
+    def _check_hello(self, *, is_hello: bool) -> None:
+        if self._has_begun if is_hello else not self.record.name:
+            raise ProtocolError("an edge must say hello first, and only once")
+        self._has_begun = True
 
     async def _answer(self, request: protocol.Request) -> object:
-        if isinstance(request, Hello) == bool(self.record.name):
-            raise ProtocolError("an edge must say hello first, and only once")
+        self._check_hello(is_hello=isinstance(request, Hello))
         match request:
             case Hello():
                 return self._greet(request)
@@ -171,8 +208,6 @@ class EdgeSession:
                 return await relay.scan(served(self._centre.strong, request.map), request)
             case Write():
                 return await relay.write(served(self._centre.strong, request.map), request)
-            case Invoke():
-                self._start_call(request)
         return True
 
     def _greet(self, hello: Hello) -> Welcome:
@@ -283,31 +318,21 @@ class EdgeSession:
             for tenant, size in (+added).items():
                 budgets.charge(tenant, size)
 
-    def _start_call(self, request: Invoke) -> None:
+    async def _call(self, request: Request) -> bytes:
+        self._check_hello(is_hello=False)
         self._centre.check_serving()
         if len(request.body) > (limit := self._limits.max_body_bytes):
             raise TooLarge(
                 f"the arguments have more than {limit:,} bytes", hint="raise [gateway] max_body_bytes"
             )
-        if len(self.calls) >= 2 * protocol.MAX_CALLS:  # The edge does not count those that it has given up.
-            raise Overloaded(f"this edge has {len(self.calls)} calls under way, which is the limit")
-
-        async def call() -> None:
-            with suppress(OSError):
-                await self._metered(self._call(request))
-
-        self.calls[task := asyncio.create_task(call())] = None
-        task.add_done_callback(self.calls.pop)
-
-    async def _call(self, request: Invoke) -> None:
+        loop = asyncio.get_running_loop()
+        timeout_s = min(self._limits.max_timeout_s, (request.deadline or math.inf) - loop.time())
+        self.calls.add(ended := loop.create_future())
         try:
-            timeout_s = min(request.timeout_s, self._limits.max_timeout_s)
             body = await relay.invoke(self._runtime, request, timeout_s)
-            if len(body) > (limit := protocol.MAX_REQUEST_BYTES):
-                raise TooLarge(f"a result for an edge has more than {limit:,} bytes", outcome=Outcome.UNKNOWN)
-            returned = Returned(request.id, None, body)
-        except Exception as error:  # noqa: BLE001 - sent to the edge
-            errors = self._runtime.block(ServiceBlock).app.errors
-            returned = Returned(request.id, Failure.of(errors.to_failure(error), withheld(error)))
-        async with self._turn:
-            await self._send(protocol.RETURNED + protocol.encode(returned))
+        finally:
+            self.calls.remove(ended)
+            ended.set_result(None)
+        if len(body) > (limit := protocol.MAX_BODY_BYTES):
+            raise TooLarge(f"a result for an edge has more than {limit:,} bytes", outcome=Outcome.UNKNOWN)
+        return body

@@ -15,7 +15,8 @@ from wsproto.utilities import ProtocolError as BadFrame
 from ..errors import InvalidConfiguration, PermissionDenied, Unavailable
 from ..kernel import NodeConfig
 from ..ports.tls import strict
-from .protocol import MAX_REPLY_BYTES, Link
+from ..ports.wire import Link
+from .protocol import MAX_REPLY_BYTES
 
 __all__ = ["dial", "tls_context"]
 
@@ -95,7 +96,11 @@ class _WebSocket:
         raise Unavailable(message, hint=problem.hint)
 
     async def send(self, message: bytes) -> None:
-        self._write(events.BytesMessage(message))  # The buffer holds one request at most.
+        self._write(events.BytesMessage(message))
+        try:
+            await self._writer.drain()
+        except OSError as error:
+            raise Unavailable(f"the connection to the centre broke: {error}") from error
 
     async def receive(self) -> bytes:
         message = bytearray()

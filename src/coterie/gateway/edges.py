@@ -9,6 +9,8 @@ from ..edge.centre_block import CentreBlock
 from ..edge.session import EdgeSession
 from ..errors import InvalidArgument, NotFound, PermissionDenied, Unavailable
 from ..kernel import Runtime
+from ..ports.ranges import DAY_S
+from ..security.api_keys import ApiKeys
 from .access import Access, unauthorized
 from .config import GatewayConfig
 from .exchange import NDJSON, Exchange
@@ -41,7 +43,7 @@ async def serve_edge(
     *,
     config: GatewayConfig,
 ) -> None:
-    """Authenticate an edge, and serve it until it leaves or its credential ends."""
+    """Authenticate an edge, and serve it until it leaves or its credential ends. An API key is renewed."""
     if b"origin" in exchange.headers or b"sec-fetch-site" in exchange.headers:
         raise PermissionDenied("only edge nodes connect here, and no web pages")
     if not await access.check(exchange):
@@ -55,17 +57,25 @@ async def serve_edge(
         raise InvalidArgument("this path takes a WebSocket", hint="a proxy must pass the Upgrade header on")
     block, who = runtime.block(CentreBlock), exchange.principal
     session = EdgeSession(block.centre, who, _AsgiLink(receive, exchange.send), config)
-    if who is not None and who.kind != "user":  # The tokens of an identity provider are renewed all the time.
-        session.record.expires = exchange.expires
+
+    async def renew() -> None:
+        if exchange.credential and config.api_keys:
+            with suppress(Unavailable):
+                exchange.expires = await ApiKeys(runtime).renew(exchange.credential) or exchange.expires
+        if who is not None and who.kind != "user":  # An identity provider renews its tokens all the time.
+            session.record.expires = exchange.expires
 
     async def check_credential() -> None:
         await access.authenticate(exchange)
         if exchange.principal != who:
             raise unauthorized("the session has ended", b"Bearer")
+        if exchange.expires < runtime.ports.clock.time() + 2 * DAY_S:  # Or the next connection does it.
+            await renew()
 
+    await renew()
     guard.answered()  # The session has time limits of its own.
     with block.admit(session, guard.close, config.max_edges), suppress(OSError):
         guard.keep_checking(check_credential, config.heartbeat_s)
         await exchange.start_stream(NDJSON)
-        async with asyncio.timeout(86400):  # A new handshake picks up rotated tokens and certificates.
+        async with asyncio.timeout(DAY_S):  # A new handshake picks up rotated tokens and certificates.
             await session.serve()

@@ -25,6 +25,7 @@ from ..ports.store import Entry
 from ..ports.threads import SPARE_THREADS, ProgramThreads, separate_threads
 from ..ports.tls import Credentials
 from ..ports.usage import Usage
+from ..ports.wire import Links
 from .channels import Channels
 from .declarations import Declarations
 from .executions import Supervisor, follow_branches
@@ -60,6 +61,8 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     """Only if the node has started without its engine: is set once the engine is open."""
     credentials: Credentials | None = None
     """What the wire uses for mutual TLS, if anything."""
+    links: Links | None = None
+    """The wire between edges and the centre, if this is either."""
     rows: Rows | None = None
     """Where large maps are, if not in the Store."""
     databases: Mapping[str, Participant] = {}

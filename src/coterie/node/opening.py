@@ -8,6 +8,7 @@ from functools import partial
 
 import msgspec
 
+from ..engines.tcp.links import TcpLinks
 from ..errors import CoterieError
 from ..kernel import Block, Declarations, NodeConfig, Observer, Ports, Runtime
 from ..kernel.synchronous import Presence
@@ -61,11 +62,11 @@ async def open_runtime(
         external = open_topics(app, entropy=ports.entropy)
         for topic in external.values():
             stack.push_async_callback(topic.close)
-        rows = ports.rows
+        rows, links = ports.rows, TcpLinks(ports.entropy) if config.edge or config.edge_maps else None
         if config.rows and "large maps" in app.features:
             rows = open_rows(config.rows)
             stack.push_async_callback(rows.close)
-        ports = msgspec.structs.replace(ports, databases=databases, external=external, rows=rows)
+        ports = msgspec.structs.replace(ports, databases=databases, external=external, rows=rows, links=links)
         runtime = Runtime(
             app,
             config,

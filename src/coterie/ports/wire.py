@@ -17,7 +17,9 @@ A body is one msgpack value. To the wire it is only bytes: the services know its
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol
 
 import msgspec
@@ -30,6 +32,8 @@ __all__ = [
     "Channel",
     "Failure",
     "Handlers",
+    "Link",
+    "Links",
     "Listener",
     "Metadata",
     "Request",
@@ -206,4 +210,24 @@ class Wire(Protocol):
 
     async def close(self) -> None:
         """Close all listeners and channels. Idempotent."""
+        ...
+
+
+class Link(Protocol):
+    """One connection that carries whole messages. Both methods raise `Unavailable` once it is broken."""
+
+    async def send(self, message: bytes, /) -> None: ...
+
+    async def receive(self) -> bytes: ...
+
+
+class Links(Protocol):
+    """Carries calls under the same contract, over links that somebody else opens and authenticates."""
+
+    def call(self, link: Link) -> AbstractAsyncContextManager[Channel]:
+        """Return a channel to the other end. It does not connect again."""
+        ...
+
+    def answer(self, link: Link, handlers: Handlers) -> AbstractAsyncContextManager[asyncio.Future[None]]:
+        """Answer the other end's calls within the block. The future is done when the connection is lost."""
         ...

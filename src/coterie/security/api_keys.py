@@ -14,6 +14,7 @@ from ..errors import Conflict, NotFound, PermissionDenied, Unavailable
 from ..kernel import Runtime
 from ..kernel.table import Table
 from ..ports.context import Principal
+from ..ports.ranges import DAY_S
 from ..ports.store import ABSENT
 
 __all__ = ["ApiKey", "ApiKeys"]
@@ -31,6 +32,7 @@ class ApiKey(msgspec.Struct, frozen=True):
     created: float
     expires: float
     last_used: float = 0.0
+    renewed: float = 0.0
 
 
 class ApiKeys:
@@ -78,6 +80,18 @@ class ApiKeys:
             with suppress(Conflict, Unavailable):  # The check keeps this from restoring a revoked key.
                 await self._store.commit(self._keys.put(row.key, used, expect=row.version))
         return key
+
+    async def renew(self, place: str) -> float | None:
+        """Let the key at `place` last its whole lifetime again, if that is due. Return its new end if so."""
+        row, now = await self._keys.get(place.removeprefix(self._keys.prefix)), self._ports.clock.time()
+        if row is not None and now < (key := row.value).expires:
+            since = key.renewed or key.created
+            if now - since > min(DAY_S / 2, (lifetime_s := key.expires - since) / 10):
+                renewed = msgspec.structs.replace(key, expires=now + lifetime_s, renewed=now)
+                with suppress(Conflict):  # The check keeps this from restoring a revoked key.
+                    await self._store.commit(self._keys.put(row.key, renewed, expect=row.version))
+                    return renewed.expires
+        return None
 
     def place(self, key: ApiKey) -> str:
         """Return where the Store keeps a key until it is revoked. This is no secret."""

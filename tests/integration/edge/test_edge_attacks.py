@@ -3,9 +3,8 @@
 import asyncio
 import itertools
 import zlib
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import pytest
@@ -19,6 +18,7 @@ from coterie import CoterieError, Overloaded, PermissionDenied, Unavailable
 from coterie.edge import centre_block, checks, quotas, relay
 from coterie.edge.centre_block import CentreBlock
 from coterie.edge.connection import CentreConnection
+from coterie.edge.connection import connect as connect_as_edge
 from coterie.edge.protocol import (
     FIRST_WRITER,
     MAX_CALLS,
@@ -26,23 +26,22 @@ from coterie.edge.protocol import (
     Exchange,
     Fetch,
     Hello,
-    Invoke,
     Read,
     Scan,
     Subscribed,
     Traffic,
     Write,
-    decode,
 )
 from coterie.edge.session import EdgeSession
-from coterie.edge.websocket import dial
+from coterie.engines.tcp.links import TcpLinks
 from coterie.errors import TooLarge
 from coterie.gateway.access import Access
 from coterie.gateway.admin.doctor import doctor
 from coterie.node import NodeConfig
 from coterie.ports.background import cancel_and_wait
-from coterie.ports.context import Principal
+from coterie.ports.context import Metadata, Principal
 from coterie.ports.store import Page
+from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Failure
 from coterie.security.api_keys import ApiKeys
 from coterie.state.merged.patches import Patch
@@ -50,15 +49,16 @@ from coterie.state.merged.patches import Patch
 MINE, VICTIM = FIRST_WRITER + 1, FIRST_WRITER + 2
 
 
-@asynccontextmanager
-async def raw(c: Halls, token: str, index: int = 0) -> AsyncIterator[CentreConnection]:
-    async with dial(NodeConfig(edge_token=token), c.url(index)) as link:
-        connection = CentreConnection(link, Traffic(), asyncio.Event())
-        listening = asyncio.create_task(connection.listen())
-        try:
-            yield connection
-        finally:
-            await cancel_and_wait([listening])
+def raw(c: Halls, token: str, index: int = 0) -> AbstractAsyncContextManager[CentreConnection]:
+    config, links = NodeConfig(edge_token=token), TcpLinks(SystemEntropy())
+    return connect_as_edge(links, config, c.url(index), Traffic(), asyncio.Event())
+
+
+class Invoke(NamedTuple):
+    target: str
+    body: bytes
+    timeout_s: float = 60
+    metadata: Metadata | None = None
 
 
 def hello(name: str = "counts", prefix: str = "eve/", kind: Any = None) -> Hello:
@@ -107,14 +107,31 @@ ATTACKS: dict[str, tuple[list[Any], str]] = {
         "does not belong",
     ),
     "call for another tenant": (
-        [hello(), Invoke(1, "Office.where()", encode([]), 60, tenant="rival")],
+        [
+            hello(),
+            Invoke("Office.where()", encode([]), 60, Metadata(principal=Principal("node", "", "rival"))),
+        ],
         "does not belong",
     ),
+    "call before the hello": ([Invoke("Office.where()", encode([]))], "hello first"),
+    "call with a key that is no text": (
+        [hello(), Invoke("Office.order(key)", encode(["eve/1"]), 60, Metadata(idempotency_key="\0"))],
+        "printable characters",
+    ),
+    "call as somebody else": (
+        [
+            hello(),
+            Invoke(
+                "Office.order(key)", encode(["bob/1"]), 60, Metadata(principal=Principal("service", "bob"))
+            ),
+        ],
+        "service:eve.* may not",
+    ),
     "call a method without a rule": (
-        [hello(), Invoke(1, "Vault.open()", encode([]), 60)],
+        [hello(), Invoke("Vault.open()", encode([]), 60)],
         "only the app itself",
     ),
-    "ask a replica directly": ([hello(), Invoke(1, "_node.replica.page", b"", 60)], "only the app itself"),
+    "ask a replica directly": ([hello(), Invoke("_node.replica.page", b"", 60)], "only the app itself"),
     "stall the node": (
         [hello(), Exchange("counts", {}, [Patch("eve/1", [], [(b"", 1, 1)] * 50_000)])],
         "40,000 entries",
@@ -139,7 +156,7 @@ async def attack(*names: str) -> None:
                 for request in before:
                     await eve.ask(request, object)
                 with pytest.raises((CoterieError, Failure), match=message):
-                    await (eve.call(last) if isinstance(last, Invoke) else eve.ask(last, object))
+                    await (eve.call(*last) if isinstance(last, Invoke) else eve.ask(last, object))
             assert (await totals(), c.log("counts").seen) == ({"bob/1": 5}, seen), name
 
 
@@ -169,7 +186,11 @@ async def test_messages_and_decompression_are_bounded() -> None:
     async with Halls() as c:
         async with connect(f"{c.url()}/edge") as socket:
             await socket.send(b"\1" + zlib.compress(bytes(8 << 20), wbits=-15))
-            assert decode(await socket.recv(), object, 1000)[0][0] == "too_large"
+            with pytest.raises(ConnectionClosed):
+                await socket.recv()
+        async with connect(f"{c.url()}/edge") as socket:
+            await socket.send(b"\0junk")
+            assert b"malformed" in await socket.recv(decode=False)
         async with connect(f"{c.url()}/edge") as socket:
             with pytest.raises(ConnectionClosed):  # noqa: PT012
                 await socket.send(bytes(5 << 20))
@@ -329,11 +350,12 @@ async def test_an_edge_that_reads_nothing_holds_little_memory() -> None:
         with patch.object(relay, "BATCH_BYTES", 1):
             page = await eve.ask(Scan("stock", "", "", 1000), Page)
         assert (len(page.entries), page.more) == (1, True)
-        call = Invoke(0, "Office.wait(gate)", encode(["never"]), 300)
-        for _ in range(2 * MAX_CALLS):
-            await eve.ask(call, object)
+        call = Invoke("Office.wait(gate)", encode(["never"]), 300)
+        calls = [asyncio.create_task(eve.call(*call)) for _ in range(2 * MAX_CALLS)]
         with pytest.raises(Overloaded, match="calls under way"):
-            await eve.ask(call, object)
+            await calls[-1]
+        await cancel_and_wait(calls)
+        await until(lambda: not any(each.calls for each in c.nodes[0].runtime.block(CentreBlock)._sessions))
 
 
 async def findings(c: Halls) -> dict[str, str]:
@@ -353,11 +375,29 @@ async def test_the_doctor_warns_a_month_ahead_and_an_expired_key_loses_nothing()
         assert "eve expires in" in (await findings(c))["edge_credential"]
 
 
+async def test_the_key_of_an_edge_lasts_while_it_is_used_and_not_revoked() -> None:
+    async with Halls(api_keys=True) as c:
+        clock, keys = c.nodes[0].runtime.ports.clock, ApiKeys(c.nodes[0].runtime)
+        token, unused, now = await c.key("eve"), await c.key("bob"), clock.time()
+
+        async def connects(token: str, day: int) -> bool:
+            with patch.object(type(clock), "time", lambda _: now + day * 86400), suppress(PermissionDenied):
+                async with raw(c, token):
+                    return True
+            return False
+
+        assert [await connects(token, day) for day in (80, 160, 240)] == [True] * 3
+        assert not await connects(unused, 91)
+        assert not await connects(token, 331)
+        await keys.revoke((await keys.verify(token)).id)
+        assert not await connects(token, 241)
+
+
 async def test_an_edge_recovers_from_a_hostile_centre() -> None:
     lies = {
         "not readable": Changes([Patch("a/1", [(b"c", 5, 1, b"junk")], [])], {}, (0, 0)),
         "does not subscribe": Changes([Patch("b/1", [(b"c", 5, 1, encode((1, 1)))], [])], {}, (0, 0)),
-        "AttributeError": None,
+        "malformed": None,
         r"\x1b[2J": Unavailable("\x1b[2J"),
     }
     async with Halls() as c:

@@ -276,15 +276,15 @@ async def test_a_crash_at_every_message_loses_nothing_and_the_sync_resumes(
 ) -> None:
     monkeypatch.setattr(copy, "BATCH_BYTES", 400)
     monkeypatch.setattr(feeds, "BATCH_BYTES", 400)
-    round_trip, left, sent = CentreConnection._round_trip, -1, []
+    round_trip, left, sent = CentreConnection.call, -1, []
 
-    async def hang(self: CentreConnection, message: bytes) -> bytes:
+    async def hang(self: CentreConnection, *request: Any) -> bytes:
         nonlocal left
-        reply = await round_trip(self, message) if left != 1 or answered else b""
+        reply = await round_trip(self, *request) if left != 1 or answered else b""
         left -= 1
         return reply if left else await asyncio.Future[bytes]()
 
-    monkeypatch.setattr(CentreConnection, "_round_trip", hang)
+    monkeypatch.setattr(CentreConnection, "call", hang)
     async with Halls() as c:
         for number in itertools.count(1):
             edge, keys = await c.add_edge("a", f"counts={number}/"), [f"{number}/{n}" for n in range(40)]
