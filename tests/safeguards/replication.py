@@ -11,7 +11,7 @@ import pytest
 
 from coterie.kernel.sessions.calls import SessionChannel, unwrap
 from coterie.kernel.sessions.session import Session
-from coterie.state.crdt import Entries
+from coterie.state.crdt import Delta, Entries
 from coterie.state.merged import block, causal, changes, journal, schema
 from coterie.state.merged.access import Access
 from coterie.state.merged.causal import CausalAccess
@@ -137,6 +137,21 @@ def serve_callers_when_behind(patch: pytest.MonkeyPatch) -> None:
     def _(answer: Any, frontier: Frontier, messenger: Any, request: Any) -> Any:
         needed, _required, question, body = request
         return answer(frontier, messenger, (needed, False, question, body))
+
+
+@safeguard("a change removes what it replaces")
+def keep_what_was_replaced(patch: pytest.MonkeyPatch) -> None:
+    """An entry survives although the author of a change has seen and removed it."""
+
+    @around(patch, changes, "apply_update")
+    def _(apply: Any, delta: Delta, added: Any, entries: Entries) -> Any:
+        return Entries.of({*entries, *apply(delta, added, entries)})
+
+
+@safeguard("a change keeps concurrent entries")
+def drop_concurrent_entries(patch: pytest.MonkeyPatch) -> None:
+    """A change also removes the entries that its author has never seen."""
+    around(patch, changes, "apply_update")(lambda apply, delta, added, _entries: apply(delta, added, Entries()))
 
 
 @safeguard("a late update leaves a tombstone")

@@ -67,6 +67,7 @@ def test_long_histories_agree_with_the_model(name: str) -> None:
 MUTANTS = {
     "a merge drops what the other side deleted": "add_wins",
     "a merge skips what this side deleted": "add_wins",
+    "a merge keeps concurrent entries": "add_wins",
     "register stamps": "register",
     "only stable tombstones are collected": "remove_wins",
     "a delete keeps tombstones": "remove_wins",

@@ -30,12 +30,10 @@ MUTANTS = {
     "sessions wait": Mutant(GUARANTEES),
     "writes of sessions wait": Mutant(GUARANTEES),
     "sessions of callers wait": Mutant(GUARANTEES),
-    "only what no replica has counts as lost": Mutant(GUARANTEES),
-    "changes travel in causal order": Mutant((*GUARANTEES, "lost", "resurrected", "diverged")),
-    "a merge drops what the other side deleted": Mutant(("resurrected",)),
-    "a merge keeps concurrent entries": Mutant(("lost",)),
-    "write quorums": Mutant(("quorum",)),
-    "read quorums": Mutant(("quorum",)),
+    "a session waits a minute for lost changes": Mutant(GUARANTEES),
+    "a change removes what it replaces": Mutant(("resurrected",)),
+    "a change keeps concurrent entries": Mutant(("lost",)),
+    "a durable update reads first": Mutant(("fresh",)),
 }
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from causal_mutants import COURIERS, MUTANTS, WANDERERS
 
-from coterie.state.crdt import EMPTY, Entries, VersionVector
+from coterie.state.crdt import EMPTY, Entries
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 from coterie.testing.simulation.program import Campaign, Trial
 from coterie.testing.simulation.program.evidence import Noted
@@ -21,7 +21,7 @@ PATH = (str(HERE), *sys.path)
 
 
 @pytest.mark.parametrize(
-    ("trial", "universes", "special"), [(WANDERERS, 30, "quorum reads"), (COURIERS, 10, "events in sessions")]
+    ("trial", "universes", "special"), [(WANDERERS, 30, "fresh reads"), (COURIERS, 10, "events in sessions")]
 )
 def test_merged_maps_keep_their_promises(trial: Trial, universes: int, special: str) -> None:
     campaign = Campaign(trial, path=PATH, seeds=range(universes))
@@ -65,7 +65,7 @@ def test_the_oracle_names_the_guarantee(past: Past, guarantee: str) -> None:
         Noted("a", "get", "k", None, 0, 0),
     )
     history.add((7, 1), EMPTY, written, 0)
-    assert history.check_session(read, (written, VersionVector()), past) is None
-    broken = history.check_session(read, (EMPTY, VersionVector()), past)
+    assert history.check_session(read, written, past) is None
+    broken = history.check_session(read, EMPTY, past)
     assert broken is not None
     assert broken.promise == f"merged maps: {guarantee}"

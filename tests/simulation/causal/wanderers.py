@@ -25,33 +25,33 @@ from coterie import (
     RemoveWinsSet,
     deadline,
 )
-from coterie.state.merged import block, frontier, journal, log, roster, storage, sync
-from coterie.state.merged.messenger import Messenger
+from coterie.state.merged import changes, follower, frontier, journal, keeper, replica
+from coterie.state.merged.follower import Follower
 
 app = App("wanderers")
-roster.PARTITIONS = 4  # There are only two keys.
-SMALL_LIMITS = (
-    (sync, "_BATCH_BYTES", 1),  # Changes arrive one by one.
-    (storage, "MAX_HISTORY_BYTES", 1500),  # A replica that is behind needs a whole state.
-    (log, "_SLICE", 1),
-    (journal, "MIN_CHECKPOINT_BYTES", 500),
-    (block, "REPLACE_AFTER_S", 0.5),
-    (block, "COLLECT_S", 1.0),
-    (frontier, "MAX_DOTS", 1),
+SMALL_LIMITS: tuple[tuple[Any, dict[str, float]], ...] = (
+    (changes, {"_BATCH_BYTES": 1}),  # Changes arrive one by one.
+    (follower, {"_PAGE": 2}),
+    (follower, {"_STUCK_S": 0.05}),  # Nodes gossip although the engine is only slow.
+    (replica, {"_RECENT_BYTES": 1500}),  # A peer that is behind needs the engine.
+    (journal, {"MIN_CHECKPOINT_BYTES": 500}),
+    (keeper, {"TIDY_S": 0.3, "MIN_LOG_BYTES": 0}),  # A node that is behind needs a snapshot.
+    (frontier, {"_MAX_DOTS": 1}),
 )
 
 
 def delay_replication(longest_s: float) -> None:
     """Let sessions overtake their changes all the time, and not only during a partition."""
-    ask = inspect.unwrap(Messenger.ask)
+    wait = inspect.unwrap(Follower._wait)
 
-    @wraps(ask)
-    async def delayed(self: Messenger, node: Any, question: str, *args: Any, **options: Any) -> Any:
-        if question == "sync" and random.random() < 0.4:
+    @wraps(wait)
+    async def delayed(self: Follower) -> Any:
+        until = await wait(self)
+        if random.random() < 0.4:
             await asyncio.sleep(random.uniform(0, longest_s))
-        return await ask(self, node, question, *args, **options)
+        return until
 
-    Messenger.ask = delayed if longest_s else ask
+    Follower._wait = delayed if longest_s else wait
 
 
 class Item(Record):
@@ -64,11 +64,10 @@ class Item(Record):
 posts = app.map("posts", Item, consistency="causal")
 replies = app.map("replies", Item, consistency="causal")
 everywhere = app.map("everywhere", Item, consistency="eventual")
-partitioned = app.map("partitioned", Item, consistency="eventual", replicas=2)
 
 
 def change(item: Item) -> None:
-    changes = (
+    edits = (
         item.tags.add,
         item.tags.remove,
         item.bans.add,
@@ -76,31 +75,31 @@ def change(item: Item) -> None:
         item.votes.add,
         item.title.set,
     )
-    random.choice(changes)(random.randint(1, 2))
+    random.choice(edits)(random.randint(1, 2))
 
 
-async def use(mapping: MergedMap[Item], quorum: int) -> None:
+async def use(mapping: MergedMap[Item], *, with_engine: bool) -> None:
     key, dice = random.choice("aab"), random.random()
     with suppress(CoterieError), deadline(0.15):
         if dice < 0.45:
-            await mapping.get(key, read=quorum)
+            await mapping.get(key, fresh=with_engine)
         elif dice < 0.9:
-            await mapping.update(key, change, write=quorum)
+            await mapping.update(key, change, durable=with_engine)
         else:
-            await mapping.delete(key, write=quorum)
+            await mapping.delete(key, durable=with_engine)
 
 
 async def act() -> None:
-    await use(random.choice((posts, replies)), random.choice((1, 1, 1, 1, 2)))
-    await use(random.choice((everywhere, partitioned)), random.choice((1, 2, 2)))
+    await use(random.choice((posts, replies)), with_engine=random.random() < 0.2)
+    await use(everywhere, with_engine=random.random() < 0.67)
 
 
 @app.service
 class Forum:
     def __init__(self) -> None:
-        for module, name, value in random.sample(SMALL_LIMITS, random.randint(0, 3)):
-            assert hasattr(module, name)
-            setattr(module, name, value)
+        for module, limits in random.sample(SMALL_LIMITS, random.randint(0, 3)):
+            assert limits.keys() <= vars(module).keys()
+            vars(module).update(limits)
         delay_replication(random.choice((0, 0.2, 0.6, 0.6)))
 
     async def act(self) -> None:

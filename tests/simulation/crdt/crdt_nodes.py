@@ -64,10 +64,13 @@ class Nodes(Cluster):
 
     def entries(self, index: int = 0) -> int:
         logs = self.block(index).storage.logs.values()
-        return sum(len(log.get(key)) for log in logs for key, _ in log.table.items())
+        return sum(len(log.view.get(key)) for log in logs for key, _ in log.view.snapshot().items())
+
+    def keeper(self) -> int:
+        return min(range(len(self.nodes)), key=lambda index: self.nodes[index].runtime.id)
 
     def link(self, name: str, *, up: bool) -> None:
-        for other in {node.name for node in self.nodes} - {name}:
+        for other in {"log", *(node.name for node in self.nodes)} - {name}:
             (self.network.heal if up else self.network.cut)(name, other)
 
     def caller(self) -> Any:

@@ -58,7 +58,7 @@ class Site:
         self._contexts.pop(host, None)
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
         config = NodeConfig(name=host, listen=f"{host}:7400", http="off", data=DATA, tracing="off")
-        async with open_ports(self.engine) as ports:
+        async with open_ports(None if "edge" in settings else self.engine) as ports:
             node = self.nodes[host] = Node(program, replace(config, **settings), ports=ports)
             try:
                 await node.start()
@@ -140,7 +140,8 @@ class Site:
         """Give the hosts time to converge, and check that each has `expected`."""
         await asyncio.sleep(8)
         for host in hosts:
-            assert await self.contents(host, mapping) == expected, host
+            found = await self.contents(host, mapping)
+            assert found == expected, f"{host} has {found!r:.500}"
 
 
 async def until(condition: Callable[[], object], within_s: float = 60) -> None:

@@ -15,15 +15,17 @@ from safeguards import fails_without
 
 from coterie import AlreadyExists, App, CoterieError, EncryptionKeys, Outcome, Register, Unavailable
 from coterie.errors import CorruptData, ProtocolError
+from coterie.ports.log import Record, Stored
 from coterie.ports.system import SystemEntropy
 from coterie.security.rekey import rekey
-from coterie.state.crdt import EMPTY, VersionVector, delete
-from coterie.state.merged import log as log_module
-from coterie.state.merged.log import Change, Mutator
+from coterie.state.crdt import EMPTY, delete
+from coterie.state.merged.changes import Change, Layer, Mutator
+from coterie.state.merged.gossip import News
+from coterie.state.merged.keeper import TIDY_S
+from coterie.state.merged.logged import Delivered, Logged
+from coterie.state.merged.messenger import Contact
+from coterie.state.merged.replica import Replica
 from coterie.state.merged.storage import Storage
-from coterie.state.merged.sync import Push, Reply, Request
-from coterie.state.merged.table import Table, encode_rows
-from coterie.state.merged.transfer import Piece
 
 
 def adding(element: str) -> Mutator:
@@ -33,10 +35,10 @@ def adding(element: str) -> Mutator:
 @simulated
 async def test_a_restored_backup_is_just_a_replica_that_is_behind(site: Site) -> None:
     await site.start("ab")
-    await site.on("a", add("deleted", "x", write=2))
+    await site.on("a", add("deleted", "x", durable=True))
     backup = site.files("a")
     await site.on("a", carts.delete("deleted"))
-    await site.on("a", add("ann", "apple", write=2))
+    await site.on("a", add("ann", "apple", durable=True))
     site.world.partition("a")
     site.restore("a", backup)
     await site.start("a")
@@ -64,12 +66,15 @@ async def test_a_clone_with_the_same_name_is_stopped_and_loses_nothing(site: Sit
 @simulated
 async def test_a_node_finds_its_writes_without_a_name_and_under_a_new_one(site: Site) -> None:
     await site.start("a", name="")
+    site.world.partition("a")
     await site.on("a", add("ann", "apple"))
     await site.start("a", name="")
     assert await site.contents("a") == {"ann": {"apple"}}
-    assert len(await site.on("a", site.block("a").replicas())) == 1
+    site.world.kill("a")
+    site.world.heal()
     await site.start("a", name="renamed")
-    await site.agree("a", {"ann": {"apple"}})
+    await site.start("b")
+    await site.agree("ab", {"ann": {"apple"}})
 
 
 @simulated
@@ -81,20 +86,25 @@ async def test_a_full_disk_refuses_writes_serves_reads_and_recovers(site: Site) 
     with pytest.raises(Unavailable, match="No space left") as refused:
         await site.on("a", add("ann", "refused"))
     assert refused.value.outcome is Outcome.NOT_APPLIED
-    with pytest.raises(Unavailable, match="1 of the 2"):
-        await site.on("b", add("ann", "pear", write=2))
-    assert await site.contents("a") == {"ann": {"apple"}}
+    await site.on("b", add("ann", "pear", durable=True))
+    await site.agree("ab", {"ann": {"apple", "pear"}})
     disk.capacity = None
     await site.on("a", add("ann", "fig"))
     await site.agree("ab", {"ann": {"apple", "pear", "fig"}})
+    site.world.partition("a")
+    await site.start("a")  # The disk has caught up with what it missed.
+    assert await site.contents("a") == {"ann": {"apple", "pear", "fig"}}
 
 
 @simulated
 async def test_files_that_are_deleted_under_a_running_node_are_written_again(site: Site) -> None:
     await site.start("a")
+    site.world.partition("a")
     await site.on("a", add("ann", "apple"))
     site.world.host("a").disk.files.clear()
     await asyncio.sleep(2)
+    site.world.kill("a")
+    site.world.heal()
     await site.start("a")
     assert await site.contents("a") == {"ann": {"apple"}}
 
@@ -103,11 +113,11 @@ async def test_files_that_are_deleted_under_a_running_node_are_written_again(sit
 async def test_a_damaged_replica_does_not_start_and_is_rebuilt(site: Site) -> None:
     await site.start("ab")
     await site.on("a", add("ann", "apple"))
-    await site.on("a", site.storage("a").checkpoint())
+    await site.on("a", site.storage("a").save(always=True))
     await site.on("a", add("ann", "pear"))
     await site.stop("a")
-    files, folder = site.files("a"), site.storage("a").directory
-    checkpoint, journal = f"{folder}/1.checkpoint", f"{folder}/1.journal"
+    files = site.files("a")
+    checkpoint, journal = sorted(path for path in files if path.endswith((".checkpoint", ".journal")))
     for damaged in (
         files | {journal: files[journal].replace(b"pear", b"bear")},
         files | {journal: b"garbage" * 9},
@@ -124,7 +134,28 @@ async def test_a_damaged_replica_does_not_start_and_is_rebuilt(site: Site) -> No
 
 
 @simulated
-async def test_files_are_encrypted_and_follow_a_new_key(site: Site) -> None:
+async def test_a_torn_journal_loses_only_the_write_that_was_torn(site: Site) -> None:
+    await site.start("a")
+    site.world.partition("a")
+    await site.on("a", add("ann", "apple"))
+    (journal,) = (path for path in site.files("a") if path.endswith(".journal"))
+    whole = len(site.files("a")[journal])
+    await site.on("a", add("ann", "torn"))
+    files = site.files("a")
+    for end in (whole + 1, whole + 12, whole + 20, len(files[journal]) - 1):
+        for padding in (b"", bytes(100)):
+            site.restore("a", files | {journal: files[journal][:end] + padding})
+            await site.start("a")
+            await site.on("a", add("ann", "pear"))
+            await site.start("a")
+            assert await site.contents("a") == {"ann": {"apple", "pear"}}
+    site.world.heal()
+    await site.start("b")
+    await site.agree("ab", {"ann": {"apple", "pear"}})
+
+
+@simulated
+async def test_files_and_the_engine_are_encrypted_and_follow_a_new_key(site: Site) -> None:
     async def start(*keys: str, host: str = "a") -> Any:
         program, encrypt = App("shop"), EncryptionKeys(*keys) if keys else None
         cards = program.map("cards", Register[str], consistency="eventual", encrypt=encrypt)
@@ -132,11 +163,15 @@ async def test_files_are_encrypted_and_follow_a_new_key(site: Site) -> None:
         return cards
 
     old, new = "o" * 32, "n" * 32
-    await site.on("a", (await start(old)).put("secret key", "secret value"))
-    assert b"secret" not in b"".join(site.files("a").values())
+    await site.on("a", (await start(old)).put("secret key", "secret value", durable=True))
+    await asyncio.sleep(TIDY_S)
+    engine = site.engine.memory
+    stored = [each.value or b"" for each in engine.store.snapshot("shop/").changes]
+    stored += [each.record.value for each in (await engine.log.read("shop._copies.cards", 0, 0)).records]
+    assert b"secret" not in b"".join([*site.files("a").values(), *stored])
     await start(new, old, host="b")
-    (finding,) = await site.on("b", rekey(site.nodes["b"].runtime))
-    assert finding.place == "replica of cards on a"
+    findings = await site.on("b", rekey(site.nodes["b"].runtime))
+    assert {each.place for each in findings} == {"copy of cards on a", "map cards"}
     site.world.kill("b")
     with pytest.raises(Unavailable, match="b did not say"):
         await site.on("a", rekey(site.nodes["a"].runtime))
@@ -144,52 +179,79 @@ async def test_files_are_encrypted_and_follow_a_new_key(site: Site) -> None:
         with pytest.raises(CorruptData, match="is encrypted"):
             await start(*keys)
     await start(new, old)
-    assert await site.contents("a", await start(new)) == {"secret key": "secret value"}
+    await asyncio.sleep(4 * TIDY_S)
+    assert not await site.on("a", rekey(site.nodes["a"].runtime))
+    for host in "ac":
+        assert await site.contents(host, await start(new, host=host)) == {"secret key": "secret value"}
+
+
+def forgeries() -> list[Change]:
+    """Return changes that are unreadable, that lack a cause, and that miscount their counters."""
+    delta, _ = adding("forged")(EMPTY, (7, 1))
+    assert delta is not None
+    return [
+        Change("carts/ann", (7, 1), b"\xc1"),
+        Change("carts/ann", (7, 2), delta.encode()),
+        Change("carts/ann", (7, 1), delta.encode(), (5,)),
+        Change("", (7, 1), b"\xc1"),
+    ]
 
 
 @simulated
 async def test_malformed_messages_change_nothing(site: Site) -> None:
     await site.start("ab")
-    await site.on("a", add("ann", "apple", write=2))
-    log, sender = site.storage("b").log("carts"), site.block("a")
-    delta, entries = adding("forged")(EMPTY, (7, 1))
-    assert delta is not None
+    await site.on("b", add("ann", "apple", durable=True))
+    position = site.storage("b").logs["carts"].logged.head.position
 
-    async def send(question: str, body: object, tp: Any = object) -> Any:
-        return await site.on("a", sender.messenger.ask(sender.roster.records["b"], question, body, tp))
+    async def send(question: str, body: object) -> object:
+        return await site.on("a", site.block("a").messenger.ask(Contact("b", "b:7400"), question, body, object))
 
-    async def push(number: int, encoded: bytes, epoch: int = log.writer) -> Any:
-        pushed = Push(epoch, 0, [Change("carts/ann", 7, number, encoded, 0)])
-        return (await send("sync", Request("a", {"carts": pushed}), Reply)).logs["carts"].refusal
-
-    for question in ("sync", "state", "roster", "read", "borrow", "commit", "page"):
+    for question in ("gossip", "read", "update", "page", "subscribe", "poll", "type", "report"):
         with pytest.raises(ProtocolError):
             await send(question, [{"x": None}])
-    assert "not readable" in await push(1, b"\xc1")
-    assert "depends on" in await push(2, delta.encode())
-    await push(1, delta.encode(), epoch=1)
-    for chunk in (b"\xc1", *encode_rows([("carts/ann", entries)])):
-        assert await send("state", Piece("carts", 1, 0, seen={**log.seen, 8: 1}))
-        with pytest.raises(CorruptData):
-            await send("state", Piece("carts", 1, 1, chunk, ends_chunk=True))
-        assert not await send("state", Piece("carts", 1, 2))
-    await site.agree("ab", {"ann": {"apple"}})
+    forged = [News(position, {}, changes=[each]) for each in forgeries()]
+    for news in (*forged, News(position, {}, position, [Stored(position.offset + 1, Record(b"\xc1"), 0)])):
+        await send("gossip", (Contact("a", "a:7400"), {"carts": news}))
+    with pytest.raises(CorruptData):
+        await send("update", ("carts", "carts/ann", forgeries()[0], False, 0))
+    await site.on("b", add("ann", "pear"))
+    await site.agree("ab", {"ann": {"apple", "pear"}})
 
 
-async def opened() -> Storage:
-    storage = Storage(Path("/data/replica"), {"carts": None}, entropy=SystemEntropy(), now=float)
+@simulated
+async def test_all_nodes_skip_a_malformed_record(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    await site.start("ab")
+    follower = site.block("a").followers["carts"]
+    records = [Delivered(follower.replica.logged.generation, [each]) for each in forgeries()]
+
+    async def append() -> None:
+        for value in (b"", b"\xc1", *map(follower.seal.encode, records)):
+            await follower.log.append(follower.topic, 0, [Record(value)])
+
+    await site.on("a", append())
+    await site.on("a", add("ann", "apple"))
+    await site.start("c")
+    await site.agree("abc", {"ann": {"apple"}})
+    assert "all nodes skip the record" in caplog.text
+
+
+async def opened() -> Storage[Replica]:
+    storage = Storage(Path("/data/replica"), {"carts": None}, SystemEntropy(), Replica)
     await storage.open()
     return storage
 
 
-def foreign_state() -> tuple[Table, VersionVector]:
-    table = Table()
-    for number, key in enumerate("abc", 1):
-        table.set(key, adding("joined")(EMPTY, (7, number))[1])
-    return table, VersionVector({7: 3})
+def state_of_the_engine() -> Logged:
+    logged = Logged()
+    draft = Layer(logged)
+    for key in "abc":
+        draft.write(key, adding("loaded"), 7)
+    for change in draft.changes.values():
+        logged.apply(change)
+    return logged
 
 
-async def write_join_and_checkpoint(acknowledged: list[str]) -> None:
+async def write_load_and_checkpoint(acknowledged: list[str]) -> None:
     async def write(*elements: str) -> None:
         for element in elements:
             await log.write("a", adding(element))
@@ -197,21 +259,21 @@ async def write_join_and_checkpoint(acknowledged: list[str]) -> None:
 
     with suppress(CoterieError):
         storage = await opened()
-        log = storage.log("carts")
-        await asyncio.gather(write("1", "2", "3"), log.join(*foreign_state()))
-        acknowledged.append("joined")
-        await asyncio.gather(write("4", "5"), storage.checkpoint())
+        log = storage.logs["carts"]
+        await asyncio.gather(write("1", "2", "3"), log.replace(state_of_the_engine()))
+        acknowledged.append("loaded")  # The writes after it have seen it.
+        await asyncio.gather(write("4", "5"), storage.save(always=True))
         await log.write("c", delete)
-        await storage.checkpoint()
+        await storage.save(always=True)
         await write("last")
 
 
 async def recover(found: dict[str, set[str]]) -> None:
     storage = await opened()
-    await storage.log("carts").write("a", adding("after"))
+    await storage.logs["carts"].write("a", adding("after"))
     await storage.close()
-    log = (await opened()).log("carts")
-    found.update({key: set(carts.kind.view(log.get(key))) for key in "ab"}, seen=set(map(str, log.seen)))
+    view = (await opened()).logs["carts"].view
+    found.update({key: set(carts.kind.view(view.get(key))) for key in "ab"}, seen=set(map(str, view.seen)))
 
 
 def fail_from(disk: Any, step: int, patch: pytest.MonkeyPatch) -> None:
@@ -235,28 +297,24 @@ async def test_a_power_cut_at_any_step_loses_nothing_acknowledged(site: Site) ->
     for step in range(200):
         host, acknowledged, found = f"host-{step}", list[str](), dict[str, set[str]]()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(log_module, "_SLICE", 1)
             fail_from(world.add_host(host).disk, step, patch)
-            await world.start(host, write_join_and_checkpoint, acknowledged)
+            await world.start(host, write_load_and_checkpoint, acknowledged)
             await asyncio.sleep(0.1)
         world.crash(host)
         await world.start(host, recover, found)
         await asyncio.sleep(0.1)
         assert found["a"] >= {*acknowledged, "after"}
-        assert ("joined" in found["a"]) == ("joined" in found["b"]) == ("7" in found["seen"])
+        assert ("loaded" in found["a"]) == ("loaded" in found["b"]) == ("7" in found["seen"])
         if "last" in acknowledged:
             break
     assert 30 < step < 199
 
 
-POWER_CUTS = test_a_power_cut_at_any_step_loses_nothing_acknowledged
 MUTANTS = {
-    "replicas sync their disk": POWER_CUTS,
-    "a join keeps the writes made meanwhile": POWER_CUTS,
+    "replicas sync their disk": test_a_power_cut_at_any_step_loses_nothing_acknowledged,
     "replicas check their files": test_a_damaged_replica_does_not_start_and_is_rebuilt,
     "replicas roll failed writes back": test_a_full_disk_refuses_writes_serves_reads_and_recovers,
     "a new writer at each start": test_a_restored_backup_is_just_a_replica_that_is_behind,
-    "pushes name their epoch": test_malformed_messages_change_nothing,
 }
 
 

@@ -4,19 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import contextvars
+import random
 import socket
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
 import pytest
 from replica_site import Site, simulated, until
 from safeguards import fails_without
+from virtual import Fault, FaultyCluster, virtual
 
 from coterie import (
     Actor,
+    AddWinsSet,
     App,
+    CoterieError,
     Counter,
     InvalidArgument,
+    MergedMap,
     Outcome,
     Transaction,
     Unavailable,
@@ -24,12 +31,13 @@ from coterie import (
     idempotent,
     step,
 )
-from coterie.state.merged import receipts
-from coterie.state.merged.once import Once
-from coterie.state.merged.sync import Synchronizer
+from coterie.node import Node
+from coterie.ports.context import current
+from coterie.state.merged.outbox import Outbox
+from coterie.testing import Cluster
 
 
-@pytest.mark.parametrize("layout", [{}, {"replicas": 2}, {"consistency": "causal"}], ids=str)
+@pytest.mark.parametrize("layout", [{}, {"consistency": "causal"}], ids=str)
 @simulated
 async def test_retried_code_counts_once(site: Site, layout: dict[str, Any]) -> None:
     app, runs = App("shop"), collections.Counter[str]()
@@ -73,26 +81,26 @@ async def test_retried_code_counts_once(site: Site, layout: dict[str, Any]) -> N
 
 
 class Interrupted:
-    """A handler whose first attempt never gets to record that its update is done."""
+    """A handler whose first attempt ends just before the commit of its update, or just after it."""
 
     def __init__(self, site: Site, monkeypatch: pytest.MonkeyPatch, *, stored: bool = True) -> None:
         self.site, self.app, self.host = site, App("shop"), ""
         self.counts = self.app.map("counts", Counter, consistency="eventual")
         self.events = self.app.topic("events", str, partitions=1)
-        write = Once._write
+        commit = Outbox._commit
 
         async def hang(*given: Any, **named: Any) -> Any:
-            entries = await write(*given, **named) if self.host or stored else None
+            answer = await commit(*given, **named) if self.host or stored else None
             if not self.host:
                 self.host = socket.gethostname()
                 await asyncio.Event().wait()
-            return entries
+            return answer
 
         @self.events.subscribe(group="count")
         async def count(key: str) -> None:
             await self.counts.update(key, Counter.add)
 
-        monkeypatch.setattr(Once, "_write", hang)
+        monkeypatch.setattr(Outbox, "_commit", hang)
 
     async def begin(self, hosts: str) -> None:
         await self.site.start(hosts, self.app)
@@ -100,10 +108,9 @@ class Interrupted:
         await until(lambda: self.host)
         await asyncio.sleep(1)
 
-    async def ends_with_one(self, host: str, *, warnings: int = 0) -> None:
+    async def ends_with_one(self, host: str) -> None:
         await asyncio.sleep(12)
         await self.site.agree(host, {"k": 1}, self.counts)
-        assert self.site.block(host).counters.possible_duplicates == warnings
 
 
 @pytest.mark.parametrize(("stored", "checkpoint"), [(False, False), (True, False), (True, True)])
@@ -114,7 +121,7 @@ async def test_a_node_finds_its_interrupted_update_after_a_power_cut(
     run = Interrupted(site, monkeypatch, stored=stored)
     await run.begin("a")
     if checkpoint:
-        await site.on("a", site.storage("a").checkpoint())
+        await site.on("a", site.storage("a").save(always=True))
     site.world.crash("a")
     await site.start("a", run.app)
     await run.ends_with_one("a")
@@ -122,71 +129,131 @@ async def test_a_node_finds_its_interrupted_update_after_a_power_cut(
 
 @pytest.mark.parametrize("stored", [True, False])
 @simulated
-async def test_the_next_owner_finds_the_update_or_warns(
+async def test_the_next_owner_counts_the_update_once(
     site: Site, monkeypatch: pytest.MonkeyPatch, stored: bool
 ) -> None:
     run = Interrupted(site, monkeypatch, stored=stored)
     await run.begin("ab")
     site.world.crash(run.host)
-    await run.ends_with_one("ab".strip(run.host), warnings=not stored)
-
-
-@simulated
-async def test_the_next_owner_waits_for_a_node_that_restarts(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    run = Interrupted(site, monkeypatch)
-    with monkeypatch.context() as patch:
-        patch.setattr(Synchronizer, "_owed", lambda *_: ())  # Only one disk has the update.
-        await run.begin("ab")
-        site.world.crash(run.host)
-    await asyncio.sleep(10)
-    await site.start(run.host, run.app)
     await run.ends_with_one("ab".strip(run.host))
 
 
+@pytest.mark.parametrize("away_s", [0, 10, 600])
+@pytest.mark.parametrize("fault", ["crash", "partition"])
 @simulated
-async def test_the_older_receipts_of_an_unused_replica_push_out_no_newer_ones(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(receipts, "MAX_RECEIPTS", 3)
-    earlier = App("shop")
-    counts = earlier.map("counts", Counter, consistency="eventual")
+async def test_a_call_counts_once_however_long_its_node_is_away(site: Site, fault: str, away_s: int) -> None:
+    app, hosts = App("shop"), list[str]()
+    counts = app.map("counts", Counter, consistency="eventual")
 
-    @earlier.task
-    async def count() -> None:
-        for _ in range(3):
-            await counts.update("old", Counter.add)
+    @app.service
+    class Shop:
+        @idempotent
+        async def count(self) -> None:
+            await counts.update("k", Counter.add)
+            hosts.append(socket.gethostname())
+            if len(hosts) == 1:
+                site.world.partition(hosts[:1])
+                await asyncio.sleep(1)
+            await counts.update("k", lambda count: count.add(10))
 
-    await site.start("b", earlier)
-    await site.on("b", count())
-    await site.stop("b")
-    site.restore("a", site.files("b"))
-    run = Interrupted(site, monkeypatch)
-    await run.begin("a")
-    await asyncio.sleep(10)  # Until it has merged the replica of b.
-    await site.agree("a", {"old": 3, "k": 1}, run.counts)
-    await site.on("a", site.storage("a").checkpoint())
-    site.world.crash("a")
-    await site.start("a", run.app)
-    await asyncio.sleep(30)
-    await site.agree("a", {"old": 3, "k": 1}, run.counts)
+    async def call() -> None:
+        while True:
+            with suppress(CoterieError), idempotency_key("same"):
+                return await app.client(Shop).count()
+            await asyncio.sleep(1)
+
+    await site.start("ab", app)
+    await site.connect("x", app)
+    calling = site.on("x", call())
+    await until(lambda: hosts)
+    if fault == "crash":
+        site.world.crash(hosts[0])
+    await asyncio.sleep(away_s)
+    site.world.heal()
+    if fault == "crash":
+        await site.start(hosts[0], app)
+    await until(calling.done)
+    await calling
+    await site.agree("ab", {"k": 11}, counts)
 
 
-def test_a_replica_keeps_the_receipts_that_it_shares_with_an_unused_one_once() -> None:
-    kept = receipts.Receipts()
-    kept += b"2", b"3"
-    kept.merge([b"1", b"2"])
-    assert list(kept) == [b"1", b"2", b"3"]
+def counting() -> tuple[App, MergedMap[Counter], Callable[[int], Awaitable[None]]]:
+    """Return a program, its map, and a workflow with one step that adds 1 so many times."""
+    app = App("shop")
+    counts = app.map("counts", Counter, consistency="eventual")
+
+    async def add(times: int) -> None:
+        for _ in range(times):
+            await counts.update("k", Counter.add)
+
+    @app.workflow
+    async def count(times: int) -> None:
+        await step(add, times)
+
+    return app, counts, count
 
 
-def test_a_replica_knows_which_receipts_it_may_have_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(receipts, "MAX_RECEIPTS", 2)
-    kept = receipts.Receipts()
-    kept.append(b"2")
-    assert not kept.may_have_dropped(b"1")
-    kept += b"3", b"4"
-    assert [kept.may_have_dropped(each) for each in (b"2", b"5")] == [True, False]
+@virtual
+async def test_an_update_in_a_step_takes_one_commit_and_one_append() -> None:
+    app, _, count = counting()
+
+    async def writes(times: int) -> collections.Counter[str]:
+        cluster.writes.clear()
+        await count(times)
+        await asyncio.sleep(1)
+        # Nobody waits for the commits in which the keeper empties the outbox.
+        awaited = (each for each in cluster.writes if "/outbox/-" not in each)
+        return collections.Counter("append" if each.startswith("append") else "commit" for each in awaited)
+
+    async with FaultyCluster(app) as cluster:
+        await writes(1)
+        assert await writes(6) - await writes(1) == {"commit": 5, "append": 5}
+
+
+@virtual
+async def test_turns_that_reach_the_log_late_count_nothing_twice() -> None:
+    (app, counts, count), draw = counting(), random.Random(0)
+
+    def fault(write: str) -> Fault | None:
+        is_of_the_keeper = write.startswith("append shop._copies") or "/outbox/-" in write
+        return ("late", draw.uniform(0, 2)) if is_of_the_keeper and draw.random() < 0.4 else None
+
+    async with FaultyCluster(app, nodes=2) as cluster:
+        cluster.fault = fault
+        await asyncio.gather(*(count(5) for _ in range(8)))
+        await asyncio.sleep(5)
+        assert await counts.get("k", fresh=True) == 40
+
+
+@virtual
+async def test_a_step_removes_what_only_its_own_node_has_seen() -> None:
+    app = App("shop")
+    tags = app.map("tags", AddWinsSet[str], consistency="eventual")
+
+    @app.service
+    class Tags:
+        @idempotent
+        async def remove(self) -> str:
+            (node,) = (each for each in cluster.nodes if each.name == current().node)
+            cluster.network.cut(node.name, "log")
+            asyncio.get_running_loop().call_later(0.5, cluster.network.heal, node.name, "log")
+            await asyncio.create_task(add_plainly(node), context=outside.copy())
+            await tags.update("k", lambda each: each.remove("new"))
+            return node.name
+
+    async def add_plainly(node: Node) -> None:
+        with cluster.on(node):
+            await tags.update("k", lambda each: each.add("new"))
+
+    async with Cluster(app, nodes=2) as cluster:
+        outside = contextvars.copy_context()
+        for node in cluster.nodes:  # One of them is not the keeper.
+            name = ""
+            while name != node.name:
+                with cluster.on(node):
+                    name = await app.client(Tags).remove()
+                await asyncio.sleep(3)
+                assert not await tags.get("k", fresh=True)
 
 
 @simulated
@@ -219,9 +286,6 @@ async def test_a_transaction_cannot_update(site: Site) -> None:
     assert refused == ["event"]
 
 
-@pytest.mark.parametrize("safeguard", ["receipts of updates", "receipts in checkpoints"])
-def test_a_repeated_update_is_caught(safeguard: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    with fails_without(safeguard):
-        test_a_node_finds_its_interrupted_update_after_a_power_cut(
-            monkeypatch=monkeypatch, stored=True, checkpoint=True
-        )
+def test_a_step_that_overtakes_the_tail_is_caught() -> None:
+    with fails_without("an intent waits for its causes"):
+        test_a_step_removes_what_only_its_own_node_has_seen()

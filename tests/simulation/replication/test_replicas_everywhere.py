@@ -1,10 +1,12 @@
-"""Eventual maps on every node: partitions, outages of the engine, quorums, callers and watches."""
+"""Eventual maps on every node: partitions, outages of the engine, durable writes, callers and watches."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import pytest
@@ -14,10 +16,8 @@ from safeguards import fails_without
 from coterie import (
     AddWinsSet,
     App,
-    Conflict,
     Counter,
     InvalidArgument,
-    NotFound,
     Outcome,
     Overloaded,
     PermissionDenied,
@@ -32,15 +32,15 @@ from coterie import (
     as_tenant,
 )
 from coterie.errors import InvalidConfiguration, TooLarge
-from coterie.state.merged import journal, local, storage
+from coterie.state.merged import journal, keeper, local, replica
 
 
 @simulated
 async def test_a_node_alone_stays_ready_restarts_and_merges_later(site: Site) -> None:
     await site.start("abc")
-    await site.on("a", add("ann", "apple", write=3))
+    await site.on("a", add("ann", "apple", durable=True))
     site.world.partition("a")
-    await site.on("b", carts.put("ann", {"fig"}))
+    await site.on("b", carts.put("ann", {"fig"}, durable=True))
     await asyncio.sleep(10)
     assert not site.nodes["a"].ready()
     await site.on("a", add("ann", "pear"))
@@ -115,57 +115,82 @@ async def test_a_start_without_the_engine_keeps_the_configuration_and_defers_the
 
 
 @simulated
-async def test_a_node_that_returns_after_the_history_is_gone_revives_nothing(
+async def test_a_node_that_returns_after_the_log_was_trimmed_revives_nothing(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(storage, "MAX_HISTORY_BYTES", 0)
+    monkeypatch.setattr(keeper, "TIDY_S", 1)
+    monkeypatch.setattr(keeper, "MIN_LOG_BYTES", 0)
     await site.start("ab")
-    await site.on("a", add("old", "x", write=2))
-    site.world.partition("a", "b")
-    await site.on("a", carts.delete("old"))
-    await site.on("a", add("large", "x" * 600_000))
+    await site.on("b", add("old", "x", durable=True))
+    site.world.partition("b")
+    await site.on("a", carts.delete("old", durable=True))
+    await site.on("a", add("large", "x" * 400_000))
     await site.on("b", add("new", "x"))
     await site.on("b", carts.put("new", {"y"}))
-    await asyncio.sleep(5)
-    assert not site.storage("a").log("carts").history.size
+    await asyncio.sleep(15)
+    read = site.storage("b").logs["carts"].logged.head.position.offset
+    assert (await site.engine.memory.log.bounds("shop._copies.carts", 0)).first > read
     site.world.heal()
-    await site.agree("ab", {"new": {"y"}, "large": {"x" * 600_000}})
-    assert [site.block(host).counters.state_joins for host in "ab"] == [1, 1]
+    await site.agree("ab", {"new": {"y"}, "large": {"x" * 400_000}})
 
 
 @simulated
-async def test_forget_frees_the_history_and_the_node_may_still_return(site: Site) -> None:
-    await site.start("abc")
-    with pytest.raises(Conflict, match="is running"):
-        await site.on("a", site.block("a").forget("c"))
-    with pytest.raises(NotFound, match="a, b, c"):
-        await site.on("a", site.block("a").forget("d"))
-    site.world.partition("c")
-    await site.on("b", add("ann", "apple"))
-    await site.on("c", add("ann", "pear"))
-    await asyncio.sleep(5)
-    assert len(site.storage("b").log("carts").history) == 1
-    await site.on("a", site.block("a").forget("c"))
-    await until(lambda: not site.storage("b").log("carts").history, 5)
+async def test_a_node_delivers_what_it_has_heard_from_one_that_is_gone(site: Site) -> None:
+    await site.start("ab")
+    site.world.partition(["engine"])
+    await site.on("a", add("ann", "apple", "pear"))
+    await site.agree("b", {"ann": {"apple", "pear"}})
+    await site.on("b", carts.update("ann", lambda cart: cart.remove("pear")))
+    site.restore("a", {})
     site.world.heal()
-    await site.agree("abc", {"ann": {"apple", "pear"}})
+    await site.start("a")
+    await site.agree("ab", {"ann": {"apple"}})
 
 
 @simulated
-async def test_quorums_overlap_repair_and_fail_with_the_true_outcome(site: Site) -> None:
-    await site.start("abc", gossip_s=600)  # No round of anti-entropy helps.
-    site.world.partition("a", "c")
-    await site.on("a", add("ann", "apple", write=2))
-    assert not await site.on("c", carts.get("ann"))
-    assert await site.on("c", carts.get("ann", read=2)) == {"apple"}
-    assert await site.on("c", carts.get("ann")) == {"apple"}
-    with pytest.raises(Unavailable, match="2 of the 3") as read:
-        await site.on("c", carts.get("ann", read=3))
-    with pytest.raises(Unavailable, match="2 of the 3") as write:
-        await site.on("a", add("ann", "pear", write=3))
-    assert (read.value.outcome, write.value.outcome) == (Outcome.NOT_APPLIED, Outcome.UNKNOWN)
+async def test_healthy_nodes_exchange_no_map_data(site: Site) -> None:
+    hosts = "abcdefghij"
+    await site.start(hosts, spread)
+    for _ in range(5):
+        await asyncio.gather(*(site.on(host, like("hot", host)) for host in hosts))
+        await asyncio.sleep(1)
+    await site.agree(hosts, {"hot": 50} | dict.fromkeys(hosts, 5), likes)
+    assert [site.block(host).messenger.counters.bytes_sent for host in hosts] == [0] * 10
+
+
+@pytest.mark.parametrize("through", "bx")
+@simulated
+async def test_durable_writes_through_a_node_that_lags_stick(site: Site, through: str) -> None:
+    await site.start("ab")
+    await site.connect("x")
+    site.world.partition("a", ["b", "x"])
+    site.world.link("b", "engine", latency_s=(0.3, 0.3))
+    await site.on("x", carts.get("ann"))  # It finds that it has to use b.
+    for write, expected in (
+        (partial(carts.delete, "ann"), set()),
+        (partial(carts.put, "ann", {"fig"}), {"fig"}),
+    ):
+        await site.on("a", add("ann", "apple", durable=True))
+        assert not await site.on("b", carts.get("ann"))
+        await site.on(through, write(durable=True))
+        assert await site.on("a", carts.get("ann", fresh=True)) == expected
+    await site.agree("ab", {"ann": {"fig"}})
+
+
+@simulated
+async def test_without_the_engine_the_flags_fail_with_the_true_outcome(site: Site) -> None:
+    await site.start("ab")
+    with pytest.raises(Unavailable, match="needs the engine") as late:
+        await site.on(
+            "a", carts.update("ann", lambda cart: (cart.add("late"), site.world.partition("a")), durable=True)
+        )
+    assert late.value.outcome is Outcome.UNKNOWN
+    for attempt in (carts.get("ann", fresh=True), anext(carts.scan(fresh=True)), add("ann", "no", durable=True)):
+        with pytest.raises(Unavailable) as early:
+            await site.on("a", attempt)
+        assert early.value.outcome is Outcome.NOT_APPLIED
     site.world.heal()
-    await site.agree("abc", {"ann": {"apple", "pear"}})
+    await site.agree("ab", {"ann": {"late"}})
 
 
 @simulated
@@ -173,7 +198,7 @@ async def test_callers_and_nodes_count_on_one_key_at_once(site: Site) -> None:
     await site.start("abc", spread)
     await site.connect("x", spread)
     for _ in range(2):
-        await asyncio.gather(*(site.on(host, like(*["hot"] * 10, write=2)) for host in "abcx"))
+        await asyncio.gather(*(site.on(host, like(*["hot"] * 10, durable=True)) for host in "abcx"))
     with pytest.raises(ZeroDivisionError):
         await site.on("x", likes.update("hot", lambda count: (count.add(), 1 / 0)))
     assert await site.on("x", likes.get("hot")) == 80
@@ -187,7 +212,7 @@ async def test_a_watch_reaches_the_newest_state_despite_overflows_and_failures(
     monkeypatch.setattr(local, "MAX_FEED_KEYS", 2)
     await site.start("abc", spread)
     await site.connect("x", spread)
-    await site.on("b", like("k/old", "other", write=2))
+    await site.on("b", like("k/old", "other", durable=True))
     changes: list[tuple[str, Any]] = []
 
     async def watch() -> None:
@@ -196,10 +221,10 @@ async def test_a_watch_reaches_the_newest_state_despite_overflows_and_failures(
 
     watching = site.on(watcher, watch())
     await until(lambda: changes == [("k/old", 1)])
-    await site.on("b", like("k/old", "other", write=2))
+    await site.on("b", like("k/old", "other", durable=True))
     await until(lambda: changes[1:] == [("k/old", 2)], 1)
     keys = [f"k/{number:02}" for number in range(30)]
-    await site.on("b", like(*keys, write=2))
+    await site.on("b", like(*keys, durable=True))
     site.world.kill("c")
     await site.on("b", likes.delete("k/old"))
     await asyncio.sleep(8)
@@ -215,17 +240,19 @@ async def test_two_versions_share_the_maps_that_both_declare(site: Site) -> None
     await site.start("c", App("shop"))
     await site.start("a")
     await site.start("b", newer)
-    await site.on("b", new_carts.put("ann", {"apple"}, write=2))
+    await site.on("b", new_carts.put("ann", {"apple"}, durable=True))
+    site.world.partition("b")
     await site.on("b", visits.put("home", 3))
     await site.start("b")  # A rollback keeps the new map on the disk.
-    await site.on("b", site.storage("b").checkpoint())
+    site.world.heal()
+    await site.on("b", site.storage("b").save(always=True))
     await site.start("abc", newer)
     await site.agree("abc", {"home": 3}, visits)
     assert await site.contents("c", new_carts) == {"ann": {"apple"}}
     other = App("shop")
-    other.map("carts", AddWinsSet[str], consistency="eventual", replicas=2)
+    other.map("carts", AddWinsSet[str], consistency="causal")
     for host in "ad":
-        with pytest.raises(InvalidConfiguration, match="has it as eventual on every node"):
+        with pytest.raises(InvalidConfiguration, match="is causal here, but its data is eventual"):
             await site.start(host, other)
 
 
@@ -273,7 +300,8 @@ async def test_bad_arguments_change_nothing(site: Site) -> None:
         (add("\ud800", "x"), "must be text"),
         (add("k" * 1001, "x"), "the limit is 1000"),
         (add("ann", "x" * 5_000_000), "split it"),
-        (add("ann", "x", write=0), "write= must be"),
+        (untyped.delete("ann", durable=2), "durable= must be"),
+        (untyped.get("ann", fresh="yes"), "fresh= must be"),
         (through(), "cannot be part of a transaction"),
     ):
         with pytest.raises(InvalidArgument, match=message):
@@ -284,17 +312,28 @@ async def test_bad_arguments_change_nothing(site: Site) -> None:
 
 
 @simulated
-async def test_queues_watches_and_loans_are_bounded(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_queues_watches_and_tails_are_bounded(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     await site.start("a")
     await site.connect("x")
     await site.connect("y")
     late = site.on("x", carts.update("ann", lambda cart: (cart.add("late"), site.world.partition("x"))))
     await asyncio.sleep(0.5)
-    await site.on("y", add("ann", "apple"))  # It waits until the loan to x has ended.
-    with pytest.raises(Unavailable):
+    await site.on("y", add("ann", "apple"))
+    with pytest.raises(Unavailable) as unsure:
         await late
-    site.world.heal()
+    assert unsure.value.outcome is Outcome.UNKNOWN
+    site.world.kill("x")
     await site.agree("a", {"ann": {"apple"}})
+
+    with monkeypatch.context() as patch:
+        patch.setattr(replica, "MAX_TAIL_BYTES", 100)
+        cuts = site.world.partition("a", ["engine"])
+        await site.on("a", add("large", "x" * 100))
+        with pytest.raises(Overloaded, match="wait for the engine"):
+            await site.on("a", add("large", "more"))
+        site.world.heal(cuts)
+        await asyncio.sleep(8)
+        await site.on("a", add("large", "more"))
 
     async def flood() -> None:
         await asyncio.gather(*(add("bob", str(number)) for number in range(10)))
@@ -307,13 +346,10 @@ async def test_queues_watches_and_loans_are_bounded(site: Site, monkeypatch: pyt
         await site.on("y", anext(carts.watch()))
 
 
-QUORUMS = test_quorums_overlap_repair_and_fail_with_the_true_outcome
-MUTANTS = {
-    "write quorums": QUORUMS,
-    "read repair": QUORUMS,
-    "anti-entropy": test_nodes_converge_without_the_engine_and_through_a_third_node,
-    "a key is lent to one caller": test_callers_and_nodes_count_on_one_key_at_once,
-    "a peer behind the history gets the state": test_forget_frees_the_history_and_the_node_may_still_return,
+MUTANTS: dict[str, Callable[[], None]] = {
+    "nodes gossip without the engine": test_nodes_converge_without_the_engine_and_through_a_third_node,
+    "changes travel in causal order": test_a_node_delivers_what_it_has_heard_from_one_that_is_gone,
+    "a durable update reads first": partial(test_durable_writes_through_a_node_that_lags_stick, through="b"),
 }
 
 

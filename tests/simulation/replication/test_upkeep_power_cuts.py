@@ -1,19 +1,16 @@
-"""A power cut at every disk operation of garbage collection, and of restoring a backup."""
+"""A power cut at every disk operation of garbage collection, and of following a restored engine."""
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import pytest
 from replica_site import Site, simulated, until
-from safeguards import fails_without
 from test_replica_disks import fail_from
 
 from coterie import App, Counter, Record, RemoveWinsSet
-from coterie.state.merged import backup
+from coterie.state.merged import keeper
 
 
 class Post(Record):
@@ -25,6 +22,12 @@ class Post(Record):
 app = App("shop")
 posts = app.map("posts", Post, consistency="eventual")
 EXPECTED = {"k": {"likes": 2, "views": 0, "members": {"ada"}}}
+
+
+@pytest.fixture(autouse=True)
+def short_horizon(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keeper, "MARK_S", 0.2)
+    monkeypatch.setattr(keeper, "TIDY_S", 0.3)
 
 
 async def leave_garbage(site: Site) -> None:
@@ -40,7 +43,7 @@ async def leave_garbage(site: Site) -> None:
 @simulated
 async def cut_a_collection(site: Site, seed: int, finished: list[bool]) -> None:
     def clean() -> bool:
-        return len(site.storage("a").log("posts").get("posts/k")) == 2
+        return len(site.storage("a").logs["posts"].view.get("posts/k")) == 2
 
     await leave_garbage(site)
     with pytest.MonkeyPatch.context() as patch:
@@ -56,29 +59,25 @@ async def cut_a_collection(site: Site, seed: int, finished: list[bool]) -> None:
 
 @simulated
 async def cut_a_restore(site: Site, seed: int, finished: list[bool]) -> None:
-    async def install(root: Path) -> None:
-        with suppress(OSError):
-            await backup.install(root, "backup", records)
-            finished[-1] = True
-
+    """The node has to make an undelivered addition again, and that must count once."""
     await site.start("a", app)
-    await site.on("a", posts.put("k", EXPECTED["k"]))
-    records, root = list(site.storage("a").capture()), site.storage("a").directory.parent
-    site.restore("a", {})
-    await site.start("a", app)
-    finished.append(False)
+    await site.on("a", posts.put("k", {"likes": 1, "members": ["ada"]}, durable=True))
+    restore_store, restore_log = site.back_up()
+    await site.on("a", posts.update("k", lambda post: post.likes.add(10), durable=True))
+    site.world.partition("a")
+    await site.on("a", posts.update("k", lambda post: post.likes.add()))
+    await asyncio.sleep(5)
+    await restore_store()
+    restore_log()
+    replica = site.storage("a").logs["posts"]
     with pytest.MonkeyPatch.context() as patch:
         fail_from(site.world.host("a").disk, seed, patch)
-        await site.on("a", install(root))
-        await asyncio.sleep(6)  # The node merges it.
-    installed, finished[-1] = finished[-1], finished[-1] and not site.storage("a").journal.problem
+        site.world.heal()
+        await asyncio.sleep(8)
+        finished.append(not (replica.view.changes or replica.gaps))
     site.world.crash("a")
     await site.start("a", app)
-    if not installed:
-        assert await site.contents("a", posts) in ({}, EXPECTED)
-        await site.on("a", backup.install(root, "backup", records))
-        await asyncio.sleep(6)
-    assert await site.contents("a", posts) == EXPECTED
+    await site.agree("a", EXPECTED, posts)
 
 
 @pytest.mark.parametrize("scenario", [cut_a_collection, cut_a_restore])
@@ -89,15 +88,3 @@ def test_a_power_cut_at_any_step_changes_no_value_and_the_work_is_completed(scen
         if finished[-1]:
             break
     assert 2 <= step < 99
-
-
-@pytest.mark.parametrize(
-    ("scenario", "safeguard"),
-    [
-        (cut_a_collection, "claims of ended writers are dropped"),
-        (cut_a_restore, "an interrupted restore starts again"),
-    ],
-)
-def test_a_broken_recovery_is_caught(scenario: Any, safeguard: str) -> None:
-    with fails_without(safeguard):
-        test_a_power_cut_at_any_step_changes_no_value_and_the_work_is_completed(scenario)

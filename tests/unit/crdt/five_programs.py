@@ -8,8 +8,8 @@ app = App("shop")
 # 1. An eventual cart: every node takes writes, also alone; afterwards all agree
 carts = app.map("carts", AddWinsSet[str], consistency="eventual")
 async def fill(user: str) -> bool:
-    await carts.update(user, lambda cart: cart.add("apple", "pear"))  # `write=2`: durable on two nodes
-    return "apple" in await carts.get(user)  # `read=2`: merged with what another node has
+    await carts.update(user, lambda cart: cart.add("apple", "pear"))  # `durable=True`: in the engine
+    return "apple" in await carts.get(user)  # `fresh=True`: with all that the engine has
 # 2. Causal comments: nobody sees an answer without what it answers
 @dataclass
 class Comment:

@@ -6,10 +6,14 @@ import itertools
 import random
 
 import pytest
+from safeguards import fails_without
 
+from coterie.ports.log import Record, Stored
 from coterie.state.crdt import EMPTY, Counter, Entries, kind_of, unpack
 from coterie.state.merged import table
-from coterie.state.merged.roster import Replica, ReplicaState, Roster, logs_of
+from coterie.state.merged.changes import Layer
+from coterie.state.merged.logged import Logged, Turn, Uploaded
+from coterie.state.merged.patches import Patch
 
 
 def test_a_table_and_its_snapshots_behave_like_sorted_dicts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -28,24 +32,36 @@ def test_a_table_and_its_snapshots_behave_like_sorted_dicts(monkeypatch: pytest.
             copies.append((actual.copy(), dict(model)))
 
 
-def replica(name: str, version: int = 1, state: ReplicaState = ReplicaState.ACTIVE) -> Replica:
-    return Replica(name, name, "", name, {"likes": 3}, version=version, state=state)
+def test_an_upload_that_comes_twice_revives_nothing() -> None:
+    logged, entries = Logged(), kind_of(Counter).update(EMPTY, Counter.add, (7, 1), 0)[1]
+    addition = Uploaded(0, [Patch.between("k", EMPTY, entries)], {7: (0, 1)})
+    removal = Uploaded(0, [Patch.between("k", entries, EMPTY)], {7: (1, 2)})
+    for offset, (record, expected) in enumerate([(addition, entries), (removal, EMPTY), (addition, EMPTY)]):
+        list(logged.take(Stored(offset, Record(b"%d" % offset), 0), record))
+        assert logged.get("k") == expected
 
 
-def test_a_new_node_moves_only_the_partitions_that_it_gets() -> None:
-    roster, logs = Roster(), logs_of("likes", 3)
-    roster.merge(map(replica, "abcde"))
-    before = [set(roster.owners(log)) for log in logs]
-    roster.merge([replica("f")])
-    gained = [name for log, old in zip(logs, before, strict=True) for name in set(roster.owners(log)) - old]
-    assert set(gained) == {"f"}
-    assert 20 < len(gained) < 44  # A fair share is 32.
+def test_of_two_keepers_that_relay_the_same_intent_one_loses() -> None:
+    logged, kind = Logged(), kind_of(Counter)
+
+    def relay(*keys: str) -> Turn:
+        draft = Layer(logged)
+        for key in keys:
+            draft.write(key, lambda entries, dot: kind.update(entries, Counter.add, dot, 0), logged.keeper)
+        return Turn(0, logged.head.turn, list(draft.changes.values()), list(keys))
+
+    for offset, turn in enumerate([relay("b"), relay("a", "b")]):
+        list(logged.take(Stored(offset, Record(b"%d" % offset), 0), turn))
+    assert ([kind.view(logged.get(key)) for key in "ab"], logged.head.relayed) == ([0, 1], ("b",))
 
 
-def test_rosters_agree_in_whatever_order_they_learn() -> None:
-    records = [replica("a"), replica("a", 1, ReplicaState.FORGOTTEN), replica("a", 2)]
-    for count in (2, 3):
-        for order in itertools.permutations(records[:count]):
-            roster = Roster()
-            roster.merge(order)
-            assert roster.records == {"a": records[count - 1]}
+MUTANTS = {
+    "an upload follows the last one": test_an_upload_that_comes_twice_revives_nothing,
+    "a keeper's turn names the one before": test_of_two_keepers_that_relay_the_same_intent_one_loses,
+}
+
+
+@pytest.mark.parametrize("safeguard", MUTANTS)
+def test_a_record_that_should_not_count_is_caught(safeguard: str) -> None:
+    with fails_without(safeguard):
+        MUTANTS[safeguard]()
