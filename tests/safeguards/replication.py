@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import zlib
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -92,16 +93,25 @@ def load_no_session(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Session, "load", nothing)
 
 
+def _skip_on_nodes(patch: pytest.MonkeyPatch, owner: type, name: str, *, in_reads: bool) -> None:
+    """Leave out a method while a node reads a causal map, or else while it writes one."""
+    skips = ContextVar("skips", default=False)
+
+    @around(patch, CausalAccess, "_run")
+    async def _(run: Any, access: CausalAccess, *work: Any, reads: bool) -> Any:
+        token = skips.set(reads == in_reads and access._frontier is not None)
+        try:
+            return await run(access, *work, reads=reads)
+        finally:
+            skips.reset(token)
+
+    around(patch, owner, name)(lambda method, *args, **named: None if skips.get() else method(*args, **named))
+
+
 @safeguard("sessions remember reads")
 def forget_reads(patch: pytest.MonkeyPatch) -> None:
     """After a read on a node, the session may go back in time."""
-
-    @around(patch, CausalAccess, "_run")
-    def _(run: Any, access: CausalAccess, *work: Any, reads: bool) -> Any:
-        if reads and access._frontier is not None:
-            needed = list(causal._session().dependencies)
-            access = Altered(access, _frontier=Altered(access._frontier, dots=lambda: needed))
-        return run(access, *work, reads=reads)
+    _skip_on_nodes(patch, Session, "advance", in_reads=True)
 
 
 @safeguard("a stale read keeps the session")
@@ -123,10 +133,7 @@ def never_wait(patch: pytest.MonkeyPatch) -> None:
 @safeguard("writes of sessions wait")
 def write_when_behind(patch: pytest.MonkeyPatch) -> None:
     """A write goes ahead on a node that has not caught up in time."""
-
-    @around(patch, CausalAccess, "_run")
-    def _(run: Any, access: CausalAccess, *work: Any, reads: bool) -> Any:
-        return run(access if reads else Altered(access, _give_up=nothing), *work, reads=reads)
+    _skip_on_nodes(patch, CausalAccess, "_give_up", in_reads=False)
 
 
 @safeguard("sessions of callers wait")

@@ -248,12 +248,10 @@ async def test_a_step_removes_what_only_its_own_node_has_seen() -> None:
     async with Cluster(app, nodes=2) as cluster:
         outside = contextvars.copy_context()
         for node in cluster.nodes:  # One of them is not the keeper.
-            name = ""
-            while name != node.name:
-                with cluster.on(node):
-                    name = await app.client(Tags).remove()
-                await asyncio.sleep(3)
-                assert not await tags.get("k", fresh=True)
+            with cluster.on(node), idempotency_key(node.name):
+                assert await app.client(Tags).remove() == node.name
+            await asyncio.sleep(3)
+            assert not await tags.get("k", fresh=True)
 
 
 @simulated
