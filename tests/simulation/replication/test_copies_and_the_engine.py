@@ -147,6 +147,30 @@ async def test_idle_nodes_notice_a_restore(site: Site) -> None:
     await site.agree("ab", {}, likes)
 
 
+@simulated
+async def test_a_fold_that_a_restore_has_interrupted_is_completed(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def entries() -> int:
+        return len(site.storage("a").logs["likes"].view.get("likes/k"))
+
+    monkeypatch.setattr(keeper, "MARK_S", 0.5)
+    await site.start("ab", spread)
+    await asyncio.gather(*(site.on(host, like("k", durable=True)) for host in "ab"))
+    await until(lambda: entries() == 3)  # The keeper has claimed both totals.
+    restore_store, restore_log = site.back_up()
+    await site.on("a", like("lost", durable=True))
+    await restore_store()
+    restore_log()
+    await until(lambda: entries() == 1, 120)
+    await site.agree("ab", {"k": 2}, likes)
+
+
+def test_a_fold_that_stays_blocked_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    with fails_without("claims of ended writers are dropped"):
+        test_a_fold_that_a_restore_has_interrupted_is_completed(monkeypatch=monkeypatch)
+
+
 async def outgrow_the_snapshot(site: Site) -> dict[str, int]:
     """Write so much that the keeper saves a snapshot and trims the Log. Return what was written."""
     keys = [f"{number}/{'x' * 200}" for number in range(10)]
