@@ -77,7 +77,9 @@ def forget_unsent_removals(patch: pytest.MonkeyPatch) -> None:
     def _(rebase: Any, own: Copy, mirrors: Any) -> Any:
         async def restore(patches: list[Patch], author: int) -> None:
             await own._patch(patches, author)
-            await own._patch([Patch(own._value + key, list(mirror), []) for key, mirror in mirrors.items()], author)
+            await own._patch(
+                [Patch(own._value + key, list(mirror), []) for key, mirror in mirrors.items()], author
+            )
 
         return rebase(Altered(own, _patch=restore), mirrors)
 

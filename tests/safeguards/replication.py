@@ -158,7 +158,9 @@ def keep_what_was_replaced(patch: pytest.MonkeyPatch) -> None:
 @safeguard("a change keeps concurrent entries")
 def drop_concurrent_entries(patch: pytest.MonkeyPatch) -> None:
     """A change also removes the entries that its author has never seen."""
-    around(patch, changes, "apply_update")(lambda apply, delta, added, _entries: apply(delta, added, Entries()))
+    around(patch, changes, "apply_update")(
+        lambda apply, delta, added, _entries: apply(delta, added, Entries())
+    )
 
 
 @safeguard("a late update leaves a tombstone")

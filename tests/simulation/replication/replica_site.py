@@ -121,7 +121,9 @@ class Site:
 
         async def restore_store() -> None:
             for key in sorted({each.key for each in store.snapshot("shop/copies/").changes} | entries.keys()):
-                await store.commit(Commit((Put(key, entries[key]),)) if key in entries else Commit((), (key,)))
+                await store.commit(
+                    Commit((Put(key, entries[key]),)) if key in entries else Commit((), (key,))
+                )
 
         def restore_log() -> None:
             for name, (first, records) in logs.items():

@@ -218,7 +218,12 @@ async def test_without_the_end_of_the_log_all_go_on_from_the_snapshot(
 
 
 CENTRE: dict[str, Any] = {"http": "a:8000", "http_token": "the-token-of-the-edges", "edge_maps": "likes"}
-EDGE: dict[str, Any] = {"edge": "ws://a:8000", "edge_token": CENTRE["http_token"], "sync": "likes", "tls": "mesh"}
+EDGE: dict[str, Any] = {
+    "edge": "ws://a:8000",
+    "edge_token": CENTRE["http_token"],
+    "sync": "likes",
+    "tls": "mesh",
+}
 
 
 @simulated
@@ -274,7 +279,11 @@ async def test_an_edge_counts_exactly_after_the_horizon(
 
 @pytest.mark.parametrize(
     "safeguard",
-    ["a node notices a restore", "undelivered changes outlive a restore", "edges send again what a restore has lost"],
+    [
+        "a node notices a restore",
+        "undelivered changes outlive a restore",
+        "edges send again what a restore has lost",
+    ],
 )
 def test_a_broken_restore_is_caught(safeguard: str, caplog: pytest.LogCaptureFixture) -> None:
     on_nodes = partial(test_a_restored_engine_wins_and_the_nodes_say_so, running=True, caplog=caplog)

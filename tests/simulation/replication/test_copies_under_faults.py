@@ -140,10 +140,15 @@ class Universe:
         elif kind == "restore":
             await self.restore()
         elif kind == "clone" and (self.may_restore or not self.image):
-            self.image = {path.replace(f"replicas/{host}/", "replicas/?/"): e for path, e in site.files(host).items()}
+            self.image = {
+                path.replace(f"replicas/{host}/", "replicas/?/"): e for path, e in site.files(host).items()
+            }
         else:
             (world.crash if kind == "crash" else world.kill)(host)
-            if kind in {"disk", "clone"}:  # A clone is an earlier copy of a disk, whose original may still run.
+            if kind in {
+                "disk",
+                "clone",
+            }:  # A clone is an earlier copy of a disk, whose original may still run.
                 files, self.image = self.image if kind == "clone" else {}, {}
                 site.restore(host, {path.replace("?", host): each for path, each in files.items()})
                 self.owed = {op: disk for op, disk in self.owed.items() if disk != host}

@@ -204,7 +204,9 @@ async def test_malformed_messages_change_nothing(site: Site) -> None:
     position = site.storage("b").logs["carts"].logged.head.position
 
     async def send(question: str, body: object) -> object:
-        return await site.on("a", site.block("a").messenger.ask(Contact("b", "b:7400"), question, body, object))
+        return await site.on(
+            "a", site.block("a").messenger.ask(Contact("b", "b:7400"), question, body, object)
+        )
 
     for question in ("gossip", "read", "update", "page", "subscribe", "poll", "type", "report"):
         with pytest.raises(ProtocolError):

@@ -185,7 +185,11 @@ async def test_without_the_engine_the_flags_fail_with_the_true_outcome(site: Sit
             "a", carts.update("ann", lambda cart: (cart.add("late"), site.world.partition("a")), durable=True)
         )
     assert late.value.outcome is Outcome.UNKNOWN
-    for attempt in (carts.get("ann", fresh=True), anext(carts.scan(fresh=True)), add("ann", "no", durable=True)):
+    for attempt in (
+        carts.get("ann", fresh=True),
+        anext(carts.scan(fresh=True)),
+        add("ann", "no", durable=True),
+    ):
         with pytest.raises(Unavailable) as early:
             await site.on("a", attempt)
         assert early.value.outcome is Outcome.NOT_APPLIED
