@@ -147,6 +147,7 @@ class ReplicationBlock(Block):
     async def run(self) -> None:
         if self.storage is None or self._gossip is None:
             return
+        await self._compare_clocks()  # Before the first write.
         background = self._background
         background.run(
             "choosing the keepers of eventual and causal maps", partial(self._follow_members, self._gossip)
@@ -169,10 +170,13 @@ class ReplicationBlock(Block):
             self._local.expire()
         await storage.maintain()
 
+    async def _compare_clocks(self) -> None:
+        self.messenger.clock.follow(await self.runtime.bindings[ClusterClock].now())
+
     async def _follow_clock(self) -> NoReturn:
         while True:
-            self.messenger.clock.follow(await self.runtime.bindings[ClusterClock].now())
             await asyncio.sleep(_CLOCK_S)
+            await self._compare_clocks()
 
     async def _follow_members(self, gossip: Gossip) -> NoReturn:
         """Keep each log of which no member with a lower id has a copy, and remember some peers."""
