@@ -228,6 +228,20 @@ def test_a_watch_ends_when_the_engine_forgets_it() -> None:
     on_a_host(body)
 
 
+def test_a_watch_keeps_its_order_through_a_partition() -> None:
+    async def body(world: World, engine: StandIn, client: StandInClient) -> None:
+        async with client.store.watch("") as watch:
+            await anext(watch)
+            world.partition(["engine"])
+            for number in range(8):
+                await engine.memory.store.commit(put("k", b"%d" % number))
+                await asyncio.sleep(0.17)
+            world.heal()
+            assert [int((await anext(watch)).changes[0].value or b"") for _ in range(8)] == [*range(8)]
+
+    on_a_host(body)
+
+
 def test_without_a_leader_there_is_no_answer() -> None:
     async def body(world: World, engine: StandIn, client: StandInClient) -> None:
         writing = asyncio.create_task(client.store.commit(put("k", b"1")))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
@@ -27,7 +28,7 @@ _MAX_DELAY_S = 20.0
 class Channel:
     """Carries messages one way between two hosts, in order and without loss, as TCP does.
 
-    A message that meets a cut link is sent again until it arrives or is no longer `wanted`.
+    A message that meets a cut link is sent again until it arrives or is no longer `wanted`. Later ones wait.
     """
 
     def __init__(self, loop: SimulationLoop, source: Stack, target: Stack) -> None:
@@ -35,24 +36,30 @@ class Channel:
         self._link = loop.fabric.link(source, target)
         self._target = target
         self._last_arrival_s = 0.0
+        self._held = deque[tuple[Callable[[], object], Callable[[], bool]]]()
 
     def send(self, deliver: Callable[[], object], wanted: Callable[[], bool]) -> None:
         """Call `deliver` in the world's scope when the message arrives."""
         now = self._loop.time()
         arrival = min(self._link.segment(now, _REQUEST_BYTES), now + _MAX_DELAY_S)
         arrival = self._last_arrival_s = max(arrival, self._last_arrival_s)
-        self._loop.call_in_world(arrival, self._arrive, deliver, wanted, RTO_S)
+        self._loop.call_in_world(arrival, self._arrive, deliver, wanted)
 
-    def _arrive(self, deliver: Callable[[], object], wanted: Callable[[], bool], retry_s: float) -> None:
-        if not wanted():
-            return
-        if self._link.cut or not self._target.up:
-            later = self._loop.time() + retry_s
-            self._last_arrival_s = max(self._last_arrival_s, later)
-            again = min(2 * retry_s, _MAX_RETRY_S)
-            self._loop.call_in_world(later, self._arrive, deliver, wanted, again)
-        else:
-            deliver()
+    def _arrive(self, deliver: Callable[[], object], wanted: Callable[[], bool]) -> None:
+        self._held.append((deliver, wanted))
+        if len(self._held) == 1:
+            self._release(RTO_S)
+
+    def _release(self, retry_s: float) -> None:
+        while self._held:
+            deliver, wanted = self._held[0]
+            if wanted() and (self._link.cut or not self._target.up):
+                again = min(2 * retry_s, _MAX_RETRY_S)
+                self._loop.call_in_world(self._loop.time() + retry_s, self._release, again)
+                return
+            self._held.popleft()
+            if wanted():
+                deliver()
 
 
 class EngineConnection:
