@@ -1,7 +1,7 @@
 """WebSockets on the gateway's own server. wsproto does the handshake and the framing (RFC 6455).
 
-What the client of a topic sends is dropped as it arrives, so it takes no memory. An edge node may send one
-binary message at a time.
+What the client of a topic sends is dropped as it arrives, so it takes no memory. Of an edge node, one
+binary message is held at a time, and no more is read until that is taken.
 """
 
 from __future__ import annotations
@@ -59,12 +59,16 @@ class WebSocket:
         if not self._complete:
             return None
         message, self._message, self._complete = bytes(self._message), bytearray(), False
+        self._parse()
         return message
 
     def received(self, data: bytes) -> None:
         """Answer pings, and close the connection when the client does or breaks the protocol."""
         self._frames.receive_data(data)
-        for event in self._frames.events():
+        self._parse()
+
+    def _parse(self) -> None:
+        while not self._complete and (event := next(self._frames.events(), None)) is not None:
             if isinstance(event, CloseConnection):
                 if self._frames.state in {ConnectionState.OPEN, ConnectionState.REMOTE_CLOSING}:
                     self._write(event.response())
@@ -72,12 +76,13 @@ class WebSocket:
                     self._transport.close()
                 return
             if isinstance(event, BytesMessage) and self._arrived is not None:
-                if self._complete or len(self._message) + len(event.data) > _MAX_MESSAGE_BYTES:
+                if len(self._message) + len(event.data) > _MAX_MESSAGE_BYTES:
                     self._transport.abort()
                     return
                 self._message += event.data
                 if event.message_finished:
                     self._complete = True
+                    self._transport.pause_reading()
                     self._arrived()
             # A client that sends pings and reads nothing must not fill the buffer.
             room = self._transport.get_write_buffer_size() < _MAX_UNREAD_BYTES
