@@ -1,4 +1,4 @@
-"""The safeguards of the mergeable types: their one merge, and their garbage collection."""
+"""The safeguards of the mergeable types: their stamps, tombstones and garbage collection."""
 
 from __future__ import annotations
 
@@ -15,38 +15,8 @@ from .switches import safeguard
 from .wrapping import around
 
 
-def _merge_with(patch: pytest.MonkeyPatch, vectors: Callable[[VersionVector, VersionVector], Any]) -> None:
-    """Make every merge believe that its two sides have seen what `vectors` returns."""
-
-    def merge(
-        original: Any, ours: Entries, we_saw: VersionVector, theirs: Entries, they_saw: VersionVector
-    ) -> Any:
-        we_saw, they_saw = vectors(we_saw, they_saw)
-        return original(ours, we_saw, theirs, they_saw)
-
-    around(patch, crdt, "merge")(merge)
-
-
 def _everything_in(entries: Entries) -> VersionVector:
     return VersionVector(sorted(entry[1:3] for entry in entries))
-
-
-@safeguard("a merge drops what the other side deleted")
-def keep_what_they_deleted(patch: pytest.MonkeyPatch) -> None:
-    """An entry survives although the other side has seen and deleted it."""
-    _merge_with(patch, lambda ours, _theirs: (ours, VersionVector()))
-
-
-@safeguard("a merge skips what this side deleted")
-def take_back_what_we_deleted(patch: pytest.MonkeyPatch) -> None:
-    """The other side's copy of a deleted entry counts as new."""
-    _merge_with(patch, lambda _ours, theirs: (VersionVector(), theirs))
-
-
-@safeguard("a merge keeps concurrent entries")
-def drop_concurrent_entries(patch: pytest.MonkeyPatch) -> None:
-    """An entry that the other side has never seen counts as deleted there."""
-    _merge_with(patch, lambda ours, theirs: (ours, VersionVector(sorted([*ours.items(), *theirs.items()]))))
 
 
 @safeguard("register stamps")

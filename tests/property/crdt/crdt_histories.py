@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from state_join import meet, merge
+
 from coterie.state import crdt
 from coterie.state.crdt import EMPTY, Delta, Entries, VersionVector
 
@@ -116,7 +118,7 @@ class History:
                     self.pull(each, node)
             case "join":
                 sent = Entries.decode(other.entries.encode())
-                node.entries = crdt.merge(node.entries, node.seen, sent, other.seen)
+                node.entries = merge(node.entries, node.seen, sent, other.seen)
                 node.seen.join(other.seen)
             case "restart":
                 node.ended.add(node.writer)
@@ -126,7 +128,7 @@ class History:
             case "collect":
                 for each in self.nodes:
                     self.pull(node, each)
-                stable = crdt.meet(each.seen for each in self.nodes)
+                stable = meet(*(each.seen for each in self.nodes))
                 collectable = crdt.may_have_garbage(node.entries, node.ended)
                 self.write(node, lambda dot: crdt.collect(node.entries, dot, stable, node.ended))
                 assert collectable or not self.log[-1].changes

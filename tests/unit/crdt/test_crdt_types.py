@@ -12,6 +12,7 @@ from typing import Annotated, Any, NamedTuple, NewType
 import msgspec
 import pydantic
 import pytest
+from state_join import merge
 
 from coterie import AddWinsSet, Counter, Flag, MultiValue, Record, Register, RemoveWinsSet
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
@@ -86,7 +87,7 @@ class Key:
         return self.write(lambda entries, dot: crdt.collect(entries, dot, self.seen))
 
     def take(self, other: Key) -> Key:
-        self.entries = crdt.merge(self.entries, self.seen, other.entries, other.seen)
+        self.entries = merge(self.entries, self.seen, other.entries, other.seen)
         self.seen.join(other.seen)
         return self
 

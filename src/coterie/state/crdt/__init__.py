@@ -1,8 +1,8 @@
 """Conflict-free replicated data types: the values of eventual and causal maps. Nothing here does I/O."""
 
 from .counters import Counter
-from .dots import Dot, VersionVector, meet
-from .entries import EMPTY, Delta, Entries, merge, pack, unpack
+from .dots import Dot, VersionVector
+from .entries import EMPTY, Delta, Entries, pack, unpack
 from .kinds import Kind, Mergeable, Record, kind_of
 from .registers import Flag, MultiValue, Register
 from .sets import AddWinsSet, RemoveWinsSet
@@ -38,8 +38,6 @@ __all__ = [
     "kind_of",
     "leaves_garbage",
     "may_have_garbage",
-    "meet",
-    "merge",
     "pack",
     "render",
     "unpack",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from itertools import compress, repeat
 from operator import gt
 from typing import Annotated, TypeAlias
@@ -11,7 +11,7 @@ import msgspec
 
 from ...ports.codec import ENCODER, record_decoder
 
-__all__ = ["Dot", "Natural", "Positive", "VersionVector", "meet"]
+__all__ = ["Dot", "Natural", "Positive", "VersionVector"]
 
 Dot: TypeAlias = tuple[int, int]
 """A writer, and the number of one of its updates. Both are between 1 and 2**63 - 1."""
@@ -64,12 +64,3 @@ class VersionVector(dict[int, int]):
     def decode(data: bytes) -> VersionVector:
         """Reverse `encode`; raise `CorruptData` for other bytes."""
         return VersionVector(_read(data))
-
-
-def meet(vectors: Iterable[Mapping[int, int]]) -> VersionVector:
-    """Return the dots that all of `vectors` have seen; none if there are no vectors."""
-    given = list(vectors)
-    common = VersionVector()
-    for writer in given[0] if given else ():
-        common.add((writer, min(vector.get(writer, 0) for vector in given)))
-    return common

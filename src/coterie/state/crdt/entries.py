@@ -28,7 +28,6 @@ __all__ = [
     "Draft",
     "Entries",
     "Entry",
-    "merge",
     "pack",
     "pack_encoded",
     "unpack",
@@ -175,19 +174,6 @@ def _cleared(entries: Entries, prefix: bytes, seen: VersionVector) -> Entries:
         for entry in entries
         if entry[3] == paths.TOMBSTONE or not (entry[0].startswith(prefix) and seen.covers(entry[1:3]))
     )
-
-
-def merge(ours: Entries, we_saw: VersionVector, theirs: Entries, they_saw: VersionVector) -> Entries:
-    """Join two states of a key. An entry survives unless one side has seen it and no longer holds it.
-
-    Returns `ours` itself if nothing changes. The result belongs to the join of the two vectors.
-    """
-    held = set(theirs)
-    kept = [entry for entry in ours if entry in held or entry[2] > they_saw.get(entry[1], 0)]
-    new = [entry for entry in theirs if entry[2] > we_saw.get(entry[1], 0)]
-    if new:
-        kept = list({entry[:3]: entry for entry in new + kept}.values())
-    return ours if len(kept) == len(ours) and (not new or set(kept) == set(ours)) else Entries.of(kept)
 
 
 def pack(entries: Entries) -> bytes | Entries:
