@@ -40,8 +40,8 @@ class ByHand:
         loop = asyncio.get_running_loop()
         answered = loop.create_future()
         self._session.driver.execute_async(statement, values).add_callbacks(
-            partial(loop.call_soon_threadsafe, answered.set_result),
-            partial(loop.call_soon_threadsafe, answered.set_exception),
+            lambda rows: loop.call_soon_threadsafe(answered.set_result, rows),
+            lambda error: loop.call_soon_threadsafe(answered.set_exception, error),
         )
         return await answered
 

@@ -13,8 +13,8 @@ from coterie.edge.connection import CentreConnection
 from coterie.edge.copy import Copy
 from coterie.edge.disk import Disk
 from coterie.edge.protocol import FIRST_WRITER, Changes, Hello
-from coterie.edge.registry import Registry
 from coterie.edge.quotas import Throttle
+from coterie.edge.registry import Registry
 from coterie.edge.session import EdgeSession
 from coterie.state.crdt import Kind
 from coterie.state.merged.logged import Logged, Uploaded

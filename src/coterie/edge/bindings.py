@@ -26,6 +26,7 @@ from ..state.merged.changes import Mutator
 from ..state.merged.durable import Durable
 from ..state.merged.local import Feed, Row, Written, patience_s, scan
 from ..state.merged.maps import MergedMap
+from ..state.merged.skew import CheckedClock
 from .client import Edge
 from .disk import Disk, check_syncable
 from .protocol import (
@@ -71,10 +72,8 @@ class EdgeAccess:
 
     def __init__(self, runtime: Runtime, disk: Disk, edge: Edge) -> None:
         self.operations: Operations = runtime.operations
+        self.clock: CheckedClock = disk.clock
         self._disk, self._edge = disk, edge
-
-    def now(self) -> float:
-        return self._disk.clock.now()
 
     def _log(self, mapping: MergedMap[Any], stored: str) -> Durable:
         key, prefixes = stored.partition("/")[2], self._edge.prefixes.get(mapping.name, ())

@@ -235,7 +235,7 @@ class Edge:
             self._give_up_at = min(self._give_up_at, now + PATIENCE_S)
             raise
         self._connection, self._centre, self._give_up_at = connection, printable(welcome.node, 64), math.inf
-        disk.clock.follow(welcome.time_s)
+        disk.clock.follow(welcome.time_s, welcome.doubt_s)
         self._refusals.clear()  # This node may have other rules.
         parked, disk.parked = disk.parked, None
         if parked is not None and await connection.ask(Resume(parked.writer, parked.token), bool):

@@ -138,6 +138,7 @@ class Welcome(Message, frozen=True):
     numbers: dict[str, list[int]]
     horizons: dict[str, Horizon]
     time_s: Annotated[int, Meta(ge=0, le=2**37)]
+    doubt_s: Annotated[int, Meta(ge=0, le=2**37)] = 0
 
 
 class Ping(Message, frozen=True, tag=0):

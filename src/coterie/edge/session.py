@@ -239,12 +239,10 @@ class EdgeSession:
         self.record.name = printable(hello.name, 64)
         self.remember()
         horizons = {name: centre.feeds(name).horizon() for name in hello.maps}
-        now = (
-            runtime.block(ReplicationBlock).messenger.clock.now()
-            if hello.maps
-            else runtime.ports.clock.time()
-        )
-        return Welcome(runtime.name, numbers, horizons, round(now))
+        if not hello.maps:
+            return Welcome(runtime.name, numbers, horizons, round(runtime.ports.clock.time()))
+        clock = runtime.block(ReplicationBlock).messenger.clock
+        return Welcome(runtime.name, numbers, horizons, round(clock.now()), round(clock.doubt_s))
 
     async def _exchange(self, feed: Feed, request: Exchange) -> Changes:
         if request.fresh:

@@ -69,7 +69,7 @@ async def test_keys_expire_on_all_nodes(site: Site, consistency: str) -> None:
 
     async def watch() -> None:
         async for change in visits.watch("idle"):
-            changes.append((change.key, change.value))  # noqa: PERF401 - it never ends
+            changes.append((change.key, change.value))
 
     await site.start("abc", program)
     await site.connect("x", program)
@@ -104,6 +104,31 @@ async def test_a_clock_a_year_ahead_neither_expires_keys_nor_keeps_them(site: Si
     await site.agree("abc", {f"{when}/{host}": 1 for when in ("before", "after") for host in "abc"}, visits)
     await asyncio.sleep(15)
     await site.agree("abc", {}, visits)
+
+
+@pytest.mark.parametrize("writer", "abx")
+@simulated
+async def test_keys_do_not_expire_early_when_a_slow_clock_is_outvoted(site: Site, writer: str) -> None:
+    program, visits = expiring()
+    await site.start("a", program)
+    site.world.add_host("b").clock.set(offset_s=-YEAR_S)
+    await site.start("b", program)
+    await site.connect("x", program)
+    await asyncio.sleep(130)
+    await site.on(writer, visits.put("k", 1))
+    await site.start("c", program)
+    await asyncio.sleep(10)
+    await site.agree("abc", {"k": 1}, visits)
+
+
+async def test_the_errors_for_removed_options_name_their_replacements() -> None:
+    removed: Any = {"replicas": 3}
+    with pytest.raises(TypeError, match="Use copied=False"):
+        App("old").map("likes", Counter, consistency="eventual", **removed)
+    with pytest.raises(TypeError, match="use fresh=True"):
+        await likes.get("k", read=2)  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match="use durable=True"):
+        await likes.delete("k", write=2)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("running", [True, False])

@@ -76,7 +76,7 @@ async def in_a_step(key: str, id_: int, verb: str) -> None:
 
 
 def check(post: Post, punctual: set[int], *, is_restored: bool) -> None:
-    """A removal that is not `punctual` may have come after the horizon. After a restore, it may remove less."""
+    """A removal that is not `punctual` may have come after the horizon. A restore may weaken any."""
     ops = list(post.ops)
     assert len({op.id for op in ops}) == len(ops), "an update was made twice"
     for adds, removes, held in (

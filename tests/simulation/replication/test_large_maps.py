@@ -33,7 +33,7 @@ from coterie.errors import InvalidConfiguration, TooLarge, Unsupported
 from coterie.node import NodeConfig, connect
 from coterie.state.large import on_rows
 from coterie.testing import Cluster
-from coterie.testing.simulation.standin.rows import StandInRows
+from coterie.testing.simulation.standin.client import StandInRows
 
 
 class Post(Record):

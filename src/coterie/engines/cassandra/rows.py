@@ -86,7 +86,7 @@ class CassandraRows:
 
         def settle(value: object, method: Callable[[Any], None]) -> None:
             with suppress(RuntimeError):  # The loop has ended.
-                loop.call_soon_threadsafe(lambda: answered.done() or method(value))
+                loop.call_soon_threadsafe(lambda: None if answered.done() else method(value))
 
         try:
             async with self._room:

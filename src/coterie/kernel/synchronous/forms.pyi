@@ -13,7 +13,7 @@ from collections.abc import (
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import datetime
 from types import TracebackType
-from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
+from typing import Any, Generic, Never, NoReturn, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
 from coterie.calls.resilience.shared_rate import RateLimit
 from coterie.events.events import Event
@@ -31,6 +31,7 @@ from coterie.state.coordination.locks import Lock, Lockable, ReadWriteLock, Sema
 from coterie.state.coordination.sequence import Sequence as CoterieSequence
 from coterie.state.coordination.settings import Settings, SettingsVersion
 from coterie.state.crdt.kinds import Mergeable
+from coterie.state.large.maps import LargeMap
 from coterie.state.merged.maps import MergedMap
 from coterie.state.strong.caches import MapCache
 from coterie.state.strong.counters import StrongCounter
@@ -377,20 +378,34 @@ class BlockingQuery(_Form, Generic[_R]):
 class BlockingMergedMap(_Form, Generic[_Mergeable]):
     @property
     def name(self) -> str: ...
-    def get(self, key: str, *, read: int = 1) -> _Mergeable:
-        """Return a snapshot of the value of `key`, merged from `read` replicas."""
+    def get(self, key: str, *, fresh: bool = False, **removed: Never) -> _Mergeable:
+        """Return a snapshot of the value of `key`."""
     def update(
-        self, key: str, fn: Callable[[_Mergeable], object], *, write: int = 1, once: bool = True
+        self,
+        key: str,
+        fn: Callable[[_Mergeable], object],
+        *,
+        durable: bool = False,
+        once: bool = True,
+        **removed: Never,
     ) -> _Mergeable:
         """Call `fn` with a draft of the value, store what it does as one change, and return the new value."""
-    def put(self, key: str, value: object, *, write: int = 1) -> None:
+    def put(self, key: str, value: object, *, durable: bool = False, **removed: Never) -> None:
         """Make `key` read as `value`: elements for a set, a number for a counter, a dict for a record."""
-    def delete(self, key: str, *, write: int = 1) -> None:
-        """Remove all that the replica has seen of `key`. Concurrent changes survive."""
-    def scan(self, prefix: str = "", *, limit: int | None = None) -> Generator[Item[_Mergeable]]:
+    def delete(self, key: str, *, durable: bool = False, **removed: Never) -> None:
+        """Remove all that its node has seen of `key`. Concurrent changes survive."""
+    def scan(
+        self, prefix: str = "", *, limit: int | None = None, fresh: bool = False
+    ) -> Generator[Item[_Mergeable]]:
         """Yield the keys that start with `prefix` and have a value, in order. `version` is always 0."""
     def watch(self, prefix: str = "", *, initial: bool = True) -> Generator[MapChange[_Mergeable]]:
         """Yield each change of the keys that start with `prefix`, beginning with the values that exist."""
+
+class BlockingLargeMap(BlockingMergedMap[_Mergeable]):
+    def scan(self, *_: object, **__: object) -> NoReturn:
+        """Raise `Unsupported`."""
+    def watch(self, *_: object, **__: object) -> NoReturn:
+        """Raise `Unsupported`."""
 
 class BlockingMapCache(_Form, Generic[_V]):
     @overload
@@ -514,6 +529,8 @@ class blocking_form:
     def __get__(self, handle: Lockable, owner: object, /) -> BlockingLockable: ...
     @overload
     def __get__(self, handle: MapCache[_V], owner: object, /) -> BlockingMapCache[_V]: ...
+    @overload
+    def __get__(self, handle: LargeMap[_Mergeable], owner: object, /) -> BlockingLargeMap[_Mergeable]: ...
     @overload
     def __get__(self, handle: MergedMap[_Mergeable], owner: object, /) -> BlockingMergedMap[_Mergeable]: ...
     @overload

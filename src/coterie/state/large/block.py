@@ -40,9 +40,11 @@ class LargeMapBlock(Block):
         super().__init__(runtime)
         ports = runtime.ports
         self.operations: Operations = runtime.operations
-        self._clock = CheckedClock(ports.clock)
+        self.clock: CheckedClock = CheckedClock(ports.clock)
         self._backend = (
-            OnRows(ports.rows, ports.store, ports.entropy, self.now) if ports.rows else OnStore(ports.store)
+            OnRows(ports.rows, ports.store, ports.entropy, self.clock.now)
+            if ports.rows
+            else OnStore(ports.store)
         )
         self._prefix = f"{runtime.app.name}/large/"
         self._checked: set[str] = set()
@@ -72,14 +74,10 @@ class LargeMapBlock(Block):
             self._checked.add(mapping.name)
 
     async def _follow_clock(self) -> None:
-        self._clock.follow(await self.runtime.bindings[ClusterClock].now())
+        self.clock.follow(await self.runtime.bindings[ClusterClock].now())
 
     async def close(self) -> None:
         await self._background.stop()
-
-    def now(self) -> float:
-        """Return the time for a write, in seconds since 1970."""
-        return self._clock.now()
 
     async def read(self, mapping: LargeMap[Any], key: str, *, fresh: bool) -> Entries:
         """Return the entries of a key."""

@@ -20,6 +20,7 @@ from .messenger import Contact, Messenger, digest_of
 from .outbox import Outbox
 from .remote import RemoteReplica
 from .schema import incompatible
+from .skew import CheckedClock
 from .spec import MapSpec
 
 __all__ = ["Access", "Source"]
@@ -43,17 +44,13 @@ class Access:
         outboxes: Mapping[str, Outbox],
     ) -> None:
         self.operations: Operations = runtime.operations
+        self.clock: CheckedClock = messenger.clock
         self.has_outbox: bool = bool(outboxes)
         """Whether `write_once` works here."""
         self._runtime, self._messenger, self._local, self._outboxes = runtime, messenger, local, outboxes
-        self._clock = messenger.clock
         self._time = asyncio.get_running_loop().time
         self._failed_at: dict[str, float] = {}
         self._checked: set[str] = set()
-
-    def now(self) -> float:
-        """Return the time for a write, in seconds since 1970."""
-        return self._clock.now()
 
     async def read(self, mapping: MapSpec[Any], key: str, *, fresh: bool) -> Entries:
         """Return the entries of a key."""

@@ -35,7 +35,7 @@ from .messenger import Contact, Messenger
 from .outbox import Outbox
 from .remote import serve_callers
 from .replica import Replica
-from .schema import check_declaration
+from .schema import check_against_disk, check_declaration
 from .spec import CAUSAL, prefix_of, topic_of
 from .storage import Storage
 
@@ -102,14 +102,18 @@ class ReplicationBlock(Block):
             self._keepers[name] = Keeper(runtime, follower, [m for m in self.maps.values() if m.log == name])
         self._local = LocalReplica(runtime.name, self.followers, self.messenger.counters)
         try:
-            await self._connect()
+            await self._connect(storage)
         except Unavailable:
             # An empty copy would give wrong answers. One that a node has used before is merely stale.
             if runtime.ports.connected is None and not all(
                 e.logged.generation for e in storage.logs.values()
             ):
                 raise
-            self._background.run("reading the Log of eventual and causal maps", self._connect_later)
+            for each in self.maps.values():
+                if remembered := storage.meta.get(f"declared/{each.name}"):
+                    check_against_disk(each, remembered, storage.directory)
+            later = partial(self._connect_later, storage)
+            self._background.run("reading the Log of eventual and causal maps", later)
         serve_callers(self._local, self.messenger)
         self.messenger.serve("type", str, self._tell_type)
         gossip = self._gossip = Gossip(runtime, self.messenger, storage, self.followers)
@@ -123,12 +127,15 @@ class ReplicationBlock(Block):
             raise Unavailable(f"{self.runtime.name} does not declare the map {name!r:.80}")
         return shape_of(self.maps[name].kind)
 
-    async def _connect(self) -> None:
+    async def _connect(self, storage: Storage[Replica]) -> None:
         """Catch up with the engine, check the declarations against it, and begin to follow it."""
         for follower in self.followers.values():
             await follower.read_to_end()
         for each in self.maps.values():
-            await check_declaration(self.runtime, each, each.consistency, partial(self._is_in_use, each))
+            is_in_use = partial(self._is_in_use, each)
+            declared = await check_declaration(self.runtime, each, each.consistency, is_in_use)
+            with suppress(Unavailable):  # A node with a full disk still serves reads.
+                await storage.put_meta(f"declared/{each.name}", declared)
         for follower in self.followers.values():
             self._background.run(f"following {follower.replica} in the engine", follower.run)
         self._is_following = True
@@ -138,9 +145,9 @@ class ReplicationBlock(Block):
         keys = self.followers[mapping.log].replica.view.snapshot().items(f"{mapping.name}/")
         return any(mapping.log in each.copies for each in others) or any(keys)
 
-    async def _connect_later(self) -> None:
+    async def _connect_later(self, storage: Storage[Replica]) -> None:
         try:
-            await self._connect()
+            await self._connect(storage)
         except InvalidConfiguration as error:
             self.runtime.fail(error)
 
@@ -171,7 +178,9 @@ class ReplicationBlock(Block):
         await storage.maintain()
 
     async def _compare_clocks(self) -> None:
-        self.messenger.clock.follow(await self.runtime.bindings[ClusterClock].now())
+        cluster = self.runtime.bindings[ClusterClock]
+        now = await cluster.now()
+        self.messenger.clock.follow(now, doubt_s=await cluster.after(0) - cluster.time())
 
     async def _follow_clock(self) -> NoReturn:
         while True:

@@ -143,7 +143,7 @@ class Layer(State):
 
     def __init__(self, below: State) -> None:
         super().__init__(knows_causes=below.knows_causes)
-        self.seen = below.seen.copy()
+        self.seen: VersionVector = below.seen.copy()
         self.changes: dict[Dot, Change] = {}
         """Causes first."""
         self.size: int = 0

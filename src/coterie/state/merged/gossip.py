@@ -6,7 +6,7 @@ lacks, and then its tail. So news reaches N nodes in about log N rounds (Demers 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 
 import msgspec
@@ -31,7 +31,7 @@ _MAX_REMEMBERED = 32
 _MAX_EXCHANGES = 20
 _RECORD_BYTES = 256 * 1024
 
-read_contacts = record_decoder(list[Contact], "the peers of a node")
+read_contacts: Callable[[bytes], list[Contact]] = record_decoder(list[Contact], "the peers of a node")
 
 
 class News(msgspec.Struct, frozen=True, array_like=True):

@@ -137,16 +137,12 @@ class Inspector:
         journal, events = self._storage.journal, msgspec.structs.asdict(self._counters)
         keys = {label: len(self._storage.logs[label[0]].logged.table) for label in logs}
         yield gauges("coterie_replication_keys", "Keys in this node's copy.", ("map",), keys)
-        text, undelivered = (
-            "Changes that the engine lacks.",
-            {k: each.undelivered for k, each in logs.items()},
-        )
+        undelivered = {label: each.undelivered for label, each in logs.items()}
+        text = "Changes that the engine lacks."
         yield gauges("coterie_replication_undelivered_changes", text, ("map",), undelivered)
-        text, waiting = (
-            "For how long none could be delivered.",
-            {k: each.waiting_s for k, each in logs.items()},
-        )
-        yield gauges("coterie_replication_lag_seconds", text, ("map",), waiting)
+        waiting_s = {label: each.waiting_s for label, each in logs.items()}
+        text = "For how long no change could be delivered."
+        yield gauges("coterie_replication_lag_seconds", text, ("map",), waiting_s)
         yield gauge("coterie_replication_disk_bytes", "The size of the replica.", journal.size)
         text = "1 while the replica cannot write its files."
         yield gauge("coterie_replication_disk_failing", text, int(bool(journal.problem)))

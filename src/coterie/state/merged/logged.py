@@ -227,4 +227,4 @@ class Logged(State):
     def begin_with(self, first: bytes) -> None:
         """Take the first of `parts`."""
         self.head, seen = _read_head(first)
-        self.seen = VersionVector(seen)
+        self.seen: VersionVector = VersionVector(seen)

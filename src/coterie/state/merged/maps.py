@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
-from typing import Literal, TypeVar
+from typing import Literal, Never, TypeVar
 
 from ...errors import (
     InvalidArgument,
@@ -37,7 +37,8 @@ from ..crdt.untyped import erase
 from ..strong import Item, MapChange
 from .access import Access
 from .changes import NO_DOT
-from .spec import MapSpec
+from .skew import CheckedClock
+from .spec import MapSpec, refuse_removed
 
 __all__ = ["MergedMap"]
 
@@ -65,13 +66,13 @@ class MergedMap(MapSpec[M], Synchronous):
     def __repr__(self) -> str:
         return f"MergedMap({self.name!r}, {self.kind.name})"
 
-    async def get(self, key: str, *, fresh: bool = False) -> M:
+    async def get(self, key: str, *, fresh: bool = False, **removed: Never) -> M:
         """Return a snapshot of the value of `key`."""
-        access, stored = self._locate(key, "read", fresh=fresh)
+        access, stored = self._locate(key, "read", removed, fresh=fresh)
 
         async def live() -> Entries:
             with access.operations.begin("get", self.name, stored):
-                return self.visible(await access.read(self, stored, fresh=fresh), access.now())
+                return self.visible(await access.read(self, stored, fresh=fresh), access.clock.now())
 
         async def encoded() -> bytes:
             return (await live()).encode()
@@ -83,7 +84,13 @@ class MergedMap(MapSpec[M], Synchronous):
         )
 
     async def update(
-        self, key: str, fn: Callable[[M], object], *, durable: bool = False, once: bool = True
+        self,
+        key: str,
+        fn: Callable[[M], object],
+        *,
+        durable: bool = False,
+        once: bool = True,
+        **removed: Never,
     ) -> M:
         """Call `fn` with a draft of the value, store what it does as one change, and return the new value.
 
@@ -92,21 +99,21 @@ class MergedMap(MapSpec[M], Synchronous):
         512 KiB raises `TooLarge`. Where code may run again, `once=False` makes a change that does no harm
         twice without a commit in the Store.
         """
-        access, stored = self._locate(key, "write", durable=durable, once=once)
+        access, stored = self._locate(key, "write", removed, durable=durable, once=once)
         access.operations.authorize("read", self.name, key)  # `fn` sees the value.
         return self.kind.view(await self._write(access, stored, fn, durable=durable, once=once))
 
-    async def put(self, key: str, value: object, *, durable: bool = False) -> None:
+    async def put(self, key: str, value: object, *, durable: bool = False, **removed: Never) -> None:
         """Make `key` read as `value`: elements for a set, a number for a counter, a dict for a record.
 
         It replaces what its node has seen. Concurrent changes still merge in. Errors are as for `update`.
         """
-        access, stored = self._locate(key, "write", durable=durable)
+        access, stored = self._locate(key, "write", removed, durable=durable)
         await self._write(access, stored, lambda draft: self.kind.assign(draft, value), durable=durable)
 
-    async def delete(self, key: str, *, durable: bool = False) -> None:
+    async def delete(self, key: str, *, durable: bool = False, **removed: Never) -> None:
         """Remove all that its node has seen of `key`. Concurrent changes survive."""
-        access, stored = self._locate(key, "write", durable=durable)
+        access, stored = self._locate(key, "write", removed, durable=durable)
         await self._write(access, stored, None, durable=durable)
 
     def _digest(self, edit: Callable[[M], object] | None, captured: bytes) -> bytes:
@@ -118,16 +125,16 @@ class MergedMap(MapSpec[M], Synchronous):
         return digest_of((edit is None, delta and delta.changes, captured))
 
     def _edited(
-        self, entries: Entries, edit: Callable[[M], object] | None, dot: Dot, now_s: float
+        self, entries: Entries, edit: Callable[[M], object] | None, dot: Dot, clock: CheckedClock
     ) -> tuple[Delta | None, Entries]:
         """Return the delta and the entries after `edit`, or after a deletion."""
-        draft = Draft(entries, dot, now_s)
+        draft = Draft(entries, dot, now_s := clock.now())
         if edit is None or (self.ttl_s and has_expired(entries, now_s)):
             erase(draft)
         if edit is not None:
             self.kind.edit(draft, edit)
             if self.ttl_s and not is_absent(draft.entries):
-                set_deadline(draft, now_s + self.ttl_s)
+                set_deadline(draft, clock.after(self.ttl_s))
         return draft.finish()
 
     async def _write(
@@ -149,7 +156,7 @@ class MergedMap(MapSpec[M], Synchronous):
 
         def noted(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
             nonlocal changed
-            delta, entries = self._edited(entries, edit, dot, access.now())
+            delta, entries = self._edited(entries, edit, dot, access.clock)
             if delta is not None and self.per_tenant and (budgets := call.bindings.get(Budgets)):
                 added = sum(
                     len(path) + len(content) for path, _, content in delta.changes if content is not None
@@ -186,7 +193,7 @@ class MergedMap(MapSpec[M], Synchronous):
         async def present(after: str) -> AsyncGenerator[tuple[str, str, bytes], None]:
             async with aclosing(access.scan(self, base + prefix, fresh=fresh)) as rows:
                 async for stored, entries in rows:
-                    if stored > after and not is_absent(self.visible(entries, access.now())):
+                    if stored > after and not is_absent(self.visible(entries, access.clock.now())):
                         yield stored, stored, entries.encode()
 
         found = recorded_scan(
@@ -212,7 +219,7 @@ class MergedMap(MapSpec[M], Synchronous):
                     async for row in rows:
                         for stored, entries in [row] if row else [(key, EMPTY) for key in unseen]:
                             unseen.pop(stored, None)
-                            if _differs(known, stored, self.visible(entries, access.now())) and initial:
+                            if _differs(known, stored, self.visible(entries, access.clock.now())) and initial:
                                 value = self.kind.view(entries) if stored in known else None
                                 yield MapChange(stored[len(base) :], value, 0, deleted=value is None)
                         if row is None:
@@ -228,9 +235,12 @@ class MergedMap(MapSpec[M], Synchronous):
         access = bound(Access, self)
         return access, f"{self.name}/{tenant_prefix(self) if self.per_tenant else ''}"
 
-    def _locate(self, key: str, action: Literal["read", "write"], **flags: object) -> tuple[Access, str]:
+    def _locate(
+        self, key: str, action: Literal["read", "write"], removed: Mapping[str, object], **flags: object
+    ) -> tuple[Access, str]:
         if not self._checked(key):
             raise InvalidArgument(f"a key of the map {self.name!r} must not be empty")
+        refuse_removed(removed)
         _check_flags(**flags)
         access, base = self._bound()
         if access.operations.has_rules:

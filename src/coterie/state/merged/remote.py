@@ -38,8 +38,10 @@ class RemoteReplica:
 
     async def read(self, log: str, key: str, *, fresh: bool) -> Entries:
         wait_s = patience_s() * fresh
-        entries, now = await self._ask("read", (log, key, fresh, wait_s), tuple[bytes, float], wait_s)
-        self._messenger.clock.follow(now)
+        entries, *time = await self._ask(
+            "read", (log, key, fresh, wait_s), tuple[bytes, float, float], wait_s
+        )
+        self._messenger.clock.follow(*time)
         return Entries.decode(entries)
 
     async def write(self, log: str, key: str, mutate: Mutator, *, durable: bool) -> Written:
@@ -72,9 +74,10 @@ class RemoteReplica:
 def serve_callers(local: LocalReplica, messenger: Messenger) -> None:
     """Answer the questions of `RemoteReplica`."""
 
-    async def read(request: tuple[str, str, bool, float]) -> tuple[bytes, float]:
+    async def read(request: tuple[str, str, bool, float]) -> tuple[bytes, float, float]:
         log, key, fresh, wait_s = request
-        return (await local.read(log, key, fresh=fresh, wait_s=wait_s)).encode(), messenger.clock.now()
+        entries = await local.read(log, key, fresh=fresh, wait_s=wait_s)
+        return entries.encode(), messenger.clock.now(), messenger.clock.doubt_s
 
     async def update(request: tuple[str, str, Change | None, bool, float]) -> tuple[bytes, Dot | None]:
         log, key, intent, durable, wait_s = request

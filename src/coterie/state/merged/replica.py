@@ -58,6 +58,8 @@ class Replica(Durable):
 
     view: Layer
     """Its changes are the tail."""
+    writer: int
+    gaps: int
 
     def __init__(self, name: str, disk: Disk) -> None:
         super().__init__(name, disk)

@@ -11,17 +11,21 @@ import msgspec
 from ...errors import Conflict, InvalidConfiguration
 from ...kernel import Runtime
 from ...kernel.table import Table
+from ...ports.codec import ENCODER, record_decoder
 from ...ports.store import ABSENT
 from ..crdt.shapes import Shape, mismatch, shape_of, with_fields_of
 from .spec import MapSpec
 
-__all__ = ["check_declaration", "incompatible"]
+__all__ = ["check_against_disk", "check_declaration", "incompatible"]
 
 
 class _Declared(msgspec.Struct, frozen=True):
     consistency: str
     shape: Shape
     """With the fields of all versions, since their data stays."""
+
+
+_read_declared = record_decoder(_Declared, "the declaration of a map")
 
 
 def incompatible(name: str, other: str, reason: str) -> InvalidConfiguration:
@@ -32,27 +36,37 @@ def incompatible(name: str, other: str, reason: str) -> InvalidConfiguration:
     )
 
 
+def check_against_disk(mapping: MapSpec[Any], remembered: bytes, directory: object) -> None:
+    """Without the engine, go by what `check_declaration` returned last. Peers could not read another type."""
+    _check_consistency(mapping.name, mapping.consistency, theirs := _read_declared(remembered))
+    if reason := mismatch(shape_of(mapping.kind), theirs.shape):
+        raise incompatible(mapping.name, f"the data in {directory}", reason)
+
+
 async def check_declaration(
     runtime: Runtime, mapping: MapSpec[Any], consistency: str, is_in_use: Callable[[], bool]
-) -> None:
-    """Record how a map is declared. Raises `InvalidConfiguration` if its data or another node differs."""
+) -> bytes:
+    """Record how a map is declared; return that. Raises `InvalidConfiguration` if its data differs."""
     store, name = runtime.ports.store, mapping.name
     table = Table(store, f"{runtime.app.name}/copied/", _Declared, "the declaration of a map")
     while True:
         row, ours = await table.get(name), _Declared(consistency, shape_of(mapping.kind))
         if row is not None:
-            theirs = row.value
-            if theirs.consistency != ours.consistency:
-                raise InvalidConfiguration(
-                    f"the map {name!r} is {ours.consistency} here, but its data is {theirs.consistency}",
-                    hint="restore the declaration and --rows, or use a new name and copy the values",
-                )
+            _check_consistency(name, consistency, theirs := row.value)
             if not (reason := mismatch(ours.shape, theirs.shape)):
                 ours = _Declared(ours.consistency, with_fields_of(ours.shape, theirs.shape))
             elif is_in_use():
                 raise incompatible(name, "its data", reason)
             if ours == theirs:
-                return
+                return ENCODER.encode(ours)
         with suppress(Conflict):
             await store.commit(table.put(name, ours, expect=ABSENT if row is None else row.version))
-            return
+            return ENCODER.encode(ours)
+
+
+def _check_consistency(name: str, ours: str, theirs: _Declared) -> None:
+    if theirs.consistency != ours:
+        raise InvalidConfiguration(
+            f"the map {name!r} is {ours} here, but its data is {theirs.consistency}",
+            hint="restore the declaration and --rows, or use a new name and copy the values",
+        )

@@ -21,6 +21,8 @@ class CheckedClock:
     """
 
     def __init__(self, clock: Clock) -> None:
+        self.doubt_s: float = 0.0
+        """How much later it may be: of two nodes whose clocks differ, nobody knows which one is right."""
         self._clock = clock
         self._origin: float | None = None
         self._reported = False
@@ -35,9 +37,14 @@ class CheckedClock:
         """Return seconds since 1970."""
         return self._clock.time() - self.skew_s
 
-    def follow(self, time_s: float) -> None:
+    def after(self, seconds: float) -> float:
+        """Return a deadline that does not come before `seconds` have passed, whichever clock is right."""
+        return self.now() + self.doubt_s + seconds
+
+    def follow(self, time_s: float, doubt_s: float = 0.0) -> None:
         """Check against the time of the cluster, or that of a node which has just answered."""
         self._origin = time_s - self._clock.boottime()
+        self.doubt_s = doubt_s
         self._report()
 
     def _own_origin(self) -> float:

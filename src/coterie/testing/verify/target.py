@@ -68,7 +68,7 @@ class Target:
         self.log = log
         self.trips = trips
         self.parcels = parcels
-        self.large: OnRows | None = rows and OnRows(rows, None, SystemEntropy(), SystemClock().time)
+        self.large: OnRows | None = OnRows(rows, None, SystemEntropy(), SystemClock().time) if rows else None
         self._prefix = prefix
 
     def _key(self, kind: str, key: str) -> str:

@@ -11,6 +11,7 @@ from ....engines.memory.store import MemoryStore
 from ....errors import Outcome, Unavailable
 from ....ports.guarantees import Consistency, Durability, Scope
 from ....ports.log import Bounds, LogGuarantees, Record, Segment
+from ....ports.rows import Row
 from ....ports.store import (
     Batch,
     Commit,
@@ -26,10 +27,9 @@ from ....ports.store import (
 )
 from ..network.stack import Stack
 from .connection import EngineConnection
-from .rows import StandInRows
 from .server import StandInServer
 
-__all__ = ["StandIn", "StandInClient", "StandInLog", "StandInStore"]
+__all__ = ["StandIn", "StandInClient", "StandInLog", "StandInRows", "StandInStore"]
 
 _PROBE_S = 2.0
 """After how much silence a watch asks whether the engine still feeds it."""
@@ -243,6 +243,26 @@ class StandInLog:
 
     async def delete(self, topic: str) -> None:
         await self._connection.call(lambda: self._inner.delete(topic), writes=True)
+
+    async def close(self) -> None:
+        self._connection.close()
+
+
+class StandInRows:
+    """The stand-in's `Rows`, over a connection."""
+
+    place = "simulated rows"
+
+    def __init__(self, connection: EngineConnection) -> None:
+        self._connection, self._inner = connection, connection.server.rows
+
+    async def read(self, key: str, *, quorum: bool) -> list[Row]:
+        return await self._connection.call(lambda: self._inner.read(key, quorum=quorum))
+
+    async def write(self, key: str, added: Sequence[Row], removed: Sequence[Row], *, quorum: bool) -> None:
+        await self._connection.call(
+            lambda: self._inner.write(key, added, removed, quorum=quorum), writes=True
+        )
 
     async def close(self) -> None:
         self._connection.close()

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
 from ....ports.rows import Row
 from ..world import World
 
-if TYPE_CHECKING:
-    from .connection import EngineConnection
-
-__all__ = ["LaggingRows", "StandInRows"]
+__all__ = ["LaggingRows"]
 
 _Cell: TypeAlias = tuple[int, bool, bytes]
 """A number, whether it is a removal, and the content. The greater one wins."""
@@ -53,23 +50,3 @@ class LaggingRows:
 def _merge(replica: _Cells, cells: Iterable[tuple[tuple[bytes, int], _Cell]]) -> None:
     for slot, cell in cells:
         replica[slot] = max(cell, replica.get(slot, cell))
-
-
-class StandInRows:
-    """Those replicas, over a connection."""
-
-    place = "simulated rows"
-
-    def __init__(self, connection: EngineConnection) -> None:
-        self._connection, self._inner = connection, connection.server.rows
-
-    async def read(self, key: str, *, quorum: bool) -> list[Row]:
-        return await self._connection.call(lambda: self._inner.read(key, quorum=quorum))
-
-    async def write(self, key: str, added: Sequence[Row], removed: Sequence[Row], *, quorum: bool) -> None:
-        await self._connection.call(
-            lambda: self._inner.write(key, added, removed, quorum=quorum), writes=True
-        )
-
-    async def close(self) -> None:
-        self._connection.close()

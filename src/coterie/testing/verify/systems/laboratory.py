@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from ....engines import find_engine
 from ....node.engines import open_engine, open_rows
 from ....ports import Engine
+from ....ports.rows import Rows
 from ....ports.system import SystemClock, SystemEntropy
 from ... import lab
 from .system import System
@@ -23,7 +24,8 @@ class OnlyRows:
     store = log = None
 
     def __init__(self, url: str) -> None:
-        self.name, self.rows = find_engine(url).name, open_rows(url)
+        self.name: str = find_engine(url).name
+        self.rows: Rows = open_rows(url)
 
     def statistics(self) -> dict[str, int | float | str]:
         return {}
