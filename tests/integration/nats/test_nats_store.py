@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Callable
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ from nats_kit import eventually, open_nats, plain
 
 from coterie.engines.nats.connection import NoAnswer
 from coterie.engines.nats.engine import NatsEngine
+from coterie.engines.nats.leases import Leases
 from coterie.errors import Conflict, Outcome, Unavailable
 from coterie.ports.background import cancel_and_wait
 from coterie.ports.store import Check, Commit, Put
@@ -230,3 +231,26 @@ async def test_puts_with_a_lease_do_not_keep_its_renewal_out() -> None:
                 assert puts - before <= 20 * 20
         finally:
             await cancel_and_wait(writers)
+
+
+async def test_three_clients_look_at_many_leases_and_others_take_over(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    look, lookers = Leases._all, list[Leases]()
+
+    async def noted(self: Leases) -> Any:
+        lookers.append(self)
+        return await look(self)
+
+    monkeypatch.setattr(Leases, "_all", noted)
+    async with lab.start("nats") as cluster, AsyncExitStack() as stack:
+        store, *_ = [(await stack.enter_async_context(open_nats(cluster.url))).store for _ in range(7)]
+        for _ in range(40):
+            await store.grant(3600)
+        await eventually(lambda: len(lookers) > 12 and len(set(lookers[-9:])) <= 3)
+        for judge in set(lookers[-9:]):
+            await judge.close()
+        await store.commit(Commit((Put("key", b"", await store.grant(store.guarantees.lease_s)),)))
+        async with asyncio.timeout(300):
+            while await store.get("key") is not None:
+                await asyncio.sleep(0.1)

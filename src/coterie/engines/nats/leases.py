@@ -1,7 +1,8 @@
 """Leases: one subject each, which every renewal and every put with the lease writes.
 
 Any client ends a lease that was not renewed for its full time by that client's own steady clock. Time in
-which the stream accepts no write does not count: the holder could not renew it.
+which the stream accepts no write does not count: the holder could not renew it. If there are many leases,
+only three clients look at them, or that work would grow with the square of the nodes.
 """
 
 from __future__ import annotations
@@ -30,6 +31,9 @@ _POLL_S = 2.0
 """How often leases are looked at, at least. A lease that is shorter than five times that has more looks."""
 _GAP_S = 1.0
 """If a look comes later than it should by so much, all leases have their full time again."""
+_MANY = 32
+_SEATS = ("j.0", "j.1", "j.2")
+"""Of many leases, each judge rewrites one of these before it looks."""
 _RETRY_S = 0.01
 _AT_ONCE = 256
 """How many entries are deleted at once when a lease ends."""
@@ -74,6 +78,10 @@ class Leases:
         self._entropy = entropy
         self._timeout_s = timeout_s
         self._loop = asyncio.get_running_loop()
+        self._seats: dict[str, tuple[int, float]] = {}
+        """The sequence of each seat, and since when it has that."""
+        self._seated = -1
+        """The sequence that this client has last written to a seat."""
         self._background = Background(entropy.random)
         self._background.run("the end of leases on NATS", self._judge)
 
@@ -172,11 +180,15 @@ class Leases:
     # Those whose time is over
 
     async def _judge(self) -> None:
-        judge, pause_s = Judge(), 0.0
+        judge, pause_s, leases = Judge(), 0.0, dict[int, LeaseRecord]()
         while True:
             await asyncio.sleep(pause_s)
             try:
-                await self._keyspace.mark()
+                if len(leases) <= _MANY:
+                    await self._keyspace.mark()
+                elif not await self._take_seat():
+                    judge, pause_s = Judge(), _POLL_S
+                    continue
                 leases = await self._all()
                 for id_ in judge.look(leases, self._loop.time()):
                     await self.end(id_, leases[id_].renewals)
@@ -184,6 +196,20 @@ class Leases:
             except (ApiError, CoterieError) as error:
                 _log.debug("leases cannot be judged: %s", error)
                 pause_s = _GAP_S / 2
+
+    async def _take_seat(self) -> bool:
+        """Rewrite this client's seat, or one that nobody rewrites any more. Return whether there was one."""
+        records, now = (await self._keyspace.read(_SEATS)).records, self._loop.time()
+        for seat in _SEATS:
+            sequence = records.get(seat, SubjectRecord()).sequence
+            if seat not in self._seats or self._seats[seat][0] != sequence:
+                self._seats[seat] = sequence, now
+            if sequence in {0, self._seated} or now - self._seats[seat][1] > _POLL_S + _GAP_S:
+                message, deadline = Message(seat, encode(b"")), now + self._timeout_s
+                if (written := await self._keyspace.write([message], {seat: sequence}, deadline)) is not None:
+                    self._seated = written
+                    return True
+        return False
 
     async def _all(self) -> dict[int, LeaseRecord]:
         """Return the leases that are alive."""

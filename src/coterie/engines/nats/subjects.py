@@ -1,8 +1,8 @@
 """The subjects that keys are stored under. Pure.
 
 The store's stream has these subjects behind its name: `k.` for the keys of programs, `o.` for those of the
-engine itself, `f.` for fences, `l.` for leases, `p.` for pages with the keys of leases, `w.` for what
-writers keep there, and `first`.
+engine itself, `f.` for fences, `l.` for leases, `p.` for pages with the keys of leases, `j.` for who
+looks at the leases, `w.` for what writers keep there, and `first`.
 
 A `/` in a key becomes the dot between two tokens, so that the server can filter by a prefix that ends in `/`.
  An empty token is written `%`, and whatever a subject cannot hold is written `%XX`.
