@@ -41,6 +41,9 @@ async def running(app: App, config: NodeConfig) -> AsyncIterator[Node]:
         pytest.param(
             "etcd", {"quota-backend-bytes": "8000000"}, "no disk", marks=pytest.mark.servers("etcd")
         ),
+        pytest.param(
+            "nats", {"jetstream.max_file_store": "8000000"}, "no disk", marks=pytest.mark.servers("nats")
+        ),
     ],
 )
 async def test_a_full_engine_is_found_although_it_answers_reads(
@@ -62,6 +65,21 @@ async def test_a_full_engine_is_found_although_it_answers_reads(
                 each for each in (await doctor(c.nodes[0].runtime)).findings if each.urgency == "critical"
             ]
         assert [(each.check, lack in each.summary) for each in found] == [("engine_full", True)]
+
+
+@pytest.mark.engines
+@pytest.mark.servers("postgres")
+async def test_a_locked_table_is_named_with_the_process_that_holds_it(tmp_path: Path) -> None:
+    (tmp_path / "a.py").write_text('from coterie import App\napp = App("a")')
+    async with lab.start("postgres") as server:
+        async with App("a").connect(server.url):
+            locker = await asyncpg.connect(server.url)
+        await locker.execute("BEGIN; LOCK coterie.kv")
+        words = ("doctor", "a.py", "--engine", f"{server.url}?timeout_s=3", "--json")
+        [found] = json.loads((await asyncio.to_thread(command, *words, folder=tmp_path)).stdout)["findings"]
+        assert found["check"] == "engine_locked"
+        assert f"coterie.kv is locked by the process {locker.get_server_pid()}" in found["summary"]
+        await locker.close()
 
 
 @pytest.mark.engines

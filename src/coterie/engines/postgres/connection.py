@@ -29,6 +29,14 @@ WHERE datname = current_database() AND usename = session_user AND starts_with(qu
   AND waitstart < clock_timestamp() - interval '{STUCK_S} s'
 """  # noqa: S608 - constants
 
+_LOCKED = """
+SELECT format('the table %s is locked by the process %s', relation::regclass, pid)
+FROM pg_locks JOIN pg_class ON pg_class.oid = relation
+WHERE database = (SELECT oid FROM pg_database WHERE datname = current_database())
+  AND relnamespace = to_regnamespace('{schema}') AND relkind = 'r' AND granted
+  AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+"""
+
 _REFUSES_CONNECTIONS = ("53300", "57P03", "57P01", "57P02")
 """While connecting: too many connections, starting up, shutting down."""
 
@@ -36,8 +44,12 @@ _NOT_PREPARED = ("26000", "42P05")
 """A prepared statement is missing or exists already: a pooler has changed the connection."""
 
 
-async def connect(config: PostgresConfig, deadline: float) -> Any:
-    """Connect, once. Raises `Unavailable`, `PermissionDenied` or `InvalidConfiguration`."""
+async def connect(config: PostgresConfig, deadline: float) -> tuple[Any, str]:
+    """Connect, once. Return the connection, and what to say if somebody has locked a table of the engine.
+
+    Raises `Unavailable`, `PermissionDenied` or `InvalidConfiguration`.
+    """
+    locked = ""
     with connect_errors(config):
         async with asyncio.timeout_at(deadline):
             connection = await asyncpg.connect(timeout=None, **connect_options(config))
@@ -45,10 +57,11 @@ async def connect(config: PostgresConfig, deadline: float) -> Any:
                 keep_transport_from_children(connection._transport)  # noqa: SLF001 - asyncpg has no other way
                 with suppress(asyncpg.InsufficientPrivilegeError):  # Some hosts hide the activity.
                     await connection.execute(_CANCEL_STUCK.format(tag=tag_of(config)))
+                    locked = await connection.fetchval(_LOCKED.format(schema=config.schema)) or ""
             except BaseException:
                 connection.terminate()
                 raise
-    return connection
+    return connection, locked
 
 
 def tag_of(config: PostgresConfig) -> str:

@@ -138,7 +138,7 @@ class Database:
             gone = outcome is Outcome.UNKNOWN and not idempotent
             if self.pool.closed or gone or self._loop.time() + pause_s >= deadline:
                 raise Unavailable(
-                    f"{self.config.server_name} does not answer: {text_of(trouble)}",
+                    f"{self.config.server_name} does not answer: {self.pool.locked or text_of(trouble)}",
                     hint="is it running, and can this machine reach it?",
                     outcome=outcome,
                 ) from trouble

@@ -47,9 +47,15 @@ class Pool:
         self._refusal = ""
         self.listener: Any = None
         """The connection that is lent last: it gets no notifications while a statement runs."""
+        self._locked, self._locked_until = "", 0.0
         self.closed: bool = False
         self.connects: int = 0
         """How often a connection was made."""
+
+    @property
+    def locked(self) -> str:
+        """Who had locked a table when it recently connected, as it does after each late statement."""
+        return self._locked if self._loop.time() < self._locked_until else ""
 
     async def take(self, deadline: float, *, listener: bool = False) -> Any:
         """Return a connection, which the caller must `give` back; with `listener` that one, if it is idle.
@@ -96,7 +102,12 @@ class Pool:
 
     async def connect(self, deadline: float) -> None:
         """Add a connection. Raises `Unavailable`, `PermissionDenied` or `InvalidConfiguration`."""
-        connection = await connect(self._config, deadline)
+        try:
+            connection, self._locked = await connect(self._config, deadline)
+        except CoterieError:
+            self._locked = ""
+            raise
+        self._locked_until = self._loop.time() + 2 * self._config.operation_timeout_s
         if self.closed:  # Meanwhile.
             connection.terminate()
             raise _closed()

@@ -45,6 +45,11 @@ CHECKS: Mapping[str, Check] = {
         "Writes fail until it has room again. Nothing that it has acknowledged is lost. Free some, or raise "
         "the server's limit.",
     ),
+    "engine_locked": Check(
+        "critical", "engine", "coterie errors TARGET",
+        "Whatever needs that table fails until the lock is gone. Wait for the VACUUM FULL or the migration "
+        "that holds it, or end that with pg_terminate_backend.",
+    ),
     "engine_unreachable": Check(
         "critical", "engine", "coterie config TARGET",
         "Reads and writes fail, and nodes lose their locks when their leases expire. Check the engine's "
@@ -293,6 +298,7 @@ _WITHOUT_ENGINE = {
 }
 EXPLAINS: Mapping[str, set[str]] = {
     "engine_full": {"engine_unreachable", *_WITHOUT_ENGINE},
+    "engine_locked": {"engine_unreachable", *_WITHOUT_ENGINE},
     "engine_unreachable": _WITHOUT_ENGINE,
     "engine_was_away": {"node_restarted", *_WORK},
     "no_nodes": _WAITING,

@@ -231,13 +231,15 @@ def _outcomes(facts: Facts) -> Iterator[Finding]:
             yield msgspec.structs.replace(found, urgency="critical") if is_down else found
 
 
-def _room(facts: Facts) -> Iterator[Finding]:
+def _obstacles(facts: Facts) -> Iterator[Finding]:
     said = [facts.unreachable, facts.unwritable, *(health.probe.engine for health in facts.health.values())]
     said += [each.absence.error for each in facts.health.values() if each.absence and each.probe.engine]
     said += [each.error for _, each in facts.failing if each.outage]
     for lack, words in _FULL.items():
         if error := next((each for each in said if re.search(words, each, re.IGNORECASE)), ""):
             yield finding("engine_full", f"The engine {lack}: {error}")
+    if locked := re.search(r"the table \S+ is locked by the process \d+", "\n".join(said)):
+        yield finding("engine_locked", f"The engine waits: {locked[0]}")
 
 
 def _slowness(facts: Facts) -> Iterator[Finding]:
@@ -554,7 +556,7 @@ def _logs(facts: Facts) -> Iterator[Finding]:
 
 
 _RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
-    *(_outcomes, _backlogs, _room, _slowness),
+    *(_outcomes, _backlogs, _obstacles, _slowness),
     *(_engine, _nodes, _deaths, _clocks, _versions, _security, _policies, _replicas, _edges),
     *(_locks, _jobs, _workflows, _outboxes, _topics, _actors, _transactions, _indexes, _logs),
 )
