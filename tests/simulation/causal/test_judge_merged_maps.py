@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,15 @@ def test_merged_maps_keep_their_promises(trial: Trial, universes: int, special: 
     assert campaign.progress.verdicts == {Verdict.OK: universes}
     for check in ("acknowledged writes", "keys that converged", "operations in sessions", special):
         assert campaign.progress.merged[check] > universes
+
+
+def test_nodes_come_back_with_empty_and_cloned_replicas() -> None:
+    target = Campaign(replace(WANDERERS, faults=("kill", "crash")), path=PATH, seeds=range(6)).target
+    results = list(explore_pinned(target, [Request(seed=seed) for seed in range(6)], jobs=1))
+    assert {each.verdict for each in results} == {Verdict.OK}
+    faults = str([each.fired for each in results])
+    assert "an empty replica" in faults
+    assert "a clone of the replica" in faults
 
 
 @pytest.mark.engines

@@ -137,7 +137,8 @@ def _kill(world: World, stream: Stream, names: Sequence[str]) -> Injected | None
     if not world.host(victim).running:
         return None
     world.kill(victim)
-    return Injected(f"{victim} is killed, and started again after it", lambda: world.revive(victim))
+    disk = world.replace_disk(victim, stream)
+    return Injected(f"{victim} is killed, and started again after it{disk}", lambda: world.revive(victim))
 
 
 @fault_class("crash")
@@ -146,7 +147,8 @@ def _crash(world: World, stream: Stream, names: Sequence[str]) -> Injected | Non
     if not world.host(victim).running:
         return None
     world.crash(victim)
-    return Injected(f"{victim} loses power, and comes back after it", lambda: world.revive(victim))
+    disk = world.replace_disk(victim, stream)
+    return Injected(f"{victim} loses power, and comes back after it{disk}", lambda: world.revive(victim))
 
 
 @fault_class("clock")

@@ -79,6 +79,8 @@ class World:
         """Faults of the class `engine`, by the name of the engine."""
         self.members: Members | None = None
         """The nodes that faults of the class `scale` add and remove."""
+        self.replace_disk: Callable[[str, Stream], str] = lambda _name, _stream: ""
+        """May give a host that a fault has stopped another disk. Returns the words for that, or none."""
         self.storms: list[Storm] = []
         """All storms so far."""
         self.strict = True

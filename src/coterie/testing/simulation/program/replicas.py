@@ -22,6 +22,7 @@ from ....state.merged.local import Written
 from ....state.merged.maps import MergedMap
 from ...history import MODELS
 from ...history.operations import show
+from ..tape import Stream
 from ..world import World
 from .broken import Broken
 from .evidence import Noted
@@ -52,6 +53,7 @@ class ReplicaLedger(Observer, WriteObserver):
         self._published: dict[tuple[str, bytes, str], Past] = {}
         self._writes = 0
         self.book.past = self.past
+        world.replace_disk = self._replace_disk
 
     def block(self) -> type[Block]:
         """Return a block that records the merged maps of its host."""
@@ -74,6 +76,26 @@ class ReplicaLedger(Observer, WriteObserver):
             self._nodes[socket.gethostname()] = block
             for log in block.storage.logs.values():  # The keeper writes, too.
                 log.observers.append(self)
+
+    def _replace_disk(self, host: str, stream: Stream) -> str:
+        """Give a node an empty replica, or a clone of another's. One with a tail keeps its own."""
+        storages = {name: each.storage for name, each in self._nodes.items() if each.storage is not None}
+        own, disk = storages.pop(host, None), self._world.host(host).disk
+        if own is None or any(each.view.changes for each in own.logs.values()) or not stream.chance(0.6):
+            return ""
+        if disk.failing or disk.capacity is not None:
+            return ""
+        for path in [each for each in disk.files if each.startswith(f"{own.directory}/")]:
+            disk.remove(path)
+        if source := stream.choose(["", *storages]):
+            theirs = f"{storages[source].directory}/"
+            for path, file in self._world.host(source).disk.files.items():
+                if path.startswith(theirs):
+                    disk.write(
+                        disk.create(f"{own.directory}/{path.removeprefix(theirs)}"), 0, bytes(file.data)
+                    )
+        disk.sync_all()
+        return f", with a clone of the replica of {source}" if source else ", with an empty replica"
 
     def staged(self, key: str, dot: Dot, before: Entries, after: Entries) -> None:
         self._writes += 1
