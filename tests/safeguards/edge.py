@@ -148,6 +148,7 @@ def take_overlapping_uploads(patch: pytest.MonkeyPatch) -> None:
 def drop_what_the_centre_lacks(patch: pytest.MonkeyPatch) -> None:
     """An edge takes the entries of its earlier starts for deleted."""
     patch.setattr(Copy, "begin_generation", await_nothing)
+    patch.setattr(Copy, "centre_has_gone_back", False)
 
 
 @safeguard("edges need a rule")

@@ -242,7 +242,7 @@ class Edge:
             disk.write_as(parked.writer)
         for name, copy in disk.copies.items():
             copy.centre.update(zip(maps[name].follow, welcome.numbers[name], strict=True))
-            if copy.scope.horizon[0] not in {0, welcome.horizons[name][0]}:
+            if copy.scope.horizon[0] not in {0, welcome.horizons[name][0]} or copy.centre_has_gone_back:
                 await copy.begin_generation()
                 await copy.save(welcome.horizons[name])
                 raise Conflict(

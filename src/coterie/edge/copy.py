@@ -194,6 +194,14 @@ class Copy:
             self.scope.retired = [] if shrinks else [writer for writer in retired if writer in present]
             self.scope.writers = [] if shrinks else self.scope.writers[-_KEPT_WRITERS:]
 
+    @property
+    def centre_has_gone_back(self) -> bool:
+        """Whether the centre may lack entries of retired writers, since it lacks the writer after them.
+
+        Nodes that have lost their disks cannot notice a restore, so they begin no new generation.
+        """
+        return bool(self.scope.retired) and not self.centre[self.scope.writers[0]]
+
     async def begin_generation(self) -> None:
         """The centre's engine was restored or replaced. An entry that it lacks may never have reached it."""
         self.scope.writers, self.scope.retired = [*self.scope.retired, *self.scope.writers], []

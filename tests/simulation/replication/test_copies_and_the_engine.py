@@ -11,6 +11,7 @@ from replica_site import Site, add, like, likes, simulated, spread, until
 from safeguards import fails_without
 
 from coterie import App, Counter
+from coterie.edge.client import PATIENCE_S
 from coterie.edge.protocol import SILENCE_S
 from coterie.errors import CorruptData
 from coterie.state.merged import keeper
@@ -268,6 +269,26 @@ async def test_an_edge_sends_again_what_a_restore_has_lost(site: Site) -> None:
     await site.on("e", like("total"))
     await asyncio.sleep(5)
     await site.agree("ae", readings | {"total": 8}, likes)
+
+
+@pytest.mark.parametrize("backed_up", [0, 1, 2])
+@simulated
+async def test_an_edge_sends_again_what_a_restore_has_lost_that_no_node_noticed(
+    site: Site, backed_up: int
+) -> None:
+    await site.start("a", spread, **CENTRE)
+    backups = []
+    for number in range(7):
+        backups.append(site.back_up())
+        await site.start("e", spread, **EDGE)
+        await site.on("e", like("total", f"reading/{number}", durable=True))
+    site.restore("a", {})
+    restore_store, restore_log = backups[backed_up]
+    await restore_store()
+    restore_log()
+    await site.start("a", spread, **CENTRE)
+    await asyncio.sleep(2 * PATIENCE_S)
+    await site.agree("ae", {"total": 7} | {f"reading/{number}": 1 for number in range(7)}, likes)
 
 
 @simulated
