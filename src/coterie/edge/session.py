@@ -56,6 +56,10 @@ _log = logging.getLogger("coterie.edge")
 _HELLO_S = 15.0
 _FRAME_S = 0.0005
 """What the wire may spend on one frame, whatever it holds."""
+_MAX_TARGET_BYTES = 2048
+"""A node remembers the targets that it has been called with."""
+_MAX_METADATA_BYTES = 32 * 1024
+"""It is kept while its request waits, and takes twenty times as much once it is decoded."""
 _DISCARD = "or undo the change with this_edge().discard()"
 
 
@@ -147,7 +151,7 @@ class EdgeSession:
 
     async def _nudges(self, request: Request) -> AsyncGenerator[bytes, None]:
         """Yield when the edge is behind, and then not before its next exchange."""
-        if request.target != SYNC:
+        if request.target != SYNC or request.body or request.metadata:
             raise Unsupported("an edge cannot call streaming methods")
         while await self._changed.wait():
             async with self._turn:
@@ -158,6 +162,10 @@ class EdgeSession:
                 yield b""
 
     async def _handle(self, request: Request) -> bytes:
+        if len(request.target.encode()) > _MAX_TARGET_BYTES:
+            raise TooLarge(f"the target of a call has more than {_MAX_TARGET_BYTES:,} bytes")
+        if len(msgspec.msgpack.encode(request.metadata)) > _MAX_METADATA_BYTES:
+            raise TooLarge(f"the metadata of a call has more than {_MAX_METADATA_BYTES:,} bytes")
         return await self._metered(
             self._sync(request.body) if request.target == SYNC else self._call(request)
         )

@@ -22,6 +22,7 @@ from coterie.edge.connection import connect as connect_as_edge
 from coterie.edge.protocol import (
     FIRST_WRITER,
     MAX_CALLS,
+    SYNC,
     Changes,
     Exchange,
     Fetch,
@@ -132,6 +133,11 @@ ATTACKS: dict[str, tuple[list[Any], str]] = {
         "only the app itself",
     ),
     "ask a replica directly": ([hello(), Invoke("_node.replica.page", b"", 60)], "only the app itself"),
+    "fill the cache of targets": ([hello(), Invoke("Office.where()" + "x" * 100_000, encode([]))], "target"),
+    "have metadata kept": (
+        [hello(), Invoke("Office.where()", encode([]), 60, Metadata(callers=("ab",) * 100_000))],
+        "metadata",
+    ),
     "stall the node": (
         [hello(), Exchange("counts", {}, [Patch("eve/1", [], [(b"", 1, 1)] * 50_000)])],
         "40,000 entries",
@@ -198,6 +204,13 @@ async def test_messages_and_decompression_are_bounded() -> None:
         for origin in ("https://evil.example", c.nodes[0].http_address):
             with pytest.raises(InvalidStatus, match="403"):
                 await connect(f"{c.url()}/edge", origin=origin)
+
+
+@pytest.mark.parametrize(("body", "metadata"), [(b"x", None), (b"", Metadata(callers=("ab",)))])
+async def test_a_stream_holds_nothing_that_an_edge_sends(body: bytes, metadata: Metadata | None) -> None:
+    async with Halls() as c, raw(c, "") as eve:
+        with pytest.raises(Failure, match="streaming"):
+            await anext(eve._channel.stream(SYNC, body, timeout_s=10, metadata=metadata))
 
 
 async def test_connections_values_and_writers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
