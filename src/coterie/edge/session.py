@@ -55,7 +55,9 @@ _log = logging.getLogger("coterie.edge")
 
 _HELLO_S = 15.0
 _FRAME_S = 0.0005
-"""What the wire may spend on one frame, whatever it holds."""
+"""What the wire may spend on one frame, and on each of its calls that fails. A frame holds up to 1,024."""
+_BYTE_S = 2e-8
+"""What the wire may spend on decoding one byte."""
 _MAX_TARGET_BYTES = 2048
 """A node remembers the targets that it has been called with."""
 _MAX_METADATA_BYTES = 32 * 1024
@@ -121,7 +123,7 @@ class EdgeSession:
         while pause_s := self._throttle.pause_s:  # noqa: ASYNC110
             await asyncio.sleep(pause_s + 0.001)
         message = await self._metered(self._link.receive())
-        self._throttle.charge(_FRAME_S)
+        self._throttle.charge(_FRAME_S + len(message) * _BYTE_S)
         return message
 
     def remember(self) -> None:
@@ -141,6 +143,8 @@ class EdgeSession:
 
     def _shown(self, error: BaseException) -> Failure:
         """Return what an edge may know of an error. An undeclared one may hold secrets."""
+        if self._throttle is not None:
+            self._throttle.charge(_FRAME_S)
         failure = self._runtime.block(ServiceBlock).app.errors.to_failure(error)
         if failure.code == RemoteError.code:
             return Failure(failure.code, "an internal error of the centre; its log has the details")

@@ -15,7 +15,7 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from coterie import CoterieError, Overloaded, PermissionDenied, Unavailable
-from coterie.edge import centre_block, checks, quotas, relay
+from coterie.edge import centre_block, checks, quotas, relay, session
 from coterie.edge.centre_block import CentreBlock
 from coterie.edge.connection import CentreConnection
 from coterie.edge.connection import connect as connect_as_edge
@@ -34,6 +34,7 @@ from coterie.edge.protocol import (
     Write,
 )
 from coterie.edge.session import EdgeSession
+from coterie.engines.common.calls import Datagram, Request
 from coterie.engines.tcp.links import TcpLinks
 from coterie.errors import TooLarge
 from coterie.gateway.access import Access
@@ -341,6 +342,22 @@ async def test_a_busy_principal_waits_even_if_it_reconnects_and_others_do_not() 
                     await bob.ask(hello(prefix="bob/"), object)
                 assert not waiting.done()
                 await cancel_and_wait([waiting])
+
+
+@pytest.mark.parametrize(
+    "frame",
+    [[Request(1, "x", None, b"", credit=1)] * 60, [Datagram(bytes(1 << 20)), Request(1, "x", 0, b"")]],
+    ids=["many failures", "many bytes"],
+)
+async def test_a_frame_costs_a_principal_more_if_it_holds_more(frame: list[Any]) -> None:
+    async with Halls(api_keys=True) as c:
+        headers = {"authorization": f"Bearer {await c.key('eve')}"}
+        async with connect(f"{c.url()}/edge", additional_headers=headers) as socket:
+            with patch.object(throttle := throttle_of(c, "eve"), "charge") as charge:
+                throttle._monotonic = lambda: throttle._rested_at  # Measured time counts for nothing.
+                await socket.send(b"\0" + encode(frame))
+                await socket.recv()
+        assert sum(each.args[0] for each in charge.call_args_list) > 10 * session._FRAME_S
 
 
 MUTANTS = {
