@@ -286,6 +286,13 @@ async def test_any_number_as_an_id_or_a_timeout(wires: Wires, good: Any, number:
             raw = await wires.raw()
 
 
+async def test_the_largest_float_as_a_timeout(wires: Wires, good: Any) -> None:
+    raw = await wires.raw()
+    await raw.send(Request(1, "count", 1e308, ONE, None, 0))  # It waits for credit.
+    await raw.send(Request(2, "echo", None, ONE))
+    assert await raw.receive() == Reply(2, ONE)
+
+
 async def test_a_body_of_the_limit_arrives_and_one_above_does_not(wires: Wires, good: Any) -> None:
     limit = WireConfig().max_body_bytes
     assert await call(good, b"x" * (limit - 5)) == b"x" * (limit - 5)

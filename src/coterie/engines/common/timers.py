@@ -15,6 +15,8 @@ from math import ceil, inf
 __all__ = ["TICK_S", "Deadlines"]
 
 TICK_S = 0.01
+_NEVER_S = 1e15
+"""A peer may send any timeout, and the ticks of the largest floats cannot be counted."""
 
 
 class Deadlines:
@@ -38,7 +40,7 @@ class Deadlines:
 
     def watch(self, deadline: float) -> None:
         """Have `sweep` called at `deadline`, a time of the loop's clock."""
-        tick = max(deadline, ceil(deadline / TICK_S) * TICK_S)
+        tick = max(deadline, ceil(min(deadline, _NEVER_S) / TICK_S) * TICK_S)
         if tick < self.next:
             if self._timer is not None:
                 self._timer.cancel()
