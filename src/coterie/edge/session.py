@@ -84,8 +84,8 @@ class EdgeSession:
     def __init__(self, centre: Centre, who: Principal | None, link: Link, limits: Limits) -> None:
         self.who: Principal | None = who
         self.record: EdgeRecord = EdgeRecord("", describe(who), centre.runtime.name, [], 0, 0, 0, "", True)
-        self.calls: set[asyncio.Future[None]] = set()
-        """Each is done when a call of a service has ended."""
+        self.calls: set[asyncio.Task[bytes]] = set()
+        """Its calls of services that are running."""
         self._limits = limits
         self._centre, self._runtime = centre, centre.runtime
         self._link = Deflated(link, protocol.MAX_REQUEST_BYTES, self._count)
@@ -337,12 +337,21 @@ class EdgeSession:
             )
         loop = asyncio.get_running_loop()
         timeout_s = min(self._limits.max_timeout_s, (request.deadline or math.inf) - loop.time())
-        self.calls.add(ended := loop.create_future())
-        try:
-            body = await relay.invoke(self._runtime, request, timeout_s)
-        finally:
-            self.calls.remove(ended)
-            ended.set_result(None)
+        if len(self.calls) >= 2 * protocol.MAX_CALLS:
+            raise Overloaded(f"{len(self.calls)} calls of this edge are still running")
+
+        async def invoke() -> bytes:
+            return await self._metered(relay.invoke(self._runtime, request, timeout_s))
+
+        self.calls.add(call := asyncio.create_task(invoke()))
+        call.add_done_callback(self._ended)
+        # A call with a key goes on when it is cancelled, so it has to keep its place.
+        body = await (asyncio.shield(call) if request.metadata and request.metadata.idempotency_key else call)
         if len(body) > (limit := protocol.MAX_BODY_BYTES):
             raise TooLarge(f"a result for an edge has more than {limit:,} bytes", outcome=Outcome.UNKNOWN)
         return body
+
+    def _ended(self, call: asyncio.Task[bytes]) -> None:
+        self.calls.remove(call)
+        if not call.cancelled():
+            call.exception()  # The edge may have left, and the loop logs errors that nobody reads.

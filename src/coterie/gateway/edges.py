@@ -9,8 +9,10 @@ from ..edge.centre_block import CentreBlock
 from ..edge.session import EdgeSession
 from ..errors import InvalidArgument, NotFound, PermissionDenied, Unavailable
 from ..kernel import Runtime
+from ..ports.context import Principal
 from ..ports.ranges import DAY_S
 from ..security.api_keys import ApiKeys
+from ..security.permissions import Permissions
 from .access import Access, unauthorized
 from .config import GatewayConfig
 from .exchange import NDJSON, Exchange
@@ -34,6 +36,15 @@ class _AsgiLink:
         return message
 
 
+def _is_device(runtime: Runtime, who: Principal | None) -> bool:
+    """The keys of people and of operators' tools are meant to expire."""
+    if who is None or who.kind != "service":
+        return False
+    return not any(
+        runtime.bindings[Permissions].holds(who, each) for each in ("coterie:console", "coterie:operate")
+    )
+
+
 async def serve_edge(
     runtime: Runtime | None,
     access: Access,
@@ -43,7 +54,7 @@ async def serve_edge(
     *,
     config: GatewayConfig,
 ) -> None:
-    """Authenticate an edge, and serve it until it leaves or its credential ends. An API key is renewed."""
+    """Authenticate an edge, and serve it until it leaves or its credential ends. Its key is renewed."""
     if b"origin" in exchange.headers or b"sec-fetch-site" in exchange.headers:
         raise PermissionDenied("only edge nodes connect here, and no web pages")
     if not await access.check(exchange):
@@ -59,7 +70,7 @@ async def serve_edge(
     session = EdgeSession(block.centre, who, _AsgiLink(receive, exchange.send), config)
 
     async def renew() -> None:
-        if exchange.credential and config.api_keys:
+        if exchange.credential and config.api_keys and _is_device(runtime, who):
             with suppress(Unavailable):
                 exchange.expires = await ApiKeys(runtime).renew(exchange.credential) or exchange.expires
         if who is not None and who.kind != "user":  # An identity provider renews its tokens all the time.

@@ -31,6 +31,7 @@ from coterie.edge.protocol import (
     Scan,
     Subscribed,
     Traffic,
+    Welcome,
     Write,
 )
 from coterie.edge.session import EdgeSession
@@ -46,6 +47,7 @@ from coterie.ports.store import Page
 from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Failure
 from coterie.security.api_keys import ApiKeys
+from coterie.security.permissions import Permissions
 from coterie.state.merged.patches import Patch
 
 MINE, VICTIM = FIRST_WRITER + 1, FIRST_WRITER + 2
@@ -409,6 +411,7 @@ async def test_the_key_of_an_edge_lasts_while_it_is_used_and_not_revoked() -> No
     async with Halls(api_keys=True) as c:
         clock, keys = c.nodes[0].runtime.ports.clock, ApiKeys(c.nodes[0].runtime)
         token, unused, now = await c.key("eve"), await c.key("bob"), clock.time()
+        mighty = await c.key("operator")
 
         async def connects(token: str, day: int) -> bool:
             with patch.object(type(clock), "time", lambda _: now + day * 86400), suppress(PermissionDenied):
@@ -418,9 +421,31 @@ async def test_the_key_of_an_edge_lasts_while_it_is_used_and_not_revoked() -> No
 
         assert [await connects(token, day) for day in (80, 160, 240)] == [True] * 3
         assert not await connects(unused, 91)
+        with patch.object(Permissions, "holds", lambda *_: True):
+            assert [await connects(mighty, day) for day in (80, 160)] == [True, False]
         assert not await connects(token, 331)
         await keys.revoke((await keys.verify(token)).id)
         assert not await connects(token, 241)
+
+
+async def test_cancelled_calls_that_go_on_keep_their_places(monkeypatch: pytest.MonkeyPatch) -> None:
+    begun, released = asyncio.Queue[None](), asyncio.Event()
+
+    async def invoke(*_: object) -> bytes:
+        begun.put_nowait(None)
+        await released.wait()
+        return b""
+
+    monkeypatch.setattr(relay, "invoke", invoke)
+    async with Halls(api_keys=True) as c, raw(c, await c.key("eve")) as edge:
+        await edge.ask(hello(), Welcome)
+        for number in range(2 * MAX_CALLS):
+            call = asyncio.create_task(edge.call("Office.order", b"", 60, Metadata(None, f"key-{number}")))
+            await begun.get()
+            await cancel_and_wait([call])
+        with pytest.raises(Failure, match="still running"):
+            await edge.call("Office.order", b"", 60)
+        released.set()
 
 
 async def test_an_edge_recovers_from_a_hostile_centre() -> None:
