@@ -12,9 +12,10 @@ from safeguards import fails_without
 
 from coterie import App, Counter
 from coterie.edge.client import PATIENCE_S
+from coterie import App, Counter, MergedMap
 from coterie.edge.protocol import SILENCE_S
 from coterie.errors import CorruptData
-from coterie.state.merged import keeper
+from coterie.state.merged import follower, keeper
 
 YEAR_S = 365 * 86_400
 RESTORED = "the engine was restored or replaced"
@@ -58,9 +59,9 @@ async def test_a_node_that_stops_with_undelivered_changes_says_so(
     await site.agree("ab", {"ann": {"apple"}, "bob": {"pear"}})
 
 
-def expiring(consistency: Any = "eventual") -> tuple[App, Any]:
+def expiring(consistency: Any = "eventual", ttl_s: float | None = 30) -> tuple[App, Any]:
     program = App("shop")
-    return program, program.map("visits", Counter, consistency=consistency, ttl_s=30)
+    return program, program.map("visits", Counter, consistency=consistency, ttl_s=ttl_s)
 
 
 @pytest.mark.parametrize("consistency", ["eventual", "causal"])
@@ -89,6 +90,49 @@ async def test_keys_expire_on_all_nodes(site: Site, consistency: str) -> None:
     await asyncio.sleep(25)
     await site.agree("abcx", {}, visits)
     assert (changes, watching.done()) == ([("idle", 5), ("idle", None)], False)
+
+
+async def fall_behind(site: Site, visits: MergedMap[Counter], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Pause the keeper, while the Log gets many pages of records. The last one adds 1 to the key `k`."""
+    monkeypatch.setattr(follower, "_PAGE", 4)
+    site.world.pause("a")
+    for key in "x" * 40 + "k":
+        await site.on("b", visits.update(key, Counter.add, durable=True))
+
+
+@simulated
+async def test_a_keeper_that_lags_does_not_expire_a_key_that_was_written_again(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program, visits = expiring(ttl_s=8)
+    await site.start("a", program)
+    await site.start("b", program)
+    await site.on("b", visits.put("k", 100, durable=True))
+    await asyncio.sleep(6)
+    await fall_behind(site, visits, monkeypatch)
+    await asyncio.sleep(3)
+    site.world.resume("a")
+    await asyncio.sleep(1)
+    assert await site.contents("b", visits) == {"k": 101, "x": 40}
+
+
+@simulated
+async def test_a_keeper_that_lags_does_not_lose_the_deletion_of_a_step(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program, visits = expiring()
+
+    @program.task
+    async def forget() -> None:
+        await visits.delete("k", durable=True)
+
+    await site.start("a", program)
+    await site.start("b", program)
+    await fall_behind(site, visits, monkeypatch)
+    await site.on("b", forget.start())
+    await asyncio.sleep(0.3)
+    site.world.resume("a")
+    await site.agree("ab", {"x": 40}, visits)
 
 
 @pytest.mark.parametrize("wrong", "abc")

@@ -103,7 +103,7 @@ class Keeper:
             counted = found.pop(_RELAYS, None)
             if not found:
                 return False
-            await self.follower.read(0)
+            await self.follower.read_to_end()  # An intent removes only what the keeper has.
             if self._replica.logged is not logged or logged.head.turn != after:
                 return True
             if done and not await self._delete(done, relays, counted):
@@ -175,7 +175,7 @@ class Keeper:
         """Apply `mutate` to `keys` until it changes nothing more, and empty the list."""
         while keys and self._replica.logged is logged:
             async with self._turn:
-                await self.follower.read(0)
+                await self.follower.read_to_end()
                 draft = Layer(logged)
                 batch = batch_of(filter(None, (draft.write(key, mutate, logged.keeper)[1] for key in keys)))
                 if not batch:
