@@ -92,6 +92,24 @@ async def test_keys_expire_on_all_nodes(site: Site, consistency: str) -> None:
     assert (changes, watching.done()) == ([("idle", 5), ("idle", None)], False)
 
 
+@simulated
+async def test_a_key_that_is_written_during_an_outage_does_not_expire(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coterie.state.merged.changes._BATCH_BYTES", 1)  # The tail takes many records.
+    program, visits = expiring(ttl_s=8)
+    await site.start("a", program)
+    await site.on("a", visits.put("k", 100, durable=True))
+    await asyncio.sleep(6)
+    site.world.partition(["engine"])
+    for key in "x" * 40 + "k":
+        await site.on("a", visits.update(key, Counter.add))
+    await asyncio.sleep(3)
+    site.world.heal()
+    await asyncio.sleep(3)
+    assert await site.on("a", visits.get("k", fresh=True)) == 101
+
+
 async def fall_behind(site: Site, visits: MergedMap[Counter], monkeypatch: pytest.MonkeyPatch) -> None:
     """Pause the keeper, while the Log gets many pages of records. The last one adds 1 to the key `k`."""
     monkeypatch.setattr(follower, "_PAGE", 4)

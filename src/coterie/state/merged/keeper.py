@@ -174,6 +174,7 @@ class Keeper:
     async def _change(self, logged: Logged, keys: list[str], mutate: Mutator) -> None:
         """Apply `mutate` to `keys` until it changes nothing more, and empty the list."""
         while keys and self._replica.logged is logged:
+            await self.follower.delivered(self._replica.view.ahead.copy())  # Its tail may keep a key alive.
             async with self._turn:
                 await self.follower.read_to_end()
                 draft = Layer(logged)
