@@ -305,6 +305,28 @@ async def test_without_the_end_of_the_log_all_go_on_from_the_snapshot(
     await site.agree("abc", written | {"new": 1}, likes)
 
 
+@simulated
+async def test_steps_count_once_after_the_log_has_lost_the_only_relay(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keeper, "TIDY_S", 3600)  # No snapshot has the relay either.
+    program, visits = expiring(ttl_s=None)
+
+    @program.task
+    async def visit() -> None:
+        await visits.update("k", Counter.add)
+
+    await site.start("a", program)
+    _, restore_log = site.back_up()
+    await site.on("a", visit.start())
+    await site.agree("a", {"k": 1}, visits)
+    restore_log()
+    assert await site.on("a", visits.get("k", fresh=True)) == 0
+    for count in (1, 2):
+        await site.on("a", visit.start())
+        await site.agree("a", {"k": count}, visits)
+
+
 CENTRE: dict[str, Any] = {"http": "a:8000", "http_token": "the-token-of-the-edges", "edge_maps": "likes"}
 EDGE: dict[str, Any] = {
     "edge": "ws://a:8000",

@@ -106,7 +106,7 @@ class Keeper:
             await self.follower.read_to_end()  # An intent removes only what the keeper has.
             if self._replica.logged is not logged or logged.head.turn != after:
                 return True
-            if done and not await self._delete(done, relays, counted):
+            if not await self._delete(done, relays, counted):
                 return True
             if new := {name: entry for name, entry in found.items() if name not in done}:
                 await self._relay(logged, after, new)
