@@ -224,6 +224,23 @@ async def test_a_restored_engine_wins_and_the_nodes_say_so(
 
 
 @simulated
+async def test_the_files_from_before_a_restore_have_all_maps(site: Site) -> None:
+    program = App("shop")
+    maps = [program.map(name, Counter, consistency="eventual") for name in ("likes", "visits")]
+    await site.start("a", program)
+    for key in ("first", "second"):
+        restore_store, restore_log = site.back_up()
+        for each in maps:
+            await site.on("a", each.put(key, 1, durable=True))
+        await restore_store()
+        restore_log()
+        for each in maps:
+            assert await site.on("a", each.get(key, fresh=True)) == 0
+        kept = b"".join(data for path, data in site.files("a").items() if "before-restore" in path)
+        assert [each.name for each in maps if f"{each.name}/{key}".encode() not in kept] == []
+
+
+@simulated
 async def test_idle_nodes_notice_a_restore(site: Site) -> None:
     await site.start("ab", spread)
     restore_store, restore_log = site.back_up()

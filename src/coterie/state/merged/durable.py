@@ -53,7 +53,7 @@ class Disk(Protocol):
     def new_writer(self) -> int: ...
     def append(self, name: str, record: object, publish: Callable[[], None]) -> asyncio.Future[None]: ...
     async def save(self) -> None: ...
-    async def set_aside(self) -> str: ...
+    async def set_aside(self, name: str) -> str: ...
 
 
 class WriteObserver:
@@ -84,6 +84,8 @@ class Durable:
         """Is called when changes have been published."""
         self.gaps: int = 0
         """How often the journal has missed something of it since the last checkpoint."""
+        self.is_set_aside: bool = False
+        """Whether the files that were set aside have all that it has got from the engine."""
         self._disk = disk
 
     def roll_back(self) -> None:

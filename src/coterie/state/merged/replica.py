@@ -60,6 +60,7 @@ class Replica(Durable):
     """Its changes are the tail."""
     writer: int
     gaps: int
+    is_set_aside: bool
 
     def __init__(self, name: str, disk: Disk) -> None:
         super().__init__(name, disk)
@@ -167,6 +168,7 @@ class Replica(Durable):
 
     def _take(self, read: _Read) -> dict[str, None]:
         keys: dict[str, None] = {}
+        self.is_set_aside = False
         self.logged.on_kept = self.observers[0].staged if self.observers else None
         for effect in self.logged.take(read.stored, read.record):
             if self.view.follow(effect):
@@ -216,7 +218,7 @@ class Replica(Durable):
                 _log.error(
                     "the engine was restored or replaced, so %s is now as the engine has it. Changes since "
                     "its backup are lost, except for %d that this node had yet to deliver. %s",
-                    self, len(self.own), await self._disk.set_aside(),
+                    self, len(self.own), await self._disk.set_aside(self.name),
                 )  # fmt: skip
             tail, self.logged, self.view = self.view.changes, logged, Layer(logged)
             if is_restored:
@@ -224,6 +226,7 @@ class Replica(Durable):
             else:
                 for change in tail.values():
                     self.view.apply(change)
+            self.is_set_aside = False
             self._recent.clear()
             self._recent_bytes, self.gaps = 0, self.gaps + 1
             self.roll_back()

@@ -172,14 +172,20 @@ class Storage(Generic[D]):
             for log, count in gaps.items():
                 log.gaps -= count
 
-    async def set_aside(self) -> str:
-        """Copy the files, in place of an earlier copy. Return a sentence that says where they are."""
+    async def set_aside(self, name: str) -> str:
+        """Copy the files, in place of an earlier copy. Return a sentence that says where they are.
+
+        A copy stays if it has all of the log `name`: the files may by now lack what other logs have lost.
+        """
         target = self.directory / "before-restore"
         async with self._saving:
-            try:
-                await aside(_copy_files, self.directory, target)
-            except OSError as error:
-                return f"Its former files could not be kept: {error}"
+            if not self.logs[name].is_set_aside:
+                try:
+                    await aside(_copy_files, self.directory, target)
+                except OSError as error:
+                    return f"Its former files could not be kept: {error}"
+                for log in self.logs.values():
+                    log.is_set_aside = True
         return f"Its former files are in {target}"
 
     def _sealed(self, name: str, record: object) -> JournalRecord:
