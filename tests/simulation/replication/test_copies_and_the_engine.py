@@ -110,6 +110,18 @@ async def test_a_key_that_is_written_during_an_outage_does_not_expire(
     assert await site.on("a", visits.get("k", fresh=True)) == 101
 
 
+@simulated
+async def test_a_write_without_ttl_ends_an_earlier_deadline(site: Site) -> None:
+    for ttl_s in (30, None):
+        program, visits = expiring(ttl_s=ttl_s)
+        await site.start("a", program)
+        await site.on("a", visits.update("k", Counter.add, durable=True))
+    await asyncio.sleep(30)
+    program, visits = expiring(ttl_s=3600)
+    await site.start("a", program)
+    await site.agree("a", {"k": 2}, visits)
+
+
 async def fall_behind(site: Site, visits: MergedMap[Counter], monkeypatch: pytest.MonkeyPatch) -> None:
     """Pause the keeper, while the Log gets many pages of records. The last one adds 1 to the key `k`."""
     monkeypatch.setattr(follower, "_PAGE", 4)

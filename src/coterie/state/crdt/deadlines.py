@@ -5,12 +5,17 @@ from __future__ import annotations
 from .entries import Draft, Entries
 from .paths import DEADLINE, STAMP_BYTES
 
-__all__ = ["has_expired", "set_deadline"]
+__all__ = ["drop_deadline", "has_expired", "set_deadline"]
 
 
 def set_deadline(draft: Draft, time_s: float) -> None:
     """Let the key expire at a time, in seconds since 1970."""
     draft.put(DEADLINE, max(0, int(time_s * 1000)).to_bytes(STAMP_BYTES))
+
+
+def drop_deadline(draft: Draft) -> None:
+    """Let the key stay."""
+    draft.drop(draft.entries.at(DEADLINE))
 
 
 def has_expired(entries: Entries, now_s: float) -> bool:

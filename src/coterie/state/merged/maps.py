@@ -31,7 +31,7 @@ from ...kernel.tenancy import Budgets, tenant_of, tenant_prefix
 from ...ports.background import backoff_s
 from ...ports.context import bound, current
 from ..crdt import EMPTY, Delta, Dot, Entries, Mergeable, is_absent
-from ..crdt.deadlines import has_expired, set_deadline
+from ..crdt.deadlines import drop_deadline, has_expired, set_deadline
 from ..crdt.entries import Draft
 from ..crdt.untyped import erase
 from ..strong import Item, MapChange
@@ -133,7 +133,9 @@ class MergedMap(MapSpec[M], Synchronous):
             erase(draft)
         if edit is not None:
             self.kind.edit(draft, edit)
-            if self.ttl_s and not is_absent(draft.entries):
+            if not self.ttl_s:  # An earlier version of the program may have had one, and a later one may.
+                drop_deadline(draft)
+            elif not is_absent(draft.entries):
                 set_deadline(draft, clock.after(self.ttl_s))
         return draft.finish()
 
