@@ -10,11 +10,10 @@ import pytest
 from replica_site import Site, add, like, likes, simulated, spread, until
 from safeguards import fails_without
 
-from coterie import App, Counter
-from coterie.edge.client import PATIENCE_S
 from coterie import App, Counter, MergedMap
+from coterie.edge.client import PATIENCE_S
 from coterie.edge.protocol import SILENCE_S
-from coterie.errors import CorruptData
+from coterie.errors import CorruptData, InvalidConfiguration
 from coterie.state.merged import follower, keeper
 
 YEAR_S = 365 * 86_400
@@ -194,6 +193,18 @@ async def test_keys_do_not_expire_early_when_a_slow_clock_is_outvoted(site: Site
     await site.start("c", program)
     await asyncio.sleep(10)
     await site.agree("abc", {"k": 1}, visits)
+
+
+@pytest.mark.parametrize("begins_strong", [True, False])
+@simulated
+async def test_a_map_that_changes_its_consistency_is_refused(site: Site, begins_strong: bool) -> None:
+    numbers = (strong := App("shop")).map("likes", int)
+    await site.start("a", strong if begins_strong else spread)
+    await site.on("a", numbers.put("k", 1) if begins_strong else like("k"))
+    await site.stop("a")
+    with pytest.raises(InvalidConfiguration, match="but its data is"):
+        await site.start("a", spread if begins_strong else strong)
+    await site.start("a", strong if begins_strong else spread)
 
 
 async def test_the_errors_for_removed_options_name_their_replacements() -> None:

@@ -14,6 +14,7 @@ from ...kernel.table import Table
 from ...ports.codec import ENCODER, record_decoder
 from ...ports.store import ABSENT
 from ..crdt.shapes import Shape, mismatch, shape_of, with_fields_of
+from ..strong.layout import declarations_prefix, entries_prefix, other_consistency
 from .spec import MapSpec
 
 __all__ = ["check_against_disk", "check_declaration", "incompatible"]
@@ -48,10 +49,13 @@ async def check_declaration(
 ) -> bytes:
     """Record how a map is declared; return that. Raises `InvalidConfiguration` if its data differs."""
     store, name = runtime.ports.store, mapping.name
-    table = Table(store, f"{runtime.app.name}/copied/", _Declared, "the declaration of a map")
+    table = Table(store, declarations_prefix(runtime.app.name), _Declared, "the declaration of a map")
     while True:
         row, ours = await table.get(name), _Declared(consistency, shape_of(mapping.kind))
-        if row is not None:
+        if row is None:
+            if (await store.scan(entries_prefix(runtime.app.name, name), limit=1)).entries:
+                raise other_consistency(name, consistency, "strong")
+        else:
             _check_consistency(name, consistency, theirs := row.value)
             if not (reason := mismatch(ours.shape, theirs.shape)):
                 ours = _Declared(ours.consistency, with_fields_of(ours.shape, theirs.shape))
@@ -66,7 +70,4 @@ async def check_declaration(
 
 def _check_consistency(name: str, ours: str, theirs: _Declared) -> None:
     if theirs.consistency != ours:
-        raise InvalidConfiguration(
-            f"the map {name!r} is {ours} here, but its data is {theirs.consistency}",
-            hint="restore the declaration and --rows, or use a new name and copy the values",
-        )
+        raise other_consistency(name, ours, theirs.consistency)

@@ -11,10 +11,12 @@ from ...kernel import (
     Requirement,
     Runtime,
 )
+from ...kernel.reading import read_all
 from ...kernel.telemetry import Family, counters, gauge
 from ...ports import Durability
 from ...ports.usage import Usage, queues_of
 from .catalog import Catalog
+from .layout import declarations_prefix, other_consistency
 from .maps import StrongMap
 from .scanning import Scanning
 from .transactions import TransactionBinding
@@ -66,6 +68,16 @@ class StateBlock(Block):
             coordinator=self._coordinator,
             lines=self._catalog.lines,
         )
+
+    async def prepare(self) -> None:
+        if self.runtime.node and self.runtime.app.declared(StrongMap):
+            await self.runtime.with_engine(self._check_consistency)
+
+    async def _check_consistency(self) -> None:
+        prefix = declarations_prefix(self.runtime.app.name)
+        for entry in await read_all(self.runtime.ports.store, prefix):
+            if (name := entry.key.removeprefix(prefix)) in self.runtime.app.declared(StrongMap):
+                raise other_consistency(name, "strong", "eventual or causal")
 
     async def run(self) -> None:
         if self._catalog is not None:

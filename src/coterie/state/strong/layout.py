@@ -20,7 +20,7 @@ from typing import Any, Protocol, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from ...errors import Conflict, Fenced, Outcome, Unavailable
+from ...errors import Conflict, Fenced, InvalidConfiguration, Outcome, Unavailable
 from ...kernel import Attempts
 from ...ports import Clock, Entropy
 from ...ports.codec import record_decoder
@@ -47,9 +47,11 @@ __all__ = [
     "Layout",
     "Tags",
     "backfills_prefix",
+    "declarations_prefix",
     "derived_prefix",
     "entries_prefix",
     "maps_prefix",
+    "other_consistency",
 ]
 
 Tags: TypeAlias = dict[str, list[str]]
@@ -65,6 +67,19 @@ LEASE_S = {Scope.PROCESS: 0.1, Scope.MACHINE: 0.25, Scope.NETWORK: 1.0}
 _DRIFT = 1.1
 
 _read_tags: Callable[[bytes], Tags] = record_decoder(Tags, "the layout of the maps")
+
+
+def declarations_prefix(app: str) -> str:
+    """Return what the keys begin with that say how each eventual or causal map is declared."""
+    return f"{app}/copied/"
+
+
+def other_consistency(name: str, ours: str, theirs: str) -> InvalidConfiguration:
+    """Return the error for a map that would look empty, since its data is kept in another way."""
+    return InvalidConfiguration(
+        f"the map {name!r} is {ours} here, but its data is {theirs}",
+        hint="restore the declaration and --rows, or use a new name and copy the values",
+    )
 
 
 def maps_prefix(app: str) -> str:
