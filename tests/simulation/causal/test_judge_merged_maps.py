@@ -53,6 +53,13 @@ def test_a_missing_safeguard_is_found(name: str) -> None:
         )
 
 
+def test_the_oracle_forgets_a_write_whose_dot_is_used_again() -> None:
+    history, (refused, stored) = KeyHistory(), (Entries.of([(path, 7, 1, b"")]) for path in (b"a", b"b"))
+    history.add((7, 1), EMPTY, refused, 0)
+    history.add((7, 1), EMPTY, stored, 1)
+    assert history.check(Noted("a", "get", "k", None, 0, 0), stored, history.writes.values()) is None
+
+
 def _after(past: Past, bit: int = 2) -> Past:
     """Return the past of a new session that has read a write made with `past`."""
     return Past().after_reading(Write(bit, set(), set(), past=past))

@@ -21,6 +21,7 @@ from replica_site import Site, simulated
 from safeguards import fails_without
 
 from coterie import AddWinsSet, App, CoterieError, Counter, MultiValue, Record, step
+from coterie.state.crdt.counters import spent_resets, totals
 from coterie.state.merged import journal, keeper
 
 HOSTS, KEYS, TICKS, TICK_S = "abc", "xy", 140, 0.25
@@ -192,7 +193,9 @@ class Universe:
         await asyncio.sleep(20)  # Two horizons pass, and all garbage must go.
         await self.judge()
         for key in KEYS:
-            assert len(site.storage("a").logs["posts"].view.get(f"posts/{key}").under(b".likes:")) <= 3
+            entries = site.storage("a").logs["posts"].view.get(f"posts/{key}")
+            assert len(totals(entries, b".likes:c")) <= 3
+            assert not spent_resets(entries, b".likes:c")  # Those of a total that was continued have to stay.
 
     async def judge(self) -> None:
         site = self.site

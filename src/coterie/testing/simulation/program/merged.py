@@ -71,9 +71,12 @@ class KeyHistory:
 
     def add(self, dot: Dot, before: Entries, after: Entries, number: int) -> None:
         """Note the universe's write with this `number`, by what it did on its own replica."""
-        if dot in self.writes:  # Every node reads a keeper's write.
-            return
         old, new = _ids(before), _ids(after)
+        if (known := self.writes.get(dot)) is not None:
+            if (known.added, known.replaced) == (new - old, old - new):  # Every node reads a keeper's write.
+                return
+            for entry in self.writes.pop(dot).replaced:  # The disk has refused it, so its dot was free again.
+                self._replacers[entry].remove(dot)
         write = self.writes[dot] = Write(1 << number, new - old, old - new)
         for entry in write.replaced:
             self._replacers[entry].append(dot)
