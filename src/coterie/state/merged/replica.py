@@ -30,7 +30,8 @@ __all__ = ["Replica"]
 _log = logging.getLogger("coterie.replication")
 
 MAX_TAIL_BYTES = 64 * 1024 * 1024
-_RECENT_BYTES = 4 * 1024 * 1024
+_RECENT_BYTES = 1024 * 1024
+"""How much of the Log it keeps for peers that have lost the engine, and are behind."""
 
 
 class _Head(msgspec.Struct, array_like=True, tag=3):
