@@ -161,6 +161,7 @@ async def test_an_extra_run_does_not_overlap_another() -> None:
 async def test_many_tabs_share_one_query_and_their_number_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admin, "_FRESH_S", 3600.0)
     monkeypatch.setattr(admin, "_MAX_QUERIES", 3)
+    monkeypatch.setattr(admin, "_NODE_TIMEOUT_S", 10.0)
     async with serving() as (node, api):
         asked: list[None] = []
 

@@ -15,7 +15,7 @@ from coterie.node import NodeConfig
 from coterie.node.settings import resolve
 
 PAGE = (Path(__file__).parents[3] / "docs/configuration.md").read_text()
-CLUSTER = {"engine", "store", "log", "data", "cluster_key", "certificates", "tls"}
+CLUSTER = {"engine", "store", "log", "rows", "data", "cluster_key", "certificates", "tls"}
 CLUSTER |= {"tls_members", "tls_peers", "edge"}
 TAKES = {
     "run": set(OPTIONS),
@@ -79,7 +79,7 @@ EDGE = ("edge", "sync", "sync_every_s", "local_services")
     "without",
     [
         EDGE,
-        ("engine", "store", "log", "edge_maps"),
+        ("engine", "store", "log", "rows", "edge_maps"),
         ("certificates", "tls", "tls_members", "tls_peers", *EDGE),
     ],
 )
@@ -87,7 +87,7 @@ def test_each_setting_can_be_given_in_each_place(tmp_path: Path, without: tuple[
     values = {
         "name": "n", "engine": "sqlite:///a.db", "store": "sqlite:///b.db", "log": "sqlite:///c.db",
         "certificates": "c", "tls": "always", "tls_peers": "*",
-        "tls_members": "m", "audit_s": 1e7,
+        "tls_members": "m", "rows": "cassandra://h", "audit_s": 1e7,
         "listen": "127.0.0.1:1", "http": "off", "data": "d", "cluster_key": "k" * 16, "http_token": "t",
         "lease_s": 7.0, "gossip_s": 0.25, "drain_s": 8.0, "replies_s": 9.0, "runs_s": 7200.0,
         "queues": "default", "threads": 3, "workers": 2,
