@@ -32,6 +32,15 @@ def caller(folder: Path, rows: str) -> AbstractAsyncContextManager[object]:
     return connect(app, config=NodeConfig(engine=f"sqlite:///{folder}/shop.db", rows=rows))
 
 
+async def read_soon(key: str, *, fresh: bool) -> AddWinsSet[str]:
+    """Members ask one that has just died, until their gossip has given it up."""
+    for _ in range(20):
+        with suppress(Unavailable):
+            return await sets.get(key, fresh=fresh)
+        await asyncio.sleep(1)
+    pytest.fail(f"the members that are left do not answer for {key!r}")
+
+
 async def test_three_members_count_each_update_once_and_refuse_without_a_quorum(tmp_path: Path) -> None:
     done = failed = 0
 
@@ -55,17 +64,12 @@ async def test_three_members_count_each_update_once_and_refuse_without_a_quorum(
         await sets.delete("gone", durable=True)
         await ring.restart(2)
         await ring.kill(0)
-        for _ in range(20):  # The member that has missed the deletion is now part of each quorum.
-            with suppress(Unavailable):
-                assert not await sets.get("gone", fresh=True)
-                break
-            await asyncio.sleep(1)
-        else:
-            pytest.fail("two members make no quorum")
+        # The member that has missed the deletion is now part of each quorum.
+        assert not await read_soon("gone", fresh=True)
         await ring.kill(1)
         with pytest.raises(Unavailable):
             await sets.get("gone", fresh=True)
-        assert await sets.get("a\0'; --é") == {"x", ""}
+        assert await read_soon("a\0'; --é", fresh=False) == {"x", ""}
 
 
 async def test_logins_tls_large_values_and_a_set_that_is_used_as_a_queue(
