@@ -196,7 +196,7 @@ class Replies:
         return not undone and self._errors.find(error) is not None
 
     async def _claim(self, stored: str, record: _KeyRecord) -> LeasedClaim | None:
-        """Claim a key, or return None if there is a record already."""
+        """Claim a key, or return None if there is a record already, or may be one."""
         try:
             claim = await LeasedClaim.take(self._leases, stored, _encode(record), Commit(relaxed=True))
         except Conflict:
@@ -204,6 +204,9 @@ class Replies:
         except Unavailable as error:
             error.outcome = Outcome.NOT_APPLIED  # The method did not run.
             raise
+        if not claim.lease.valid:  # The node was frozen meanwhile, so another may have run the method.
+            claim.abandon()
+            return None
         claim.when_lost(_note_lost)
         return claim
 
