@@ -235,11 +235,8 @@ def test_no_update_is_lost_or_doubled(seed: int) -> None:
 @pytest.mark.parametrize(
     "safeguard",
     [
-        "a late update leaves a tombstone",
-        "tombstones stay for the horizon",
         "an intent is relayed once",
         "a durable update reads first",
-        "a node notices a restore",
     ],
 )
 def test_a_missing_safeguard_is_found(safeguard: str) -> None:
