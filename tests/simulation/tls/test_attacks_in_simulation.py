@@ -27,8 +27,8 @@ def test_the_attacker_gains_nothing(seed: int, faults: bool) -> None:
 
 
 def test_without_tls_the_attacks_succeed() -> None:
-    result = universe(0, "siege_without_tls")
-    assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
+    """The attacker draws its moves, and in about one universe of eight none of them hits a call."""
+    assert any(universe(seed, "siege_without_tls").verdict is Verdict.OK for seed in range(4))
 
 
 @pytest.mark.engines
