@@ -12,6 +12,7 @@ from coterie.engines.memory.engine import MemoryEngine
 from coterie.engines.memory.engine import open_engine as open_memory
 from coterie.engines.memory.network import MemoryNetwork
 from coterie.engines.tcp import TcpWire, WireConfig
+from coterie.kernel.detection import DetectionBlock
 from coterie.node import Connection, Node, NodeConfig, Ports, connect
 from coterie.ports.context import current
 from coterie.ports.system import SystemClock, SystemEntropy
@@ -66,12 +67,12 @@ class Place:
         async with connect(self.app, config=config, ports=self.ports("caller")) as connection:
             yield connection
 
-    async def kill(self, name: str) -> Node:
-        """End a node as a crash would. Its lease lasts."""
-        node = self.nodes.pop(name)
-        self.network.kill(name)
-        await node.crash()
-        return node
+    async def silence(self, name: str) -> Node:
+        """Make a node stop gossiping. Unlike one that has crashed, it is not evicted, so suspicions last."""
+        detector = self.nodes[name].runtime.block(DetectionBlock).detector
+        assert detector is not None
+        await detector.close()
+        return self.nodes[name]
 
     def suspects(self, name: str) -> dict[str, str]:
         """Return what a node says of others, by their ids."""

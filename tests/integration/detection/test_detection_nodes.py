@@ -1,4 +1,4 @@
-"""Detection between nodes, on memory and on TCP: who dies is called last long before its lease ends."""
+"""Detection between nodes, on memory and on TCP: a silent node is called last, whatever its lease."""
 
 from __future__ import annotations
 
@@ -31,12 +31,23 @@ def samples(place: Place, name: str) -> dict[tuple[str, ...], Any]:
 
 
 @wires()
-async def test_a_dead_node_is_suspected_by_all_and_stays_a_member(tcp: bool) -> None:
+async def test_a_silent_node_is_suspected_by_all_and_stays_a_member(tcp: bool) -> None:
     async with open_place("a", "b", "c", tcp=tcp) as place:
-        dead = await place.kill("b")
-        await eventually(lambda: all(dead.id in place.suspects(name) for name in "ac"))
-        await eventually(lambda: all(suspected(place.nodes[name].runtime) == {dead.id} for name in "ac"))
+        silent = await place.silence("b")
+        await eventually(lambda: all(silent.id in place.suspects(name) for name in "ac"))
+        await eventually(lambda: all(suspected(place.nodes[name].runtime) == {silent.id} for name in "ac"))
         assert all(place.nodes[name].facts().members == 3 for name in "ac"), "that is for the Store to say"
+
+
+@wires()
+async def test_a_crashed_node_is_evicted_and_a_caller_forgets_it(tcp: bool) -> None:
+    async with open_place("a", "b", "c", tcp=tcp) as place, place.calling() as connection:
+        directory = connection.runtime.bindings[MemberDirectory]
+        await eventually(lambda: len(directory.endpoints("Where")) == 3)
+        place.network.kill("b")
+        await place.nodes.pop("b").crash()
+        await eventually(lambda: len(directory.endpoints("Where")) == 2)
+        assert {each.node for each in directory.endpoints("Where")} == {n.id for n in place.nodes.values()}
 
 
 async def test_a_node_with_the_wrong_key_takes_nobody_for_crashed() -> None:
@@ -65,12 +76,12 @@ async def test_live_nodes_hear_each_other_and_suspect_nobody(tcp: bool) -> None:
 async def test_a_caller_learns_from_the_nodes_whom_to_call_last(tcp: bool) -> None:
     async with open_place("a", "b", "c", tcp=tcp) as place, place.calling() as connection:
         assert {await place.where.here() for _ in range(60)} == {"a", "b", "c"}
-        dead = await place.kill("b")
-        await eventually(lambda: suspected(connection.runtime) == {dead.id})
+        silent = await place.silence("b")
+        await eventually(lambda: suspected(connection.runtime) == {silent.id})
         router = connection.runtime.bindings[ServiceBinding, place.app.services["Where"]].plans["here"].router
         now = asyncio.get_running_loop().time()
         router.update(connection.runtime.bindings[MemberDirectory].endpoints("Where"), now)
-        alive = {node.wire_address for node in place.nodes.values()}
+        alive = {place.nodes[name].wire_address for name in "ac"}
         chosen = {router.choose((), now=now, chance=n / 100).address for n in range(100)}
         assert chosen <= alive
 
@@ -125,11 +136,11 @@ async def test_it_can_be_turned_off() -> None:
 
 async def test_status_and_metrics_show_it() -> None:
     async with open_place("a", "b", "c") as place:
-        dead = await place.kill("c")
-        await eventually(lambda: dead.id in place.suspects("a"))
+        silent = await place.silence("c")
+        await eventually(lambda: silent.id in place.suspects("a"))
         wanted = {("heartbeat", "out"), ("heartbeat", "in"), ("ping", "out"), ("ack", "in")}
         await eventually(lambda: wanted <= samples(place, "coterie_detection_messages_total").keys())
-        assert samples(place, "coterie_detection_suspects") == {(): 1}
+        await eventually(lambda: samples(place, "coterie_detection_suspects") == {(): 1})
         await eventually(lambda: place.nodes["a"].facts().detection.loads)  # type: ignore[union-attr]
         gossip = place.nodes["a"].facts().detection
         assert gossip is not None
