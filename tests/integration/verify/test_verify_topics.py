@@ -34,7 +34,7 @@ async def test_each_event_takes_effect_once_whatever_is_killed(engine: str) -> N
         Fault(kind="kill", aim="leader", at_s=7, duration_s=0.2),
     ]
     report = await verify(config(engine), plan=plan)
-    assert len(report.faults) >= 2  # A slow machine may have no time for the last one.
+    assert len(report.faults) == len(plan)
     assert all(fault.happened for fault in report.faults)
     for judgement in report.judgements:
         assert judgement.standing is Standing.KEPT, str(judgement.verdict)

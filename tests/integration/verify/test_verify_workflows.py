@@ -33,8 +33,7 @@ async def test_trips_complete_or_are_undone_whatever_is_killed(engine: str, memb
         fault("kill", another, 10, 0.5),
     ]
     report = await verify(config, plan=plan)
-    assert [done.happened for done in report.faults] == [True] * len(report.faults)
-    assert len(report.faults) >= 3
+    assert [done.happened for done in report.faults] == [True] * len(plan)
     for judgement in report.judgements:
         assert judgement.standing is Standing.KEPT, str(judgement.verdict)
     ends = {op.result for op in report.parts[0].history.intervals if op.f == "run" and op.outcome == "ok"}

@@ -63,6 +63,7 @@ class Run:
         self._begun_s = self._clock.monotonic()
         self._interrupted = asyncio.Event()
         self.plan: tuple[Fault, ...] = self._plan() if plan is None else tuple(plan)
+        self._has_own_plan = plan is not None
         self.nemesis: Nemesis = Nemesis(system, self.plan, self.now)
         prefix = f"verify/{SystemEntropy().identifier()}"
         self._engines = [ClientEngine(system, n, prefix) for n in range(config.clients)]
@@ -159,9 +160,10 @@ class Run:
         faults = asyncio.create_task(self.nemesis.run())
         try:
             # A client that ends before the time is over has failed, so there is no point in going on.
-            await asyncio.wait(
-                [interrupted, *clients], timeout=self.config.time_s, return_when=asyncio.FIRST_COMPLETED
-            )
+            ends = [interrupted, *clients]
+            await asyncio.wait(ends, timeout=self.config.time_s, return_when=asyncio.FIRST_COMPLETED)
+            if self._has_own_plan:  # A test counts on each of its faults, however slow the machine is.
+                await asyncio.wait([faults, *ends], return_when=asyncio.FIRST_COMPLETED)
             self.phase, self.worked_s = "waiting for answers", self.now()
             self.nemesis.finish()
             await asyncio.wait(clients, timeout=_FINISH_S)

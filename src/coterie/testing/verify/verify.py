@@ -30,8 +30,8 @@ async def verify(
     """Run, judge and report. Everything that was started has ended when this returns or raises.
 
     `system` replaces the engine that `config` names, and `plan` the faults that follow from its seed, for
-    tests of your own. `histories` returns where to write the history of a workload. `watch` is called with
-    the run as soon as it has begun.
+    tests of your own; the run then lasts until the last of those faults is over. `histories` returns where to
+    write the history of a workload. `watch` is called with the run as soon as it has begun.
 
     Raises:
         InvalidArgument: the configuration names something that does not exist.
