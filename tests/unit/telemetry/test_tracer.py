@@ -66,7 +66,7 @@ def test_memory_is_bounded_and_failed_and_slow_traces_outlast_the_others() -> No
     for number in range(3000):
         tracer.start("fine", "server", {"number": number}).end()
     tracer.buffer.latest.clear()
-    assert tracer.buffer.size_bytes > 100_000
+    assert tracer.buffer.size_bytes > 195_000, "once it is full, the node does not grow by later failures"
     used = tracemalloc.get_traced_memory()[0]
     tracemalloc.stop()
     kept = tracer.buffer.search(Search(limit=9999))

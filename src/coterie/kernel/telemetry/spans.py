@@ -147,8 +147,8 @@ _decode = msgspec.json.Decoder(SpanData).decode_lines
 class SpanBuffer:
     """Keeps spans in at most `max_bytes`, and evicts whole traces, the oldest first.
 
-    A quarter of the room is reserved for traces that failed or took `slow_s`, so that ordinary traffic does
-    not push them out. `dropped` counts spans by the reason for which they were lost.
+    Traces that failed or took `slow_s` stay for longer, in up to a quarter of the room, so that ordinary
+    traffic does not push them out. `dropped` counts spans by the reason for which they were lost.
     """
 
     def __init__(self, dropped: Counter, slow_s: float, max_bytes: int = MAX_BYTES) -> None:
@@ -158,7 +158,7 @@ class SpanBuffer:
         self._dropped = dropped
         self._slow_s = slow_s
         self._recent, self._notable = _Pool(), _Pool()
-        self._recent_bytes, self._notable_bytes = max_bytes * 3 // 4, max_bytes // 4
+        self._max_bytes = max_bytes
 
     @property
     def size_bytes(self) -> int:
@@ -198,18 +198,17 @@ class SpanBuffer:
             trace.causes += tuple(link.trace_id for link in span.links)
         trace.size += len(line) * 9 // 8 + 100 * len(span.links)  # A bytearray allocates an eighth more.
         recent.put(trace)
-        if recent.size > self._recent_bytes:
-            self._evict(span.start)
+        self._evict(span.start)
 
     def _evict(self, now: float) -> None:
-        while self._recent.size > self._recent_bytes:
-            trace = self._recent.take_oldest()
-            if trace.summary.error or trace.summary.duration_s >= self._slow_s:
-                self._notable.put(trace)
+        recent, notable = self._recent, self._notable
+        while recent.size + notable.size > self._max_bytes:
+            is_over_share = notable.size > self._max_bytes // 4
+            trace = (notable if is_over_share else recent).take_oldest()
+            if not is_over_share and (trace.summary.error or trace.summary.duration_s >= self._slow_s):
+                notable.put(trace)
             else:
                 self._count_evicted(trace, now)
-        while self._notable.size > self._notable_bytes:
-            self._count_evicted(self._notable.take_oldest(), now)
 
     def _count_evicted(self, trace: _Trace, now: float) -> None:
         if now - trace.summary.start < RETENTION_S:
