@@ -30,6 +30,7 @@ from ..errors import (
     Unsupported,
 )
 from ..kernel.tenancy import Budgets, tenant_of
+from ..ports.background import ignore_error
 from ..ports.context import CURRENT, Call, Metadata, Principal
 from ..ports.wire import Failure, Handlers, Link, Request
 from ..security.permission_block import describe
@@ -344,14 +345,10 @@ class EdgeSession:
             return await self._metered(relay.invoke(self._runtime, request, timeout_s))
 
         self.calls.add(call := asyncio.create_task(invoke()))
-        call.add_done_callback(self._ended)
+        call.add_done_callback(self.calls.remove)
+        call.add_done_callback(ignore_error)  # The edge may have left.
         # A call with a key goes on when it is cancelled, so it has to keep its place.
         body = await (asyncio.shield(call) if request.metadata and request.metadata.idempotency_key else call)
         if len(body) > (limit := protocol.MAX_BODY_BYTES):
             raise TooLarge(f"a result for an edge has more than {limit:,} bytes", outcome=Outcome.UNKNOWN)
         return body
-
-    def _ended(self, call: asyncio.Task[bytes]) -> None:
-        self.calls.remove(call)
-        if not call.cancelled():
-            call.exception()  # The edge may have left, and the loop logs errors that nobody reads.

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from ..errors import CoterieError
 
-__all__ = ["AT_ONCE", "Background", "backoff_s", "cancel_and_wait", "collect", "wait_at_most"]
+__all__ = ["AT_ONCE", "Background", "backoff_s", "cancel_and_wait", "collect", "ignore_error", "wait_at_most"]
 
 _log = logging.getLogger("coterie.background")
 
@@ -122,8 +122,13 @@ async def cancel_and_wait(tasks: Collection[asyncio.Task[Any]]) -> None:
     if tasks:
         await asyncio.wait(tasks)
     for task in tasks:
-        if not task.cancelled():
-            task.exception()  # The loop logs errors that nobody has asked for.
+        ignore_error(task)
+
+
+def ignore_error(future: asyncio.Future[Any]) -> None:
+    """Keep the loop from logging the error of a done future that nobody may wait for."""
+    if not future.cancelled():
+        future.exception()
 
 
 async def wait_at_most(event: asyncio.Event, seconds: float) -> None:

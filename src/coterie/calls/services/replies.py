@@ -47,7 +47,7 @@ from ...kernel.executions import Payloads
 from ...kernel.membership import Membership
 from ...kernel.node_lease import NodeLeases
 from ...kernel.telemetry import Counter
-from ...ports.background import Background, cancel_and_wait
+from ...ports.background import Background, cancel_and_wait, ignore_error
 from ...ports.clock import Clock
 from ...ports.codec import UNREADABLE
 from ...ports.context import CURRENT, Caller, current, load_session, save_session
@@ -169,7 +169,8 @@ class Replies:
                 execution = self._execution(method, name, claim, caller)
                 running = asyncio.create_task(self._run(method, claim, taken, execution, work))
                 self._running.add(running)
-                running.add_done_callback(self._ended)
+                running.add_done_callback(self._running.discard)
+                running.add_done_callback(ignore_error)  # The caller may have left.
                 return await asyncio.shield(running)
             record = await self._settled(method, stored, digest)
             if record is not None:
@@ -235,11 +236,6 @@ class Replies:
             return reply
         finally:
             claim.abandon()
-
-    def _ended(self, running: asyncio.Task[bytes]) -> None:
-        self._running.discard(running)
-        if not running.cancelled():
-            running.exception()  # The caller may have left, and the loop logs errors that nobody reads.
 
     def _failed(self, claim: _KeyRecord, error: BaseException) -> _KeyRecord:
         sent = self._errors.to_failure(error)

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from ...errors import CoterieError
 
-__all__ = ["copy_of", "fail", "ignore_error"]
+__all__ = ["copy_of", "fail"]
 
 E = TypeVar("E", bound=Exception)
 
@@ -28,9 +28,3 @@ def fail(waiting: Iterable[asyncio.Future[Any]], error: Exception) -> None:
         if not future.done():
             future.set_exception(copy_of(error))
             future.exception()  # Or asyncio would log it if nobody waits any more.
-
-
-def ignore_error(future: asyncio.Future[Any]) -> None:
-    """Keep asyncio from logging the error of a done future that nobody may wait for."""
-    if not future.cancelled():
-        future.exception()

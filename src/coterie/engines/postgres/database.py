@@ -9,9 +9,8 @@ from typing import Any
 import asyncpg
 
 from ...errors import CoterieError, Outcome, Unavailable
-from ...ports.background import wait_at_most
+from ...ports.background import ignore_error, wait_at_most
 from ...ports.entropy import Entropy
-from ..common.shared import ignore_error
 from .config import PostgresConfig
 from .connection import STUCK_S, error_of, tag_of, text_of
 from .pool import Pool

@@ -13,8 +13,8 @@ from typing import Any
 import asyncpg
 
 from ...errors import CoterieError, Outcome, Unavailable
+from ...ports.background import ignore_error
 from ...ports.entropy import Entropy
-from ..common.shared import ignore_error
 from .connection import error_of
 from .database import Database
 from .operations import Operation, pack, unpack

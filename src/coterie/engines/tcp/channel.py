@@ -11,7 +11,7 @@ from math import inf
 from typing import Any
 
 from ...errors import DeadlineExceeded, Outcome, PermissionDenied, ProtocolError, Unavailable
-from ...ports.background import cancel_and_wait
+from ...ports.background import cancel_and_wait, ignore_error
 from ...ports.context import Metadata
 from ...ports.entropy import Entropy
 from ...ports.tls import Contexts
@@ -30,7 +30,6 @@ from ..common.calls import (
     refused,
     too_large,
 )
-from ..common.shared import ignore_error
 from ..common.timers import Deadlines
 from ._handshake import CallerHandshake
 from .config import Address, WireConfig

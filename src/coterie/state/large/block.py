@@ -8,15 +8,16 @@ from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
-from ...errors import CoterieError, Unavailable
+from ...errors import Unavailable
 from ...kernel import Block, Operations, Runtime
 from ...kernel.clock import ClusterClock
-from ...kernel.executions import PLAIN, Ask, Execution, RecordedStep, RecordKind, Step, diverged
+from ...kernel.executions import PLAIN, Ask, Execution, Step
 from ...ports.background import Background
 from ..crdt import Delta, Dot, Entries
 from ..merged.access import Access
-from ..merged.changes import NO_DOT, Mutator
+from ..merged.changes import Mutator
 from ..merged.local import Written
+from ..merged.outbox import change_once
 from ..merged.schema import check_declaration
 from ..merged.skew import CheckedClock
 from .maps import LargeMap, check_size
@@ -99,26 +100,12 @@ class LargeMapBlock(Block):
         fresh: bool,
     ) -> Entries:
         """Change a key as a step of `execution`. That is always durable."""
-        failed_on: list[Entries] = []
 
-        def noted(before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
-            try:
-                return mutate(before, dot)
-            except Exception as error:
-                failed_on.extend(() if isinstance(error, CoterieError) else [before])
-                raise
+        async def write(step: Step, mutate: Mutator) -> Entries:
+            return await self._write(mapping, key, mutate, step, durable=True)
 
-        async with RecordedStep(execution, ask) as step:
-            if step.record is None:
-                try:
-                    return await self._write(mapping, key, noted, step, durable=True)
-                finally:
-                    for before in failed_on:
-                        await step.saw(before.encode())
-            if step.record.kind is RecordKind.EFFECT:
-                return await self._backend.finish(self._prefix + key, step.answer)
-            mutate(Entries.decode(step.answer), NO_DOT)  # It has raised, and now does so again.
-            raise diverged(f"the function of {ask.name!r} has failed in an earlier attempt, and does not now")
+        finish = partial(self._backend.finish, self._prefix + key)
+        return await change_once(execution, ask, mutate, write, finish)
 
     async def _write(
         self, mapping: LargeMap[Any], key: str, mutate: Mutator, step: Step, *, durable: bool

@@ -8,11 +8,10 @@ from types import MappingProxyType
 from ..workload import Workload
 from .appends import APPEND
 from .bank import BANK
-from .large import LARGE
 from .locks import LOCK
 from .logs import LOG
 from .register import REGISTER
-from .sets import SET
+from .sets import LARGE, SET
 from .topics import TOPICS
 from .workflows import WORKFLOWS
 

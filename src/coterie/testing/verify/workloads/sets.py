@@ -1,15 +1,20 @@
-"""Sets: elements are added and must be in every later read."""
+"""Sets: elements are added and must be in every later read.
+
+In a large map, they are added with `durable=True` and read with `fresh=True`.
+"""
 
 from __future__ import annotations
 
 import random
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
 from itertools import count
 
 from ..target import Target
 from ..workload import Action, Client, Promise, Workload, distinct
 
-__all__ = ["SET"]
+__all__ = ["LARGE", "SET"]
 
 _ACTIONS_A_SET = 50
 """After this many actions a client goes on to the next set, since each read returns a whole one."""
@@ -28,11 +33,12 @@ def _closing(begun: Sequence[Action]) -> list[Action]:
     return [Action("read", key) for key in sorted({action.key for action in begun})]
 
 
-async def _perform(client: Client, action: Action, target: Target) -> None:
+async def _perform(client: Client, action: Action, target: Target, *, large: bool = False) -> None:
+    add, members = (target.add_to_large, target.members_of_large) if large else (target.add, target.members)
     if action.f == "add":
-        await client.record(action, lambda: target.add(action.key, action.value))
+        await client.record(action, lambda: add(action.key, action.value))
     else:
-        await client.record(action, lambda: target.members(action.key))
+        await client.record(action, lambda: members(action.key))
 
 
 SET = Workload(
@@ -42,4 +48,10 @@ SET = Workload(
     perform=_perform,
     promises=(Promise(name="no element lost", model="set"),),
     evidence={"add": lambda op: op.f == "add", "read": lambda op: op.f == "read"},
+)
+LARGE = replace(
+    SET,
+    name="large",
+    perform=partial(_perform, large=True),
+    promises=(Promise(name="no durable write missed", model="set", options={"ordered": False}),),
 )
