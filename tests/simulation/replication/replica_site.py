@@ -7,7 +7,7 @@ import contextvars
 import inspect
 import signal
 import socket
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -40,8 +40,8 @@ class Site:
         self.errors: dict[str, CoterieError] = {}
         self._contexts: dict[str, contextvars.Context] = {}
 
-    async def start(self, hosts: str, program: App = app, **config: Any) -> None:
-        """Start or restart the hosts, each of which is named by a letter."""
+    async def start(self, hosts: Sequence[str], program: App = app, **config: Any) -> None:
+        """Start or restart the hosts. Most tests name each by a letter."""
         for host in hosts:
             if host in self.world.hosts:
                 self.world.kill(host)

@@ -158,6 +158,38 @@ async def test_healthy_nodes_exchange_no_map_data(site: Site) -> None:
     assert [site.block(host).messenger.counters.bytes_sent for host in hosts] == [0] * 10
 
 
+@pytest.mark.engines
+def test_a_change_reaches_a_hundred_nodes_through_the_engine_in_100_virtual_ms() -> None:
+    simulated(_spread_among_a_hundred)()
+
+
+async def _spread_among_a_hundred(site: Site) -> None:
+    hosts = [f"n{number}" for number in range(100)]
+    await site.start(hosts, spread, gossip_s=2, lease_s=10)
+    for count, writer in enumerate(hosts[:10], 1):
+        await site.on(writer, like("other"))  # So the next change has to wait for more to gather.
+        written = site.on(writer, like("hot"))
+        await asyncio.sleep(0.1)
+        assert written.done()
+        found = await asyncio.gather(*(site.on(host, likes.get("hot")) for host in hosts))
+        assert [each.value for each in found] == [count] * 100
+    assert not any(site.block(host).messenger.counters.bytes_sent for host in hosts)
+
+
+@simulated
+async def test_plain_updates_share_records_and_durable_ones_do_not_wait_for_that(site: Site) -> None:
+    await site.start("a")
+    head, time = site.storage("a").logs["carts"].logged.head, asyncio.get_running_loop().time
+    began, records = time(), head.count
+    for number in range(200):
+        await site.on("a", add("ann", str(number)))
+    assert head.count - records <= 1 + (time() - began) / 0.025
+    began = time()
+    for number in range(20):
+        await site.on("a", add("bob", str(number), durable=True))
+    assert time() - began < 20 * 0.025
+
+
 @pytest.mark.parametrize("through", "bx")
 @simulated
 async def test_durable_writes_through_a_node_that_lags_stick(site: Site, through: str) -> None:

@@ -16,7 +16,7 @@ from typing import NoReturn
 from ...errors import CorruptData, CoterieError, NotFound, Outcome, Unavailable
 from ...kernel import Runtime
 from ...ports import Log
-from ...ports.background import cancel_and_wait
+from ...ports.background import cancel_and_wait, wait_at_most
 from ...ports.codec.encryption import key_id
 from ...ports.log import Record, Stored
 from .changes import batch_of
@@ -31,6 +31,8 @@ _PAGE = 200
 _VERIFY_S = 60.0
 """How often an idle node makes sure that the Log is still the same."""
 _STUCK_S = 1.0
+_GATHER_S = 0.025
+"""After a delivery, changes that nobody waits for gather this long. Each record costs every node a sync."""
 
 
 class Follower:
@@ -54,7 +56,7 @@ class Follower:
         self._reading = asyncio.Lock()
         self._begun = self._ended = 0
         """How many reads to the end have begun, and the number of the last that has succeeded."""
-        self._wanted = asyncio.Event()
+        self._wanted, self._awaited = asyncio.Event(), asyncio.Event()
         self._busy_since: float | None = None
         self._wants_end = False
         replica.on_write = self._note_tail
@@ -97,10 +99,14 @@ class Follower:
             raise
 
     async def _deliver(self, record: Delivered) -> None:
+        self._awaited.clear()
+        is_whole = len(record.changes) == len(self.replica.view.changes)
         await self.append(record)
         if record.changes[0].dot in self.replica.view.changes and not self.replica.gaps:
             raise CorruptData(f"the Log has skipped a change of {self.replica}")
         self._busy_since, self.problem = self._time(), ""
+        if is_whole:
+            await wait_at_most(self._awaited, _GATHER_S)
 
     async def _wait(self) -> int:
         """Wait for something to read or to deliver. Return an offset up to which the Log has records."""
@@ -121,6 +127,7 @@ class Follower:
     def hurry(self) -> None:
         """Have the Log read to its end soon."""
         self._wants_end = True
+        self._awaited.set()
         self._wanted.set()
 
     async def append(self, record: LogRecord) -> None:
@@ -244,4 +251,5 @@ class Follower:
         while not replica.logged.seen.dominates(dots):
             if generation and replica.logged.generation != generation:
                 raise Unavailable("the engine was restored meanwhile", outcome=Outcome.UNKNOWN)
+            self._awaited.set()
             await replica.changed()

@@ -38,7 +38,9 @@ MARK_S = DAY_S
 """Seven of these are the horizon, after which tombstones go."""
 TIDY_S = 60.0
 MIN_LOG_BYTES = 1024 * 1024
-"""A new snapshot is due when the Log has grown by this, and by the size of the last one."""
+"""A new snapshot is due when the Log has grown by this, and by `_GROWTH` of the size of the last one."""
+_GROWTH = 1 / 8
+"""A node that starts empty needs about ten times as long for a byte of the Log as for one of a snapshot."""
 _SLICE = 200
 _REST = 20
 """A search for expired keys rests so many times as long as it took."""
@@ -212,7 +214,7 @@ class Keeper:
         await follower.read_to_end()
         logged, offset = self._replica.logged, manifest.position.offset
         found = [*map(Position.of, (await follower.log.read(follower.topic, 0, offset, limit=1)).records)]
-        has_grown = logged.head.size - manifest.logged_size > max(MIN_LOG_BYTES, manifest.size)
+        has_grown = logged.head.size - manifest.logged_size > max(MIN_LOG_BYTES, _GROWTH * manifest.size)
         has_old_keys = any(map(follower.seal.is_outdated, (manifest.key_id, *follower.key_ids)))
         if found != [manifest.position] or has_grown or has_old_keys:
             follower.key_ids.clear()

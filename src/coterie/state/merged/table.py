@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TypeAlias
 
 import msgspec
@@ -65,6 +65,13 @@ class Table:
         elif index and not page:
             del self._firsts[index], self._pages[index], self._shared[index]
 
+    def extend(self, rows: Sequence[tuple[str, Packed]]) -> None:
+        """Add keys that are in order, and come after all others. That is much quicker than one by one."""
+        for start in range(0, len(rows), _PAGE_KEYS):
+            self._firsts.append(rows[start][0])
+            self._pages.append(dict(rows[start : start + _PAGE_KEYS]))
+            self._shared.append(False)
+
     def items(self, prefix: str = "", after: str = "") -> Iterator[tuple[str, Packed]]:
         """Yield the keys above `after` that start with `prefix`, in order. Meanwhile the table may change."""
         start: str | None = max(prefix, after and after + "\0")
@@ -99,6 +106,5 @@ def encode_rows(rows: Iterable[tuple[str, Packed]]) -> Iterator[bytes]:
 
 
 def load_rows(table: Table, chunk: bytes) -> None:
-    """Reverse `encode_rows`, into `table`. The entries were checked when they were written."""
-    for key, encoded in _decode(chunk):
-        table.set_packed(key, pack_encoded(encoded))
+    """Reverse `encode_rows`, chunk after chunk. The entries were checked when they were written."""
+    table.extend([(key, pack_encoded(encoded)) for key, encoded in _decode(chunk)])
