@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 import pydantic
@@ -146,3 +146,17 @@ def test_a_collection_may_hold_an_enum_of_numbers() -> None:
     assert codec.validate([color.GREEN]) == [color.GREEN]
     with pytest.raises(InvalidArgument, match="not a valid"):
         codec.validate([7])
+
+
+T = TypeVar("T")
+
+
+class Page(msgspec.Struct, Generic[T]):
+    items: list[T]
+
+
+def test_a_generic_struct_is_a_value() -> None:
+    codec = codec_for(Page[int])
+    assert codec.decode(codec.encode_valid(Page([1]))) == codec.decode_json(codec.encode_json(Page([1])))
+    with pytest.raises(InvalidArgument):
+        codec.decode(codec.encode(Page(["one"])))

@@ -10,7 +10,7 @@ import dataclasses
 from contextlib import suppress
 from functools import lru_cache
 from itertools import repeat
-from typing import Any
+from typing import Any, get_origin
 
 import msgspec
 from msgspec import inspect
@@ -30,7 +30,9 @@ def may_omit(info: inspect.Type | None) -> bool:
 def _omits(info: Any) -> bool:
     if isinstance(info, inspect.DataclassType):
         return any(field.default is not msgspec.NODEFAULT for field in info.fields)
-    return isinstance(info, inspect.StructType) and info.cls.__struct_config__.omit_defaults
+    if not isinstance(info, inspect.StructType):
+        return False
+    return bool((get_origin(info.cls) or info.cls).__struct_config__.omit_defaults)
 
 
 def written_out(value: Any, may_be_plain: bool = True) -> Any:
