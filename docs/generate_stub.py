@@ -28,6 +28,7 @@ __all__ = ["STUB", "stub"]
 STUB = Path(forms.__file__).with_suffix(".pyi")
 
 LEFT_OUT = {
+    "Batch": "submit",
     "Cluster": "__aenter__ __aexit__",
     "Handle": "staged",
     "Job": "label run starts_runs is_repeatable is_final prefix first_record",
@@ -39,15 +40,17 @@ LEFT_OUT = {
     "StoredJob": "label run prefix first_record",
     "StrongCounter": "draft_add",
     "StrongMap": "index multi_index cache",
-    "Task": "check_awaited delay",
+    "Task": "check_awaited delay of as_step call inputs",
     "Topic": "make_internal is_like with_dead_letters staged outgoing key_for binding "
     "subscribe subscribe_events subscribe_many",
-    "Workflow": "check_awaited staged to_start result_of id_prefix on_schedule continue_as_new runs",
+    "Workflow": "check_awaited staged to_start authorize_start result_of id_prefix on_schedule "
+    "continue_as_new runs",
 }
 """Methods that declare something, or that only Coterie or the body of a workflow calls."""
 OF_APP = {"lock", "read_write_lock", "semaphore", "barrier", "election", "sequence", "session", "connect"}
 """The methods of an app that declare nothing."""
 ATTRIBUTES = {
+    "Batch": {"id": "str"},
     "Cluster": {"nodes": "list[Node]"},
     "Handle": {"id": "str"},
     "ReadWriteLock": {"read": "Lockable", "write": "Lockable"},

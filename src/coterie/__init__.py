@@ -69,6 +69,7 @@ from .version import __version__ as __version__
 from .work.actors import Actor, reentrant
 from .work.schedules import JobPolicy, Tick
 from .work.workflows import (
+    Batch,
     Handle,
     Query,
     RunStatus,
@@ -92,6 +93,7 @@ __all__ = [
     "AddWinsSet",
     "AlreadyExists",
     "App",
+    "Batch",
     "CallCycle",
     "Cancelled",
     "Conflict",

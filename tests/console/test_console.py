@@ -405,6 +405,9 @@ def test_a_team_with_only_jobs_sees_its_queues_and_retries_what_has_failed(
         expect(page.get_by_role("checkbox")).to_have_count(3)
         act(row(page, 'path="uploads/prices-4.csv"'), "Cancel")
         assert wait_until(lambda: runs("cancelled")) == {"import_file/prices-4"}
+        office.shell("""python -c 'import shop; shop.monthly_report.sync.map(["2026-02-01"], id="q1")'""")
+        batch = row(panel(page, "Batches"), "monthly_report/q1")
+        expect(batch.locator("td")).to_contain_text(["monthly_report/q1", "done", "0", "1"])
 
 
 def test_bad_links_are_explained(page: Page) -> None:

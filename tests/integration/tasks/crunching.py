@@ -71,3 +71,22 @@ def linger(file: str) -> None:
 
 forever = app.task(name="forever", process=True, retry=ONCE)(linger)
 limited = app.task(name="limited", process=True, retry=ONCE, timeout_s=2)(linger)
+
+
+@app.task(process=True)
+def square(number: int) -> int:
+    return number * number
+
+
+@app.task(process=True)
+def filler(size: int) -> bytes:
+    return bytes(size)
+
+
+@app.task(process=True, retry=ONCE, timeout_s=5)
+def noted(file: str) -> None:
+    """Add the key of this call to a file."""
+    with Path(file).open("a") as keys:
+        print(step_key(), file=keys)
+    if file.endswith("hang"):
+        time.sleep(100)

@@ -17,6 +17,15 @@ def test_a_synchronous_program_keeps_its_promises_while_its_workers_die() -> Non
     assert any("loses a worker process" in fired.what for fired in finding.result.fired)
 
 
+@pytest.mark.parametrize("seeds", [2, pytest.param(12, marks=pytest.mark.engines)])
+def test_each_input_of_a_map_has_exactly_one_outcome(seeds: int) -> None:
+    tried = campaign("mapped:app", seeds, duration_s=6.0)
+    for _ in tried.run():
+        pass
+    assert tried.failing is None
+    assert tried.progress.done == seeds
+
+
 def test_a_worker_cannot_use_handles(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PLAIN_BUG", "handle")
     result = found("plain_tasks:app", 1, budget=0, faults=(), duration_s=2.0).result

@@ -318,3 +318,27 @@ async def test_a_note_says_what_keeps_a_run() -> None:
             await note(Status.DUE, queue="mails", queued=True)
             == "waits in the queue 'mails', which is not declared: declare it, or cancel the run"
         )
+
+
+def test_batches_show_their_progress(run: Run) -> None:
+    program = "from coterie import App\napp = App('sums')\n@app.task\ndef half(n: int) -> float: return 1 / n"
+    Path("sums.py").write_text(program)
+    app = load_app("sums.py")
+
+    async def work() -> None:
+        async with Cluster(app, nodes=1, engine="sqlite:///.coterie/sums.db"):
+            async for _ in (await app.workflows["half"].map(range(4), id="first")).results():
+                pass
+        async with app.connect():
+            await app.workflows["half"].map(range(9), id="second")
+
+    Path(".coterie").mkdir()
+    asyncio.run(work())
+    found = run("batches", "sums.py", "--json")["batches"]
+    assert [
+        (each["batch"], each["state"], each["done"], each["failed"], each["inputs"]) for each in found
+    ] == [
+        ("half/second", "running", 0, 0, 9),
+        ("half/first", "done", 3, 1, 4),
+    ]
+    assert "█" * 20 in run("batches", "sums.py")

@@ -15,6 +15,7 @@ from ...kernel.executions import TRIES, read_tries
 from ...kernel.reading import pages
 from ...kernel.telemetry.logs import redact
 from ...work.workflows import Head, Queue, Runs, Signal, Status, Workflow
+from ...work.workflows.batch import progress_of, read_batch
 from ...work.workflows.history import Filter, count_runs, find_runs, last_step_at, queries_of, read_run
 from ...work.workflows.keys import waits_since
 from ...work.workflows.payloads import pieces_of
@@ -23,7 +24,7 @@ from ...work.workflows.replay import Replayed, replay
 from .registry import Cli, Table, query
 from .text import moment, span
 from .timeline import Step, steps_of
-from .values import Limit, shown
+from .values import Limit, Listed, shown
 
 __all__ = [
     "Attributes",
@@ -46,6 +47,7 @@ __all__ = [
 _SLOW_S = 60.0
 """A step that takes longer is worth a note."""
 _AT_ONCE = 50
+_BAR = 20
 _MAX_COUNTED = 1000
 _MAX_WAITING = 10_000
 _MAX_ENTRIES = 50
@@ -121,6 +123,20 @@ class QueueSummary(msgspec.Struct):
     per_key: int | None = None
     per_node: int | None = None
     starts_per_s: float | None = None
+
+
+class BatchSummary(msgspec.Struct, frozen=True):
+    """How many inputs of a `map` have a result, and how many have failed."""
+
+    batch: str
+    started: float
+    state: str
+    """`being stored`, `running`, `done` or `cancelled`."""
+    done: int
+    failed: int
+    inputs: int
+    progress: str
+    """A bar for a terminal."""
 
 
 class Choice(msgspec.Struct, frozen=True):
@@ -229,6 +245,31 @@ async def queues(runtime: Runtime) -> list[QueueSummary]:
         found.append(summary)
     if any(each.queue is None for each in declared):
         found.append(await _backlog(runs := runs_of(runtime), "(none)", *runs.keys.ready))
+    return found
+
+
+@query(
+    "workflows batches",
+    table=Table("batch started state done failed inputs progress", "No task was mapped over inputs."),
+    json="batches",
+)
+async def batches(runtime: Runtime, *, limit: Listed = 20) -> list[BatchSummary]:
+    """Show how far the batches of `task.map` are, the latest first. At most 10,000 are looked at.
+
+    Examples:
+        coterie workflows batches shop:app
+    """
+    if not runtime.app.declared(Workflow):
+        return []
+    runs, found = runs_of(runtime), list[BatchSummary]()
+    entries = (await runs.store.scan(runs.keys.batches, limit=_MAX_WAITING)).entries
+    records = {each.key.removeprefix(runs.keys.batches): read_batch(each.value) for each in entries}
+    for path, record in sorted(records.items(), key=lambda each: -each[1].created)[:limit]:
+        done, failed, total = msgspec.structs.astuple(await progress_of(runs, path, record))
+        state = "done" if done + failed == total else "running" if record.is_whole else "being stored"
+        state = "cancelled" if record.is_cancelled else state
+        bar = ("█" * (_BAR * (done + failed) // max(1, record.inputs))).ljust(_BAR, "░")
+        found.append(BatchSummary(path, record.created, state, done, failed, record.inputs, bar))
     return found
 
 

@@ -18,6 +18,7 @@ import {
   footer,
   headline,
   loaded,
+  meter,
   padded,
   panel,
   pick,
@@ -68,6 +69,7 @@ export function workflows() {
   ]);
   return [
     loaded(counts, story),
+    batchesPanel(),
     panel(
       "Runs",
       {
@@ -81,6 +83,27 @@ export function workflows() {
     ),
     param("run") && runPanel(param("run")),
   ];
+}
+
+/** The latest batches of `task.map`, if there are any. */
+function batchesPanel() {
+  const { data } = live("batches", { limit: 5 }, { everyS: 2 });
+  return (
+    !!data?.length &&
+    panel(
+      "Batches",
+      {},
+      table(data, { key: ({ batch }) => batch, empty: "" }, [
+        ["Batch", ({ batch }) => batch, "wrap"],
+        ["State", ({ state }) => state],
+        ["Progress", ({ done, failed, inputs }) => meter(done + failed, inputs)],
+        ["Done", ({ done }) => number(done), "numeric"],
+        ["Failed", ({ failed }) => number(failed), "numeric"],
+        ["Inputs", ({ inputs }) => number(inputs), "numeric wide"],
+        ["Started", ({ started }) => moment(started), "numeric wide"],
+      ]),
+    )
+  );
 }
 
 /** A filter that a link has set, as a button that removes it. @param {"workflow" | "queue"} name */

@@ -45,6 +45,7 @@ from coterie.work.schedules.job import Job
 from coterie.work.schedules.machine import JobPolicy, Run, Unparking
 from coterie.work.schedules.stored import Schedules, StoredJob
 from coterie.work.tables.steps import SqlStep
+from coterie.work.workflows.batch import Batch, Progress
 from coterie.work.workflows.queries import Query
 from coterie.work.workflows.queues import Queue
 from coterie.work.workflows.records import Status
@@ -203,6 +204,12 @@ class BlockingTask(BlockingWorkflow[_P, _R]):
         """The function as it was written. Calling it involves no node, which suits unit tests."""
     def local(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Call the function once, here, and store nothing: on the loop, on a thread or in a worker process."""
+    def map(
+        self: Callable[[_A], _B], inputs: Iterable[_A], *, id: str | None = None, chunk: int | None = None
+    ) -> BlockingBatch[_B]:
+        """Call the task with each input, on all nodes. Return the batch once the inputs are stored."""
+    def batch(self, id: str) -> BlockingBatch[_R]:
+        """Return the batch that `map` has started with this id, in any process."""
 
 class BlockingTransactional(_Form, Generic[_P, _R]):
     def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
@@ -503,6 +510,18 @@ class BlockingHandle(_Form, Generic[_R]):
     def fork(self, step: str, *, id: str = "") -> BlockingHandle[_R]:
         """Start a new run that reuses this run's results before `step`, which is a name or a number."""
 
+class BlockingBatch(_Form, Generic[_R]):
+    @property
+    def id(self) -> str: ...
+    def progress(self) -> Progress:
+        """Return how far the batch is, without waiting."""
+    def results(self) -> Iterator[_R | Exception]:
+        """Yield the result of each input in their order, as soon as it is there, or else its error."""
+    def reduce(self, function: Callable[[_A, _R], _A], initial: _A) -> _A:
+        """Fold the results in the order of the inputs, in the caller. Raises the first error among them."""
+    def cancel(self) -> None:
+        """Cancel the chunks that have not ended. All their inputs get `Cancelled`, even if they ran."""
+
 class BlockingBarrier(_Form):
     def wait(self) -> int:
         """Wait until all parties have arrived, and return the number of the round, from 1 on."""
@@ -511,6 +530,8 @@ class blocking_form:
     def __init__(self, getter: Callable[[Any], object], /) -> None: ...
     @overload
     def __get__(self, handle: Barrier, owner: object, /) -> BlockingBarrier: ...
+    @overload
+    def __get__(self, handle: Batch[_R], owner: object, /) -> BlockingBatch[_R]: ...
     @overload
     def __get__(self, handle: Handle[_R], owner: object, /) -> BlockingHandle[_R]: ...
     @overload

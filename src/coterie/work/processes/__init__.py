@@ -5,7 +5,8 @@ runs one call at a time and leads a process group. So killing it harms no other 
 started as well. When the node's end of their socket closes, the template kills all workers.
 """
 
-from .jobs import Job
+from .jobs import SLICE_S, Job
 from .pool import Workers
+from .remote import RemoteWorkers
 
-__all__ = ["Job", "Workers"]
+__all__ = ["SLICE_S", "Job", "RemoteWorkers", "Workers"]

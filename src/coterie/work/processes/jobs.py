@@ -15,11 +15,13 @@ from ...errors import InvalidConfiguration, Outcome
 from ...kernel.synchronous import Presence, is_plain
 from ...ports.codec import Codec
 
-__all__ = ["JOBS", "MAX_BYTES", "NUMBER", "Job", "Program", "Reply", "Request", "framed"]
+__all__ = ["JOBS", "MAX_BYTES", "NUMBER", "SLICE_S", "Job", "Program", "Reply", "Request", "framed"]
 
 MAX_BYTES = 16 * 1024 * 1024
 """Of the arguments of a call, and of its result."""
 NUMBER = struct.Struct("!i")
+SLICE_S = 1.0
+"""After this time, a worker begins no further input of a slice."""
 
 
 class _Declared(Protocol):
@@ -27,6 +29,10 @@ class _Declared(Protocol):
     arguments: Codec[Any]
     result: Codec[Any]
     presence: Presence
+    timeout_s: float | None
+
+    @property
+    def inputs(self) -> Codec[list[Any]]: ...
 
 
 class Job:
@@ -78,6 +84,9 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
     job: str
     arguments: bytes
     step_key: str
+    first: int | None = None
+    """If `arguments` is a slice of a chunk, the position of its first input. The reply then has the results
+    of as many as there was time for, and whether the next one has not raised."""
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):

@@ -126,8 +126,8 @@ class Workers:
         """How many workers are busy, and how many may be."""
         return Usage("workflows", "workers", min(self._calls, self.size), self.size)
 
-    async def run(self, job: Job, arguments: bytes, step_key: str) -> bytes:
-        """Return the result of a call, or raise its error. Cancelling this kills the worker."""
+    async def run(self, job: Job, arguments: bytes, step_key: str, first: int | None = None) -> bytes:
+        """Return the result of a `Request`, or raise its error. Cancelling this kills the worker."""
         if len(arguments) > MAX_BYTES:
             raise TooLarge(f"the arguments of {job.declared.name} have more than {MAX_BYTES >> 20} MiB")
         if self._calls >= self.size + _MAX_WAITING:
@@ -136,7 +136,7 @@ class Workers:
         self._calls += 1
         try:
             async with self._places:
-                reply = await self._call(job, Request(job.id, arguments, step_key))
+                reply = await self._call(job, Request(job.id, arguments, step_key, first))
         finally:
             self._calls, self._last_used = self._calls - 1, loop.time()
             self._timer = self._timer or loop.call_later(_IDLE_S, self._end_if_idle, context=Context())

@@ -9,14 +9,15 @@ from __future__ import annotations
 import ctypes
 import importlib
 import importlib.util
+import math
 import os
 import resource
 import signal
 import socket
 import sys
 import traceback
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import BinaryIO, NoReturn
 
@@ -25,8 +26,10 @@ import msgspec
 from ...errors import InvalidArgument, NotRunning, TooLarge
 from ...kernel.synchronous import Presence
 from ...ports.bindings import Bindings
+from ...ports.codec import ENCODER
 from ...ports.context import CURRENT, Call
-from .jobs import JOBS, MAX_BYTES, NUMBER, Job, Program, Reply, Request, framed
+from ...ports.system import SystemClock
+from .jobs import JOBS, MAX_BYTES, NUMBER, SLICE_S, Job, Program, Reply, Request, framed
 
 __all__ = ["main", "reply_to"]
 
@@ -117,11 +120,19 @@ def _work(link: socket.socket, reader: BinaryIO) -> NoReturn:
 
 
 def reply_to(
-    job: Job, request: Request, on_error: Callable[[BaseException], object] = lambda _: None
+    job: Job,
+    request: Request,
+    on_error: Callable[[BaseException], object] = lambda _: None,
+    *,
+    limits_memory: bool = True,
 ) -> Reply:
-    """Call the function of a job, and return how that has ended."""
+    """Call the function of a job, and return how that has ended. A memory limit holds for the process."""
     try:
-        return Reply(_call(job, request.arguments))
+        with _limited(job.memory_mb if limits_memory else 0):
+            if request.first is not None:
+                return Reply(_call_each(job, request, request.first))
+            given = msgspec.structs.asdict(job.declared.arguments.decode(request.arguments))
+            return Reply(_encoded(job, _managed(job)(**given)))
     except BaseException as error:  # noqa: BLE001 - even `sys.exit()` fails only the call
         on_error(error)
         sent = job.errors.to_failure(error)
@@ -129,17 +140,52 @@ def reply_to(
         return Reply(sent.detail, failure, is_last=isinstance(error, MemoryError))
 
 
-def _call(job: Job, arguments: bytes) -> bytes:
-    declared = job.declared
-    given = msgspec.structs.asdict(declared.arguments.decode(arguments))
+@contextmanager
+def _limited(memory_mb: int) -> Generator[None, None, None]:
     with ExitStack() as stack:
-        if job.memory_mb:
+        if memory_mb:
             before = resource.getrlimit(resource.RLIMIT_DATA)
-            resource.setrlimit(resource.RLIMIT_DATA, (job.memory_mb << 20, before[1]))
+            resource.setrlimit(resource.RLIMIT_DATA, (memory_mb << 20, before[1]))
             stack.callback(resource.setrlimit, resource.RLIMIT_DATA, before)
-        for manager in declared.presence.around:
-            stack.enter_context(manager())
-        result = job.function(**given)
+        yield
+
+
+def _managed(job: Job) -> Callable[..., object]:
+    """Return the function of a job, within what its app puts around each call."""
+    around = job.declared.presence.around
+
+    def call(*args: object, **kwargs: object) -> object:
+        with ExitStack() as stack:
+            for manager in around:
+                stack.enter_context(manager())
+            return job.function(*args, **kwargs)
+
+    return call if around else job.function
+
+
+def _call_each(job: Job, request: Request, first: int) -> bytes:
+    """Return the reply to a slice. The node repeats an input that raises or is late, as a step."""
+    function, call, now = _managed(job), CURRENT.get(), SystemClock().monotonic
+    results, room, timeout_s = list[msgspec.Raw](), MAX_BYTES // 4, job.declared.timeout_s or math.inf
+    until = (ended := now()) + SLICE_S
+    try:
+        for at, value in enumerate(job.declared.inputs.decode(request.arguments), first):
+            call.work = f"{request.step_key}-{at}"
+            began, encoded, ended = ended, _encoded(job, function(value)), now()
+            if ended - began > timeout_s:
+                return ENCODER.encode((results, False))
+            results.append(msgspec.Raw(encoded))
+            if (room := room - len(encoded)) < 0 or ended > until:
+                break
+    except MemoryError:  # The worker has to end.
+        raise
+    except BaseException:  # noqa: BLE001 - as in `reply_to`
+        return ENCODER.encode((results, False))
+    return ENCODER.encode((results, True))
+
+
+def _encoded(job: Job, result: object) -> bytes:
+    declared = job.declared
     try:
         encoded = declared.result.encode_valid(result)
     except (TypeError, ValueError, OverflowError) as error:

@@ -4,6 +4,7 @@ A run is an execution whose body is replayed from its journal. The body only say
 recorded, and waits.
 """
 
+from .batch import Batch, Progress
 from .block import WorkflowBlock
 from .queries import Query
 from .queues import Queue
@@ -18,8 +19,10 @@ from .updates import Request, Update
 from .workflow import Handle, Starter, Workflow
 
 __all__ = [
+    "Batch",
     "Handle",
     "Head",
+    "Progress",
     "Query",
     "Queue",
     "Request",

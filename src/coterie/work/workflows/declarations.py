@@ -166,6 +166,7 @@ class WorkflowDeclarations(ServiceDeclarations):
                     hint="pass name=...; @app.every and @app.cron belong above @app.task",
                 )
             task: Task[..., Any] = Task(called, function, version, **options)
+            task.errors = self.errors
             if task.job is not None:
                 task.job.register(self.name, self.errors)
             return self._declare_workflow(task, function, allow, manage)

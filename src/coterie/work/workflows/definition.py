@@ -95,6 +95,10 @@ class WorkflowDefinition(Generic[P, R]):
         """Return the coroutine that is the body of a run."""
         return self._function(**arguments)  # type: ignore[call-arg]
 
+    def of(self, head: Head) -> WorkflowDefinition[..., Any]:
+        """Return what defines one of its runs."""
+        return self
+
     def body(self, node: str, head: Head, arguments: bytes, answers: dict[str, bytes]) -> PlayedBody:
         """Return the body of a run; raise `InvalidArgument` if this version has other parameters."""
         given = self.arguments.decode(arguments)
@@ -118,14 +122,14 @@ class WorkflowDefinition(Generic[P, R]):
     def _find_unknown(self) -> Find | None:
         return field_finder(self.arguments.info)  # Not before a run: a model may name types that come later.
 
-    def encode_result(self, value: R) -> bytes:
-        """Encode the result of a run; raise `Stuck` if it does not have the declared type."""
+    def ending(self, head: Head, value: R) -> dict[str, Any]:
+        """Return the fields of the head of a run that has returned; raise `Stuck` for another type."""
         try:
             encoded = self.result.encode(value)
             self.result.decode(encoded)
         except (*UNENCODABLE, InvalidArgument) as error:
             raise Stuck(f"the result of the run cannot be stored: {error}") from error
-        return encoded
+        return {"result": encoded}
 
     def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Return the arguments of a call as they are stored; raise `InvalidArgument` if they do not fit."""

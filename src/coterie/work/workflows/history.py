@@ -197,6 +197,8 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
     it was undone.
     """
     head, records = await read_run(runs, path)
+    if head.chunk is not None:
+        raise InvalidArgument(f"the run {path} is a chunk of a batch", hint="map its inputs with a new id")
     steps = {position: record.name for position, record in records.items() if position.isdigit()}
     found = [position for position, name in steps.items() if step in {name, str(int(position))}]
     if len(found) != 1:

@@ -15,6 +15,7 @@ Further entries come and go with the head:
     by/<name>/<value>/<run>     it has this attribute
     place/<queue>/<key>/<run>   it has a place in a queue; `/<lender>` follows if it has borrowed that
     due/<time>/timeout/<run>    it times out then
+    tally/<batch>/<first>/<inputs>/<failed>   it is a chunk of a batch, and has ended
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ class Keys:
         self.due: str = f"{self.all}due/"
         self.parked: str = f"{self.all}parked/"
         self.queues: str = f"{self.all}queue/"
+        self.batches: str = f"{self.all}batch/"
         self.ready: tuple[str, ...] = (f"{self.due}-", f"{self.queues}~")
         """What the index entries begin with of the runs that wait only for a node."""
         self._ended = f"{self.all}ended/"
@@ -112,6 +114,15 @@ class Keys:
         """Return what the index entries of the runs with an attribute begin with."""
         return f"{self._attributes}{name}/{quoted(value)}/"
 
+    def tallies(self, batch: str) -> str:
+        """Return what the index entries of the chunks of a batch begin with."""
+        return f"{self.all}tally/{batch}/"
+
+    def read_tally(self, key: str) -> tuple[int, int]:
+        """Return how many inputs the chunk of such an entry has, and how many of them have failed."""
+        _, inputs, failed = key.rsplit("/", 2)
+        return int(inputs), int(failed)
+
     def index(self, head: Head) -> str:
         """Return the key that says where a run is."""
         path = head.path
@@ -143,6 +154,9 @@ class Keys:
             indexes.append(self.timeout(head))
         for name, value in head.attributes.items():
             indexes.append(self.attribute(name, value) + head.path)
+        if (chunk := head.chunk) is not None and head.has_ended:
+            failed = chunk.failed if head.status is Status.DONE else chunk.inputs
+            indexes.append(f"{self.tallies(chunk.batch)}{chunk.first}/{chunk.inputs}/{failed}")
         return indexes
 
     def change(self, before: Head | None, version: int, after: Head, *, lease: int = 0) -> Commit:

@@ -27,6 +27,7 @@ __all__ = [
     "UNDO",
     "UNTIL",
     "Cause",
+    "Chunk",
     "Detail",
     "Head",
     "Parent",
@@ -156,6 +157,16 @@ class Parent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Of the entry in its journal that gets a copy of the child's last head."""
 
 
+class Chunk(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The inputs of a batch that a run has: so many, from the number `first` on."""
+
+    batch: str
+    first: int
+    inputs: int
+    failed: int = 0
+    """How many of them have failed, once the run is done."""
+
+
 class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The state of a run. Times are in seconds since 1970."""
 
@@ -170,6 +181,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     salt: float = 0.0
     """What tells the keys of its steps from those of an earlier run with this id."""
     parent: Parent | None = None
+    chunk: Chunk | None = None
     began: float = 0.0
     """When a node took it for the first time, or when its last turn began."""
     turn: int = 0

@@ -12,6 +12,7 @@ from ...errors import InvalidArgument
 from ...kernel import StepRecord
 from .body import Stuck
 from .branches import last_first
+from .definition import WorkflowDefinition
 from .payloads import Seals
 from .playback import Playback
 from .records import UNDO, Head, Status, number_of
@@ -43,10 +44,10 @@ def replay(
 
     `head` has the arguments as they were given, and `records` the results, by position.
     """
-    workflow = workflows.get(head.workflow)
-    if workflow is None:
+    if head.workflow not in workflows:
         return Replayed(f"the program does not declare {head.title} any more")
     try:
+        workflow = workflows[head.workflow].of(head)
         workflow.check(head.arguments, head.patches)
         body = workflow.body("replay", head, head.arguments, {})
     except InvalidArgument as error:
@@ -63,7 +64,7 @@ def replay(
     )
 
 
-def _problem(workflow: Workflow[..., Any], head: Head, playback: Playback) -> str:
+def _problem(workflow: WorkflowDefinition[..., Any], head: Head, playback: Playback) -> str:
     """Return why the body does not fit the records or the end of a run, or nothing."""
     if (stuck := playback.divergence or playback.branches.mistake) is not None:
         return str(stuck)
@@ -74,7 +75,7 @@ def _problem(workflow: Workflow[..., Any], head: Head, playback: Playback) -> st
         return f"it had succeeded, but now fails with {now}" if head.status is Status.DONE else ""
     try:
         if head.cause is None:
-            workflow.encode_result(ended.value)
+            workflow.ending(head, ended.value)
     except Stuck as unfit:
         return str(unfit)
     return ""

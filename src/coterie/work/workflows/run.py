@@ -55,6 +55,7 @@ from .steps import (
     StepCall,
     UndoCall,
     WaitCall,
+    encode_result,
 )
 from .tracing import playing, starting, stepping
 from .waits import Waits
@@ -185,8 +186,7 @@ class Run(OwnedRun, Player):
         if ended.error is not None:
             await self._compensate(Cause.of(self.runs.errors.to_failure(ended.error)), playback.to_undo())
         else:
-            result = self._workflow.encode_result(ended.value)
-            await self.end(status=Status.DONE, result=result, seen=self.seen)
+            await self.end(status=Status.DONE, seen=self.seen, **self._workflow.ending(head, ended.value))
         return False
 
     async def _go_back(self, cause: Cause, playback: Playback) -> None:
@@ -436,7 +436,7 @@ class Run(OwnedRun, Player):
             result, encoded = await execution.run(work, partial(self._is_answer, function)), b""
         if not undoes:
             try:
-                encoded = _encoded(call, result)
+                encoded = encode_result(call.result, result)
             except (*UNENCODABLE, InvalidArgument) as error:
                 raise Stuck(f"the result of the step {call.name!r} cannot be stored: {error}") from error
         record = StepRecord(name, encoded, detail() if own is None else own.detail)
@@ -551,21 +551,6 @@ def _called(function: Callable[..., Any], given: Arguments, step: RunningStep) -
 
 async def _awaited(result: Any) -> Any:
     return await result if inspect.isawaitable(result) else result
-
-
-def _encoded(call: StepCall, result: object) -> bytes:
-    """Encode the result of a step. Raises `InvalidArgument` unless the body would get the same value."""
-    copy = call.result.decode(encoded := call.result.encode(result))
-    if call.result.type is Any and _with_lists(result) != copy:
-        kind = type(result).__name__
-        raise InvalidArgument(f"its {kind} would come back changed. Annotate what the function returns")
-    return encoded
-
-
-def _with_lists(value: Any) -> Any:
-    if type(value) in {list, tuple}:
-        return [*map(_with_lists, value)]
-    return {key: _with_lists(each) for key, each in value.items()} if type(value) is dict else value
 
 
 def _may_have_acted(execution: Execution, error: BaseException | None) -> bool:

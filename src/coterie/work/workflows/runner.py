@@ -111,7 +111,7 @@ class Runner(Runs):
 
     async def _commit_start(self, draft: Draft, step: Step, head: Head) -> bool:
         claimed = head.status is Status.RUNNING and self.keys.head(head.path) in draft.puts
-        committing = self._commit(draft, step, head.id.encode())
+        committing = self.commit(draft, step, head.id.encode())
         return await self._claim(committing, [head] if claimed else [], adopted=False)
 
     def _started(self, head: Head) -> None:
@@ -292,7 +292,7 @@ class Runner(Runs):
                     self.workload.count(self.workload.needs(head), -1)
                     continue
                 other.stop()
-            workflow, has_past = self.workflows[head.workflow], adopted and path not in new
+            workflow, has_past = self.workflows[head.workflow].of(head), adopted and path not in new
             run = self.runs[path] = Run(self, self.workload, workflow, head, version, adopted=has_past)
             run.task.add_done_callback(partial(self._over, run, self.workload.needs(head)))
             if adopted:
@@ -662,7 +662,7 @@ class Runner(Runs):
             return False
         arguments = await self.payloads(head.path).read(head.arguments)
         try:
-            workflow.check(arguments, head.patches)
+            workflow.of(head).check(arguments, head.patches)
         except Exception as error:  # noqa: BLE001 - a validator that fails must not hold up other runs
             _log.warning("the workflow %s is left to another version of the program: %s", head.path, error)
             return False

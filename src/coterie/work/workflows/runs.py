@@ -32,12 +32,13 @@ from ...errors import (
     Overloaded,
     Parked,
     PermissionDenied,
+    TimedOut,
     Unavailable,
 )
 from ...kernel import Attempts, Operations, Retention, Runtime, Step
 from ...kernel.chores import Chore
 from ...kernel.clock import ClusterClock
-from ...kernel.executions import PLAIN
+from ...kernel.executions import OUTAGES, PLAIN
 from ...kernel.membership import Member, MembershipBlock, MemberState
 from ...kernel.questions import Question
 from ...kernel.telemetry.baggage import baggage_of
@@ -57,6 +58,7 @@ from .queues import DEFAULT, Queue
 from .records import (
     SEEN,
     Cause,
+    Chunk,
     Head,
     Parent,
     Receipt,
@@ -72,7 +74,7 @@ from .signals import Message
 from .steps import Coro, RunningStep
 from .tracing import starting
 
-__all__ = ["POLL_S", "WAKE", "Runs", "Start", "lenders_here"]
+__all__ = ["POLL_S", "WAKE", "Runs", "Start", "in_time", "lenders_here"]
 
 T = TypeVar("T")
 
@@ -111,6 +113,7 @@ class Start(msgspec.Struct, frozen=True):
     is_unique: bool = False
     """Whether no earlier run can have had this id."""
     parent: Parent | None = None
+    chunk: Chunk | None = None
 
 
 class Runs:
@@ -176,7 +179,7 @@ class Runs:
         async for _ in Attempts(self.entropy):
             draft = Draft(self.store)
             await self.draft_signal(draft, path, message)
-            if await self._commit(draft, step, message.id.encode()) is not None:
+            if await self.commit(draft, step, message.id.encode()) is not None:
                 return
         raise Conflict(f"the run {path} changed during each attempt to give it a signal")
 
@@ -188,14 +191,14 @@ class Runs:
             if not receipt.answer:
                 answered = Receipt(receipt.digest, self.payloads(path).seal(answer))
                 await draft.retain(key, encode(answered), self.retention)
-            if await self._commit(draft, PLAIN) is not None:
+            if await self.commit(draft, PLAIN) is not None:
                 return
         raise Conflict(f"the update {id_!r} to {path} changed during each attempt to answer it")
 
     async def _commit_start(self, draft: Draft, step: Step, head: Head) -> bool:
-        return await self._commit(draft, step, head.id.encode()) is not None
+        return await self.commit(draft, step, head.id.encode()) is not None
 
-    async def _commit(self, draft: Draft, step: Step, result: bytes = b"") -> int | None:
+    async def commit(self, draft: Draft, step: Step, result: bytes = b"") -> int | None:
         """Commit a draft and return the revision, or None if it has to be drafted again."""
         try:
             version = await draft.commit(step, result, always=step.keeps_answers)
@@ -242,6 +245,7 @@ class Runs:
             created=now,
             salt=0.0 if start.is_unique else now,
             parent=start.parent,
+            chunk=start.chunk,
             due=max(due, now),
             timeout_s=timeout_s,
             deadline=timeout_s and await self.clock.after(max(0.0, due - now) + timeout_s),
@@ -380,6 +384,13 @@ class Runs:
                 return True
         return False
 
+    def error_of(self, cause: Cause) -> Exception:
+        """Return the error that a run has ended with."""
+        error = self.errors.from_failure(cause.failure)
+        if isinstance(error, OUTAGES) and self.errors.find(error) is None:  # Only a timeout ends a run so.
+            return TimedOut(error.message, hint=error.hint, outcome=error.outcome)
+        return error
+
     async def is_on_its_way(self, path: str) -> bool:
         """Return whether a run does not exist yet, because its start is still in an outbox."""
         if not self.outboxes or await self.store.get(self.keys.head(path)) is not None:
@@ -415,11 +426,11 @@ class Runs:
     async def wait(self, path: str) -> Head:
         """Wait until a run has ended or is parked, within the deadline of the calling code."""
         with self.runtime.threads.lending():
-            return await _in_time(self._settled(path), f"the run {path} has not ended in time")
+            return await in_time(self._settled(path), f"the run {path} has not ended in time")
 
     async def answer_to(self, path: str, update: str, id_: str) -> bytes:
         """Wait for a run's answer to an update, within the deadline of the calling code."""
-        return await _in_time(self._answered(path, update, id_), f"the run {path} has not answered in time")
+        return await in_time(self._answered(path, update, id_), f"the run {path} has not answered in time")
 
     async def _answered(self, path: str, update: str, id_: str) -> bytes:
         for polls in itertools.count():
@@ -567,6 +578,11 @@ class Runs:
         def again(head: Head) -> Head | None:
             if not head.has_ended or head.status is Status.DONE:
                 return None
+            if head.chunk is not None and head.began:
+                raise Conflict(
+                    f"the run {path} is a chunk of a batch, so a retry would repeat its effects",
+                    hint="map the inputs that you still need, with a new id",
+                )
             if head.error:
                 raise Conflict(
                     f"the run {path} {head.error}, so a retry would repeat its effects",
@@ -662,7 +678,7 @@ def _same(one: Principal | None, other: Principal | None) -> bool:
     return (one and one.identity) == (other and other.identity)
 
 
-async def _in_time(waiting: Coro[T], late: str) -> T:
+async def in_time(waiting: Coro[T], late: str) -> T:
     """Await something within the deadline of the calling code; `late` is the message otherwise."""
     if (deadline := current().deadline) is None:
         return await waiting

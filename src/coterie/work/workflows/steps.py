@@ -67,6 +67,7 @@ __all__ = [
     "WaitCall",
     "ask",
     "body_here",
+    "encode_result",
     "first",
     "gather",
     "now",
@@ -600,6 +601,21 @@ def body_here(what: str) -> Body:
             hint="declare the function with @app.workflow; within a step, call what you need directly",
         )
     return body
+
+
+def encode_result(codec: Codec[Any], result: object) -> bytes:
+    """Encode the result of a step. Raises `InvalidArgument` unless the body would get the same value."""
+    copy = codec.decode(encoded := codec.encode(result))
+    if codec.type is Any and _with_lists(result) != copy:
+        kind = type(result).__name__
+        raise InvalidArgument(f"its {kind} would come back changed. Annotate what the function returns")
+    return encoded
+
+
+def _with_lists(value: Any) -> Any:
+    if type(value) in {list, tuple}:
+        return [*map(_with_lists, value)]
+    return {key: _with_lists(each) for key, each in value.items()} if type(value) is dict else value
 
 
 def _name_of(function: Any) -> str:

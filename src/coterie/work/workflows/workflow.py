@@ -20,11 +20,9 @@ from ...errors import (
     InvalidConfiguration,
     NotRunning,
     Parked,
-    TimedOut,
     TooLarge,
 )
 from ...kernel.executions import (
-    OUTAGES,
     Ask,
     Intent,
     NoEffects,
@@ -52,7 +50,7 @@ from .status import RunStatus
 from .steps import ContinueCall, Coro, ask, body_here, digest
 from .updates import Update, message_of
 
-__all__ = ["Handle", "Starter", "Workflow"]
+__all__ = ["Handle", "Starter", "Workflow", "in_several_commits"]
 
 A = TypeVar("A")
 B = TypeVar("B")
@@ -144,7 +142,7 @@ class Handle(Synchronous, Generic[R]):
         of the run keep running.
         """
         runs = await self._runs()
-        await _in_several_commits(f"terminate {self.path}", lambda *_: terminate(runs, self.path))
+        await in_several_commits(f"terminate {self.path}", lambda *_: terminate(runs, self.path))
 
     async def resume(self) -> None:
         """Continue a parked run from the step where it stopped. Does nothing to other runs."""
@@ -235,7 +233,7 @@ class Handle(Synchronous, Generic[R]):
             if not resent or await runs.store.get(runs.keys.head(new.path)) is None:
                 await fork(runs, self.path, step, self.workflow.id_prefix() + new.id)
 
-        key = await _in_several_commits(f"fork {self.path} at {step} as {id!r}", copy)
+        key = await in_several_commits(f"fork {self.path} at {step} as {id!r}", copy)
         return Handle(self.workflow, id or key)
 
     async def _change(self, verb: str, change: Callable[[Runs, str, Step], Coro[bool]]) -> None:
@@ -509,8 +507,7 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         runs = self.runs()
         if options.queue is not None and runs.queues.get(options.queue.name) is not options.queue:
             raise InvalidArgument(f"{options.queue!r} is not declared by the app that runs here")
-        given = self._bind(args, kwargs)
-        runs.operations.authorize("start", self.name, options.id, lambda: self._defaults | given)
+        given = self.authorize_start(options.id, args, kwargs)
         changed = {name: value for name, value in given.items() if value != self._defaults[name]}
         arguments, recognized = self._encode(given), digest(f"the workflow {self.name}", changed)
         if (prefix := self.id_prefix()) and options.key:
@@ -518,18 +515,22 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         id_ = prefix + (id_ or runs.entropy.identifier())
         return Start(self, id_, arguments, recognized, options, message)
 
+    def authorize_start(self, id_: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Raise unless the caller may start a run with these arguments; return them by name."""
+        given = self._bind(args, kwargs)
+        self.runs().operations.authorize("start", self.name, id_, lambda: self._defaults | given)
+        return given
+
     def result_of(self, head: Head) -> R:
         """Return the result in the head of a run that has ended or is parked, or raise its error."""
         load_session(head.seen)
         if head.status is Status.DONE:
             # The run may be one of another version.
             began: WorkflowDefinition[..., R] = self.runs().workflows.get(head.workflow, self)
-            return began.result.decode(head.result)
+            result: R = began.of(head).result.decode(head.result)
+            return result
         if head.cause is not None and head.has_ended:
-            error = (errors := self.runs().errors).from_failure(head.cause.failure)
-            if isinstance(error, OUTAGES) and errors.find(error) is None:  # Only a timeout ends a run so.
-                raise TimedOut(error.message, hint=error.hint, outcome=error.outcome)
-            raise error
+            raise self.runs().error_of(head.cause)
         raise Parked(f"the run {head.path} is parked: {head.error}", hint="fix the cause, then resume it")
 
     def id_prefix(self) -> str:
@@ -613,7 +614,7 @@ def _defer(draft: Draft, chore: Chore) -> None:
     draft.defer(chore, as_caller)
 
 
-async def _in_several_commits(name: str, change: Callable[[str, bool], Coro[object]]) -> str:
+async def in_several_commits(name: str, change: Callable[[str, bool], Coro[object]]) -> str:
     """Call `change` with a key, and with whether an earlier attempt may have done so. Return the key."""
     if isinstance(scope := current_scope(), NoEffects):
         raise scope.refusal()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import copy
 import signal
 import socket
 from functools import partial
@@ -64,9 +63,7 @@ class _SimulatedWorkers(Workers):
 
 
 async def _work(job: Job, request: Request, replies: list[Reply], exceptions: Exceptions) -> None:
-    unlimited = copy.copy(job)
-    unlimited.memory_mb = 0  # It would hold for the whole universe.
     # As in a real worker, handles find no node.
     CURRENT.set(Call("worker", Bindings({Presence: job.declared.presence}), work=request.step_key))
     judge = partial(exceptions.judge, part=f"the task {job.declared.name}", retried=True)
-    replies.append(await asyncio.to_thread(reply_to, unlimited, request, judge))
+    replies.append(await asyncio.to_thread(reply_to, job, request, judge, limits_memory=False))

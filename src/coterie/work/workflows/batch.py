@@ -1,0 +1,306 @@
+"""`Batch`: the inputs of one `Task.map`, and what has become of them.
+
+A batch is a record and the runs of its chunks. Nothing drives it. Each chunk is started in one commit with
+the record, which counts the chunks and chains their digests. So whoever maps the same inputs again, or at the
+same time, starts only those that are missing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import hashlib
+import itertools
+import math
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sized
+from contextlib import suppress
+from typing import Any, Generic, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from ...errors import Cancelled, Conflict, InvalidArgument, KeyReused, NotFound
+from ...kernel import Attempts, read_all
+from ...kernel.executions import PLAIN, recorded
+from ...kernel.synchronous import Presence, Synchronous
+from ...ports.background import backoff_s
+from ...ports.codec import ENCODER, UNENCODABLE, Codec, record_decoder
+from ...ports.context import Principal, current
+from ...state.strong.draft import Draft
+from .chunks import Chunks, Outcomes
+from .payloads import INLINE_BYTES
+from .records import Chunk, Head, checked_id, encode, path_of
+from .runs import Runs, Start, in_time
+from .steps import digest
+from .workflow import Workflow, in_several_commits
+
+__all__ = ["MAX_CHUNK", "Batch", "BatchRecord", "Progress", "progress_of", "read_batch"]
+
+A = TypeVar("A")
+R = TypeVar("R")
+
+MAX_CHUNK = 5000
+_CHUNKS = 200
+"""Enough for a slow node to take fewer, and few enough that their commits do not matter."""
+_AT_ONCE = 20
+_MAX_ID = 100
+
+
+class Progress(msgspec.Struct, frozen=True):
+    """How many inputs of a batch have a result, and how many have failed, in the chunks that have ended."""
+
+    done: int
+    failed: int
+    total: int | None
+    """None until all inputs are stored."""
+
+
+class BatchRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What is stored of a batch beside its chunks."""
+
+    created: float
+    size: int
+    """How many inputs a chunk has at most; 0 if that grows with the batch."""
+    principal: Principal | None = None
+    chunks: int = 0
+    inputs: int = 0
+    digest: bytes = b""
+    is_whole: bool = False
+    is_cancelled: bool = False
+
+    @property
+    def links(self) -> int:
+        """How long the chain of `digest` is. The end of the inputs is its last link."""
+        return self.chunks + self.is_whole
+
+
+read_batch: Callable[[bytes], BatchRecord] = record_decoder(BatchRecord, "a batch of a task")
+
+
+class Batch(Synchronous, Generic[R]):
+    """A reference to a batch. It works on any node, and in any connected program.
+
+    Its methods raise `NotFound` if there is none. A batch is kept for `runs_s` after its start, by default a
+    week.
+    """
+
+    def __init__(self, task: Workflow[..., Any], id_: str) -> None:
+        if len(checked_id("a batch", id_).encode()) > _MAX_ID:
+            raise InvalidArgument(f"the id of a batch has at most {_MAX_ID} bytes, unlike {id_!r:.60}")
+        self.id: str = id_
+        self.presence: Presence = task.presence
+        self._task = task
+
+    def __repr__(self) -> str:
+        return f"<batch {path_of(self._task.name, self.id)}>"
+
+    @property
+    def _path(self) -> str:
+        return path_of(self._task.name, self._task.id_prefix() + self.id)
+
+    def _chunk_id(self, number: int) -> str:
+        return f"{self._task.id_prefix()}{self.id}~{number}"
+
+    async def _record(self) -> BatchRecord:
+        runs = self._task.runs()
+        entry = await runs.store.get(self._key(runs))
+        return self._accessible(runs, None if entry is None else entry.value)
+
+    def _key(self, runs: Runs) -> str:
+        return runs.keys.batches + self._path
+
+    def _accessible(self, runs: Runs, value: bytes | None) -> BatchRecord:
+        if value and runs.may_access(self._task.name, self.id, (record := read_batch(value)).principal):
+            return record
+        raise NotFound(f"there is no batch {self._path}", hint="by default it is kept for a week")
+
+    async def progress(self) -> Progress:
+        """Return how far the batch is, without waiting."""
+
+        async def read() -> Progress:
+            return await progress_of(self._task.runs(), self._path, await self._record())
+
+        return await recorded(f"progress of {self._path}", read, Progress)
+
+    async def results(self) -> AsyncIterator[R | Exception]:
+        """Yield the result of each input in their order, as soon as it is there, or else its error.
+
+        An error is what `await task(input)` would raise. This itself raises `Parked` if a chunk needs a
+        person, and `Cancelled` after the last stored input of a batch that was cancelled while it was sent.
+        If the caller stops, the batch goes on.
+        """
+        async for outcomes in self._outcomes():
+            for outcome in outcomes:
+                yield outcome
+
+    async def reduce(self, function: Callable[[A, R], A], initial: A) -> A:
+        """Fold the results in the order of the inputs, in the caller. Raises the first error among them."""
+        async for outcomes in self._outcomes(strict=True):
+            initial = functools.reduce(function, outcomes, initial)
+        return initial
+
+    async def _outcomes(self, *, strict: bool = False) -> AsyncIterator[list[Any]]:
+        runs, record, first = self._task.runs(), await self._record(), 0
+        for number in itertools.count():
+            if record.links <= number:
+                late = f"not all inputs of the batch {self._path} are stored; if their sender died, map again"
+                record = await in_time(self._grown(number), late)
+            if number == record.chunks:
+                return
+            path = path_of(self._task.name, self._chunk_id(number))
+            head = head if (head := await runs.read(path)).is_settled else await runs.wait(path)
+            outcomes = await self._outcomes_of(runs, head)
+            for at, cause in sorted(outcomes.failures.items()):
+                error = runs.error_of(cause)
+                error.add_note(f"for input {first + at} of the batch {self._path}")
+                if strict:
+                    raise error
+                outcomes.results.insert(at, error)
+            first += len(outcomes.results)
+            yield outcomes.results
+
+    async def _outcomes_of(self, runs: Runs, head: Head) -> Outcomes[Any]:
+        if head.has_ended and head.cause is not None and head.chunk is not None:
+            return Outcomes([], dict.fromkeys(range(head.chunk.inputs), head.cause))
+        result = await runs.payloads(head.path).read(head.result)
+        outcomes: Outcomes[Any] = self._task.result_of(replace(head, result=result))
+        return outcomes
+
+    async def _grown(self, links: int) -> BatchRecord:
+        """Wait until the sender of the inputs has stored more."""
+        polls = 0
+        while (record := await self._record()).links <= links:
+            if record.is_cancelled:
+                raise Cancelled(f"the batch {self._path} was cancelled")
+            await asyncio.sleep(backoff_s(polls := polls + 1, first_s=0.01, longest_s=1.0))
+        return record
+
+    async def cancel(self) -> None:
+        """Cancel the chunks that have not ended. All their inputs get `Cancelled`, even if they ran."""
+        await in_several_commits(f"cancel the batch {self._path}", lambda *_: self._cancel())
+
+    async def _cancel(self) -> None:
+        runs = self._task.runs()
+        async for _ in Attempts(runs.entropy):
+            draft = Draft(runs.store)
+            record = self._accessible(runs, await draft.read(key := self._key(runs)))
+            await draft.retain(key, encode(replace(record, is_cancelled=True)), runs.retention)
+            if await runs.commit(draft, PLAIN) is not None:
+                break
+        else:
+            raise Conflict(f"the batch {self._path} changed during each attempt to cancel it")
+
+        async def cancel(number: int) -> None:
+            with suppress(NotFound):
+                await runs.cancel(path_of(self._task.name, self._chunk_id(number)))
+
+        numbers = reversed(range(record.chunks))  # Or nodes would begin the next ones meanwhile.
+        while part := list(itertools.islice(numbers, _AT_ONCE)):
+            await asyncio.gather(*map(cancel, part))
+
+    async def submit(
+        self, chunks: Chunks, codec: Codec[Any], inputs: Iterable[Any], size: int | None, *, is_replay: bool
+    ) -> None:
+        """Implement `Task.map`. `codec` is that of one input. A replay only compares the inputs."""
+        task, runs = self._task, self._task.runs()
+        rule = runs.runtime.app.rules.get(("start", task.name))
+        authorize = functools.partial(runs.operations.authorize, "start", task.name, self.id, dict)
+        if not (asks_of_each := rule is not None and rule.when is not None):
+            authorize()
+        if is_replay:
+            await self._record()  # One that has expired must not run again.
+        if size is None:
+            size = math.ceil(len(inputs) / _CHUNKS) if isinstance(inputs, Sized) else 0
+        stored = None
+        if (entry := await runs.store.get(self._key(runs))) is not None:
+            if not runs.may_access(task.name, self.id, (stored := read_batch(entry.value)).principal):
+                hint = "put the user into the id, or use per_tenant=True"
+                raise KeyReused(f"the id of the batch {self._path} is taken", hint=hint)
+            size = stored.size
+        mine = BatchRecord(created=await runs.clock.now(), size=size, principal=current().principal)
+        options = task.options(key=self.id if task.queue and task.queue.per_key else "").chosen
+        options = replace(options, key=options.key and task.id_prefix() + options.key)
+        for arguments in _cut(inputs, codec, size):
+            given = _checked(chunks, arguments, mine.inputs)
+            for value in given if asks_of_each else ():
+                task.authorize_start(self.id, (value,), {})
+            id_, recognized = self._chunk_id(mine.chunks), digest(f"the task {task.name}", given)
+            chunk, before = Chunk(self._path, mine.inputs, len(given)), mine
+            start = Start(chunks, id_, arguments, recognized, options, awaited=True, chunk=chunk)
+            mine = _linked(mine, recognized, chunks=mine.chunks + 1, inputs=mine.inputs + len(given))
+            if stored is None or stored.links <= mine.links:
+                stored = await self._extend(runs, before, mine, start)
+            await asyncio.sleep(0)
+        if asks_of_each and not mine.inputs:
+            authorize()
+        await self._extend(runs, mine, _linked(mine, b"", is_whole=True), None)
+
+    async def _extend(
+        self, runs: Runs, before: BatchRecord, after: BatchRecord, start: Start | None
+    ) -> BatchRecord:
+        """Add a link to the stored record, unless it has that already. Return the record."""
+        seals, key = runs.payloads(self._path), self._key(runs)
+        async for _ in Attempts(runs.entropy):
+            draft = Draft(runs.store)
+            if (value := await draft.read(key)) or before.links:
+                stored = self._accessible(runs, value)
+                if stored.links > after.links and start is not None:  # A later link shows any difference.
+                    return stored
+                expected = after if stored.links == after.links else before
+                if stored.links != expected.links or not seals.is_mark(stored.digest, expected.digest):
+                    raise KeyReused(
+                        f"the batch {self._path} was started with other inputs",
+                        hint="pass the same ones in the same order, or use a new id",
+                    )
+                if expected is after:
+                    return stored
+                if stored.is_cancelled:
+                    raise Cancelled(f"the batch {self._path} was cancelled", hint="use a new id")
+                after = replace(after, created=stored.created, principal=stored.principal)
+            if start is not None:
+                await runs.draft_start(draft, start)
+            await draft.retain(key, encode(replace(after, digest=seals.mark(after.digest))), runs.retention)
+            if await runs.commit(draft, PLAIN) is not None:
+                return after
+        raise Conflict(f"the batch {self._path} changed during each attempt to add to it")
+
+
+async def progress_of(runs: Runs, path: str, record: BatchRecord) -> Progress:
+    """Return how far a batch is. That reads one short key for each chunk that has ended."""
+    counts = [runs.keys.read_tally(each.key) for each in await read_all(runs.store, runs.keys.tallies(path))]
+    failed = sum(failed for _, failed in counts)
+    return Progress(
+        sum(inputs for inputs, _ in counts) - failed, failed, record.inputs if record.is_whole else None
+    )
+
+
+def _linked(record: BatchRecord, link: bytes, **changes: Any) -> BatchRecord:
+    return replace(record, digest=hashlib.blake2b(record.digest + link, digest_size=16).digest(), **changes)
+
+
+def _cut(inputs: Iterable[Any], codec: Codec[Any], size: int) -> Iterator[bytes]:
+    """Yield the arguments of each chunk. An input is encoded at once: a generator may change it later."""
+    rest, count, encode_input = iter(inputs), 0, codec.encode
+    while True:
+        part, room = list[msgspec.Raw](), INLINE_BYTES - 1024
+        for value in itertools.islice(rest, min(MAX_CHUNK, size or 1 + count // 50)):
+            try:
+                part.append(msgspec.Raw(encoded := encode_input(value)))
+            except UNENCODABLE as error:
+                raise InvalidArgument(f"input {count + len(part)} cannot be stored: {error}") from error
+            if (room := room - len(encoded)) < 0:
+                break
+        if not part:
+            return
+        count += len(part)
+        yield ENCODER.encode({"inputs": part})
+
+
+def _checked(chunks: Chunks, arguments: bytes, first: int) -> tuple[Any, ...]:
+    try:
+        return tuple(chunks.arguments.decode(arguments).inputs)
+    except InvalidArgument as error:
+        raise InvalidArgument(
+            f"of the inputs for {chunks.name} from number {first} on: {error.__cause__}",
+            hint="the chunks before it go on. Mend it, and map all inputs again with the same id",
+        ) from error
