@@ -400,7 +400,7 @@ def _workflows(config: GatewayConfig, runtime: Runtime | None, access: Access) -
 
 def _why_no_console(config: GatewayConfig, runtime: Runtime | None, *, mounted: bool) -> str:
     """Return what to do to get the console, or nothing if it is on."""
-    if config.console is False or runtime is None:
+    if config.console is False or runtime is None or not runtime.node:
         return "it needs a node, and [gateway] must not have console = false"
     if config.has_principals:
         return ""

@@ -104,6 +104,7 @@ class Runtime:
         *,
         name: str,
         node: bool,
+        serves: bool = False,
         observers: Iterable[Observer] = (),
         timeout_s: float | None = None,
         fail: Callable[[CoterieError], None] = lambda _error: None,
@@ -112,6 +113,8 @@ class Runtime:
         self.config = config
         self.ports = ports
         self.node = node
+        self.serves: bool = node or serves
+        """Whether it answers HTTP, if only as no member."""
         self.timeout_s = timeout_s
         self.id: str = ports.entropy.identifier()
         """New at each start; the name stays."""
@@ -169,15 +172,19 @@ class Runtime:
         self.app.presence.running.append(self.call)
         self._stack.callback(self.app.presence.running.remove, self.call)
 
+    @property
+    def _serving(self) -> Sequence[Block]:
+        return [block for block in self.blocks if self.node or block.serves_without_a_node]
+
     async def prepare(self) -> None:
         """Make ready what answers others, and return before anybody is told of it."""
         follow_branches()
-        for block in self.blocks:
+        for block in self._serving:
             await block.prepare()
 
     async def run(self) -> None:
         """Enter the cluster, and begin what the node does by itself."""
-        for block in self.blocks:
+        for block in self._serving:
             await block.run()
         if self.ports.connected is not None:
             self._background.run("joining the cluster", partial(self._catch_up, self.ports.connected))
@@ -209,11 +216,11 @@ class Runtime:
     async def retire(self, timeout_s: float) -> None:
         """Let every block stop taking new work, for at most `timeout_s`."""
         await self._background.stop()
-        await asyncio.gather(*(_within(timeout_s, block.retire()) for block in self.blocks))
+        await asyncio.gather(*(_within(timeout_s, block.retire()) for block in self._serving))
 
     async def drain(self, timeout_s: float) -> None:
         """Wait for what was accepted, for at most `timeout_s`."""
-        await asyncio.gather(*(_within(timeout_s, block.drain(timeout_s)) for block in self.blocks))
+        await asyncio.gather(*(_within(timeout_s, block.drain(timeout_s)) for block in self._serving))
 
     async def leave(self) -> None:
         """Give back what the blocks hold, as far as the Store answers in time."""
@@ -246,7 +253,7 @@ class Runtime:
 
     def not_ready(self) -> list[str]:
         """Return why no traffic should come now; empty when the node is ready."""
-        return [reason for block in self.blocks for reason in block.not_ready()]
+        return [reason for block in self._serving for reason in block.not_ready()]
 
     def status(self) -> Mapping[str, Mapping[str, Any]]:
         """Return what each block says about itself, by its name."""
@@ -271,6 +278,8 @@ class Block:
 
     name: ClassVar[str]
     """How the block is called in `coterie status`."""
+    serves_without_a_node: ClassVar[bool] = False
+    """Whether the methods in brackets are also called in a process that answers HTTP, but is no member."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime

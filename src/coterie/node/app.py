@@ -64,9 +64,12 @@ class App(
         """
         return connect(self, engine=engine, config=config)
 
-    def asgi(self, *, config: NodeConfig | None = None) -> MountedNode:
+    def asgi(self, *, config: NodeConfig | None = None, member: bool = True) -> MountedNode:
         """Return an ASGI app that runs a node in its lifespan and serves its HTTP gateway.
 
         Mount it in FastAPI or Starlette, or run it with any ASGI server.
+
+        `member=False` is for AWS Lambda and the like, which freeze a process between requests. It then serves
+        the app's services, but holds no run, partition, actor or leadership. That is left to other nodes.
         """
-        return asgi(self, config=config)
+        return asgi(self, config=config, member=member)

@@ -62,13 +62,19 @@ def blocks_of(app: Declarations | None) -> Iterator[type[Block]]:
 
 
 def blocks_of_process(
-    app: Declarations, config: NodeConfig, ports: Ports, extra: Iterable[type[Block]], *, node: bool
+    app: Declarations,
+    config: NodeConfig,
+    ports: Ports,
+    extra: Iterable[type[Block]],
+    *,
+    node: bool,
+    serves: bool,
 ) -> Iterator[type[Block]]:
     """Yield all blocks of a node or a caller: those of its app, `extra`, and those that its settings need."""
     yield from _credentials(app, config, ports)
     if config.tracing == "on":
         yield TracingBlock
-    if node and "lifespans" in app.features:  # It opens before the app's work, and closes after it.
+    if serves and "lifespans" in app.features:  # It opens before the app's work, and closes after it.
         yield LifespanBlock
     if config.edge:  # An edge is the only member of a cluster of its own.
         yield from (MembershipBlock, DetectionBlock, EdgeBlock, ServiceBlock)
@@ -77,7 +83,7 @@ def blocks_of_process(
     if node and config.edge_maps:
         yield CentreBlock
     yield from extra
-    yield from _access_control(app, config, node=node)
+    yield from _access_control(app, config, serves=serves)
     if node:
         yield from (LogBlock, HealthBlock, StallBlock)
 
@@ -93,8 +99,8 @@ def _credentials(app: Declarations, config: NodeConfig, ports: Ports) -> Iterato
         yield CertificateBlock
 
 
-def _access_control(app: Declarations, config: NodeConfig, *, node: bool) -> Iterator[type[Block]]:
-    if app.rules or app.grants or (node and config.gateway.keys() & _AUTHENTICATORS):
+def _access_control(app: Declarations, config: NodeConfig, *, serves: bool) -> Iterator[type[Block]]:
+    if app.rules or app.grants or (serves and config.gateway.keys() & _AUTHENTICATORS):
         yield PermissionBlock
     if "exports" in app.features or config.tls_peers:
         yield ExportBlock

@@ -40,7 +40,7 @@ class CertificateBlock(TlsBlock):
     async def open(self) -> None:
         await self._background.start("coterie-tls-trust", self._follow_revocations)
         offline = self.runtime.ports.connected is not None
-        if self.runtime.node and (reasons := list(self._problems(offline=offline))):
+        if self.runtime.serves and (reasons := list(self._problems(offline=offline))):
             raise InvalidConfiguration(
                 "; ".join(reasons),
                 hint=f"check the clock, or put a new certificate into {self.credentials.directory}",

@@ -62,6 +62,7 @@ class LifespanBlock(Block):
     """Holds what the lifespans of an app have opened."""
 
     name = "lifespans"
+    serves_without_a_node = True
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)

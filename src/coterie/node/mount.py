@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -13,7 +13,7 @@ import msgspec
 
 from ..calls.services import ServiceDeclarations
 from ..calls.services.outcomes import correct_outcome
-from ..errors import NotRunning
+from ..errors import CoterieError, NotRunning
 from ..gateway import Gateway, GatewayConfig, create_asgi
 from ..gateway.problems import PROBLEM_HEADERS, problem_of
 from ..gateway.request import ASGIApp, Receive, Scope, Send
@@ -23,6 +23,7 @@ from ..kernel.sessions.session import Sessions, check_claims
 from ..kernel.telemetry.log_output import configure
 from ..ports.context import CURRENT, Call
 from ..ports.threads import ProgramThreads
+from ..security.permission_block import PermissionBlock
 from .node import Node
 from .settings import resolve
 
@@ -33,11 +34,11 @@ T = TypeVar("T")
 _LOOP_S = 30.0
 
 
-def asgi(app: ServiceDeclarations, *, config: NodeConfig | None = None) -> MountedNode:
+def asgi(app: ServiceDeclarations, *, config: NodeConfig | None = None, member: bool = True) -> MountedNode:
     """Return an ASGI app that runs a node of `app`, configured as `coterie run` would be."""
     if config is None:
         config, _ = resolve({"http": "off"}, os.environ)
-    return MountedNode(app, config)
+    return MountedNode(app, config, member=member)
 
 
 async def _on(node: Node, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
@@ -80,8 +81,9 @@ class MountedNode:
     In a test, within `async with Cluster(app)`, requests run on that cluster and no other node starts.
     """
 
-    def __init__(self, app: ServiceDeclarations, config: NodeConfig) -> None:
+    def __init__(self, app: ServiceDeclarations, config: NodeConfig, *, member: bool = True) -> None:
         self._app = app
+        self._member = member
         self._config = config
         self._starting = asyncio.Lock()
         self._node: Node
@@ -98,6 +100,7 @@ class MountedNode:
         node = self._surrounding()
         gateway = self._gateway or await self._start() if node is None else self._open_gateway(node)
         await (gateway(scope, receive, send) if node is None else _on(node, gateway, scope, receive, send))
+        await self._flush()
 
     @asynccontextmanager
     async def lifespan(self, _outer: object = None) -> AsyncIterator[None]:
@@ -125,6 +128,7 @@ class MountedNode:
                 await (run(scope, receive, send) if node is None else _on(node, run, scope, receive, send))
             finally:
                 CURRENT.reset(token)
+                await self._flush()
 
         return bound
 
@@ -154,6 +158,12 @@ class MountedNode:
             await send({"type": "http.response.start", "status": problem.status, "headers": headers})
             await send({"type": "http.response.body", "body": body})
 
+    async def _flush(self) -> None:
+        """Write the audit log before a sandbox is frozen. It may never wake."""
+        if not self._member and self._gateway is not None:
+            with suppress(LookupError, CoterieError):  # Then the background tries again.
+                await self._node.runtime.block(PermissionBlock).sync()
+
     def _surrounding(self) -> Node | None:
         """Return the node of the `Cluster` that a test is running, if any."""
         call = self._tested()
@@ -169,7 +179,7 @@ class MountedNode:
             if self._gateway is None:
                 config = self._config
                 configure(config.log_level, config.log_format, config.name, own_process=False)
-                node = Node(self._app, config)
+                node = Node(self._app, config, member=self._member)
                 await node.start()
                 self._node, self._call = node, node.call
                 self._gateway = self._open_gateway(node)

@@ -18,7 +18,7 @@ from ..calls.services import (
 )
 from ..edge import Edge
 from ..edge.block import EdgeBlock
-from ..errors import CoterieError, Outcome, Unavailable
+from ..errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
 from ..events.publishing import Publisher
 from ..events.reading import Tail
 from ..events.topic import Subscription, Topic
@@ -28,7 +28,7 @@ from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
 from ..kernel.sessions.session import Session
 from ..kernel.settings.addresses import advertised_http
 from ..kernel.telemetry import Family
-from ..ports import Clock, Entropy, Store
+from ..ports import Clock, Entropy, Scope, Store
 from ..ports.context import CURRENT, Call, Metadata
 from ..version import __version__
 from .contacts import leave_contacts, tell_members
@@ -46,7 +46,8 @@ class Node:
 
     `start`, then `drain` when it shall go, then `close`. With `close` alone it leaves at once, and
     calls under way are cut off. `ports` are opened from `config` when they are not given; given ones
-    stay open when the node closes. `observers` and `blocks` are added to those of the app.
+    stay open when the node closes. `observers` and `blocks` are added to those of the app. If it is no
+    `member`, it only answers HTTP; see `App.asgi`.
     """
 
     def __init__(
@@ -57,8 +58,10 @@ class Node:
         ports: Ports | None = None,
         blocks: Iterable[type[Block]] = (),
         observers: Iterable[Observer] = (),
+        member: bool = True,
     ) -> None:
         self.app = app
+        self._member = member
         self.config: NodeConfig = config or NodeConfig()
         if self.config.edge and self.config.listen == NodeConfig().listen:
             # Only commands on the same machine call an edge, so a Unix socket will do, if its path fits.
@@ -93,13 +96,16 @@ class Node:
             self._given,
             self._blocks,
             name=self.config.name,
-            node=True,
+            node=self._member,
+            serves=True,
             observers=self._observers,
             fail=self._fail,
         )
         runtime = self.runtime = await self._stack.enter_async_context(opening)
         self._started = True
         try:
+            if not self._member:
+                self._check_without_membership()
             self.metrics = NodeMetrics(runtime, lambda: not self.ready())
             self._stack.push_async_callback(self.metrics.close)
             FACTS.answer(runtime, lambda _: self.facts())
@@ -110,11 +116,21 @@ class Node:
                 await self._start_http()
             await runtime.run()
             self.metrics.start()
-            if self._given is None:
+            if self._given is None and self._member:
                 leave_contacts(runtime)
         except BaseException:
             await self.close()
             raise
+
+    def _check_without_membership(self) -> None:
+        guarantees = self.runtime.ports.store.guarantees
+        if guarantees.scope is not Scope.NETWORK:
+            raise InvalidConfiguration(
+                f"with member=False, each sandbox would have its own {guarantees.engine}, and lose its data",
+                hint="set COTERIE_ENGINE to an engine on a server",
+            )
+        if self.config.edge_maps:
+            raise InvalidConfiguration("with member=False, edges cannot connect", hint="remove edge_maps")
 
     async def _start_http(self) -> None:
         config = GatewayConfig.from_table(

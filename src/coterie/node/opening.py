@@ -39,14 +39,15 @@ async def open_runtime(
     *,
     name: str,
     node: bool,
+    serves: bool = False,
     observers: Iterable[Observer] = (),
     timeout_s: float | None = None,
     fail: Callable[[CoterieError], None] = lambda _error: None,
 ) -> AsyncGenerator[Runtime, None]:
     """Make the handles of `app` work, and close at the end what was opened.
 
-    `ports` that are given stay open. Raises `InvalidConfiguration`, `Unsupported`, `CorruptData` or
-    `Unavailable`, each of which says what to do.
+    A process that `serves` answers HTTP, even if it is no `node`. `ports` that are given stay open. Raises
+    `InvalidConfiguration`, `Unsupported`, `CorruptData` or `Unavailable`, each of which says what to do.
     """
     if Presence.barred is not None:
         raise Presence.barred()
@@ -54,9 +55,9 @@ async def open_runtime(
         app.presence.check_engine()
     async with AsyncExitStack() as stack:
         ports = await _open_ports(app, config, ports, stack, node=node)
-        blocks = tuple(blocks_of_process(app, config, ports, blocks, node=node))
+        blocks = tuple(blocks_of_process(app, config, ports, blocks, node=node, serves=node or serves))
         check_guarantees(app, ports.store, blocks)
-        databases = open_databases(app, node=node, entropy=ports.entropy)
+        databases = open_databases(app, node=node or serves, entropy=ports.entropy)
         for participant in databases.values():
             stack.push_async_callback(participant.close)
         external = open_topics(app, entropy=ports.entropy)
@@ -74,6 +75,7 @@ async def open_runtime(
             blocks,
             name=name,
             node=node,
+            serves=serves,
             observers=observers,
             timeout_s=timeout_s,
             fail=fail,

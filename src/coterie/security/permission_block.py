@@ -35,6 +35,7 @@ class PermissionBlock(Block):
     """Runs only for an app that has rules, or whose gateway authenticates its callers."""
 
     name = "permissions"
+    serves_without_a_node = True
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)

@@ -33,7 +33,7 @@ class SecretBlock(Block):
         self._background = Background(runtime.ports.entropy.random)
 
     async def open(self) -> None:
-        if self.runtime.node:
+        if self.runtime.serves:
             declared = self.runtime.app.declared(Secret).values()
             await asyncio.gather(*(aside(each.reload) for each in declared))
         self._rotate_cluster_key()

@@ -63,6 +63,7 @@ class ServiceBlock(Block):
     """Makes the clients of services work and, on a node, runs the services."""
 
     name = "services"
+    serves_without_a_node = True
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
@@ -182,6 +183,8 @@ class ServiceBlock(Block):
         for binding in self._bindings:
             if binding.spec.name in instances:
                 binding.host(self.dispatcher)
+        if not runtime.node:
+            return
         handlers = msgspec.structs.replace(
             self.dispatcher.handlers(), datagram=runtime.block(DetectionBlock).datagram
         )

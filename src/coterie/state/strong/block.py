@@ -29,6 +29,7 @@ class StateBlock(Block):
     """Keeps each map under a prefix of its own in the Store."""
 
     name = "state"
+    serves_without_a_node = True
 
     @classmethod
     def requires(cls, app: Declarations) -> Iterable[Requirement]:
@@ -70,7 +71,7 @@ class StateBlock(Block):
         )
 
     async def prepare(self) -> None:
-        if self.runtime.node and self.runtime.app.declared(StrongMap):
+        if self.runtime.serves and self.runtime.app.declared(StrongMap):
             await self.runtime.with_engine(self._check_consistency)
 
     async def _check_consistency(self) -> None:
@@ -80,6 +81,8 @@ class StateBlock(Block):
                 raise other_consistency(name, "strong", "eventual or causal")
 
     async def run(self) -> None:
+        if not self.runtime.node:
+            return
         if self._catalog is not None:
             await self._catalog.run()
         if self._coordinator is not None and self.runtime.app.declared(Database):

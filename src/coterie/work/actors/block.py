@@ -11,7 +11,7 @@ from typing import Any
 
 from ...calls.services import MethodSpec, Receiver, ServiceBinding, ServiceBlock
 from ...calls.services.spec import names_in
-from ...errors import NotFound, Unsupported
+from ...errors import NotFound, NotRunning, Unsupported
 from ...kernel import Block, Channels, Declarations, NodeConfig, Requirement, Runtime, follow
 from ...kernel.membership import Event, EventKind, MembershipBlock
 from ...kernel.partitions.groups import Groups, Unit
@@ -94,9 +94,14 @@ class ActorBlock(Block):
             self._background.run(f"the placement of {spec}", watch)
             if runtime.node:
                 self.hosts[spec.name] = self._host(spec, placement)
+            host, binding = self.hosts.get(spec.name), runtime.bindings[ServiceBinding, spec.service]
+            forward = partial(_forward, self._remotes[spec], binding)
+            for name, method in spec.service.methods.items():
+                receive = _no_host if host is None else host.receiver(spec.method(name))
+                self.services.receive_with(method, Receiver(receive, forward))
 
     def _host(self, spec: ActorSpec, placement: Placement) -> Host:
-        """Return a host of an actor type, which answers the methods of its service."""
+        """Return a host of an actor type."""
         runtime = self.runtime
         resources = Resources(
             runtime,
@@ -108,13 +113,7 @@ class ActorBlock(Block):
             new_id=self.new_id,
         )
         self.events.add((spec.name, "parked"), 0)  # From 0, so that an alert sees the first one.
-        host, forward = (
-            Host(resources, self.detector),
-            partial(_forward, self._remotes[spec], runtime.bindings[ServiceBinding, spec.service]),
-        )
-        for name, method in spec.service.methods.items():
-            self.services.receive_with(method, Receiver(host.receiver(spec.method(name)), forward))
-        return host
+        return Host(resources, self.detector)
 
     def new_id(self) -> str:
         """Return an id for a message, which no other message in the cluster has."""
@@ -258,6 +257,10 @@ class ActorBlock(Block):
         """Return the totals of all actor types."""
         fields = ("partitions", "active", "hot", "failing_reminders")
         return {field: sum(self._by_type(field).values()) for field in fields}
+
+
+async def _no_host(*_: object) -> bytes:
+    raise NotRunning("only a member of the cluster hosts actors")
 
 
 async def _forward(

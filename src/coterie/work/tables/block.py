@@ -18,6 +18,7 @@ class TablesBlock(Block):
     """Checks the tables, and lets steps and relays reach them. A relay is a leader's function."""
 
     name = "tables"
+    serves_without_a_node = True
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
