@@ -7,6 +7,7 @@ PIP := $(BIN)/pip install --quiet --disable-pip-version-check
 RUN := $(VENV)/.installed-run
 DEV := $(VENV)/.installed-dev
 ENGINES := $(VENV)/.installed-engines
+INTEGRATIONS := $(VENV)/.installed-integrations
 PEERS := $(VENV)/.installed-peers
 # Every Python that the classifiers name.
 PYTHONS := $(patsubst %,$(VENV)/.installed-python-%,$(shell sed -n 's/.*Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml))
@@ -95,7 +96,13 @@ test: check ## The checks, every block in virtual time and on SQLite and Postgre
 test-engines: $(ENGINES) $(PYTHONS) ## All other engines, partitions, the browser, long universes, every Python
 	$(PYTEST) -m 'engines and not integrations' $(ARGS)
 
-test-integrations: $(ENGINES) ## Heavy foreign systems; run by hand
+$(INTEGRATIONS): $(ENGINES)
+	@echo "Installing Ray and AWS's emulator of Lambda ..."
+	@$(PIP) -c constraints.txt --group integrations
+	@$(BIN)/coterie lab install ray lambda
+	@touch $@
+
+test-integrations: $(INTEGRATIONS) ## Heavy foreign systems; run by hand
 	$(PYTEST) -m integrations $(ARGS)
 
 universe: $(RUN) ## Break the example shop: 200 universes of faults, none may break a promise (ARGS=--help)

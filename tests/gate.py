@@ -17,9 +17,9 @@ from collections.abc import Generator
 
 import pytest
 
-from coterie.testing.lab.registry import PROGRAMS
+from coterie.testing.lab.registry import POOLS, PROGRAMS
 
-SERVERS = {*PROGRAMS, "browser"}
+SERVERS = {*PROGRAMS, *POOLS, "browser"}
 
 
 def servers_of(item: pytest.Item) -> set[str]:

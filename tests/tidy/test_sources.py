@@ -27,7 +27,7 @@ MAY_ASK_THE_MACHINE = ("ports/system/", "engines/", "cli/", "testing/")
 MAY_ASK_THE_MACHINE += ("kernel/telemetry/log_output.py",)  # Its thread serves the process, and no node.
 EXTRAS = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "grpc", "nats", "redis", "sqlite3"]
 EXTRAS += ["click", "cryptography", "httpx", "opentelemetry", "pydantic", "rich", "uvloop"]
-EXTRAS += ["django", "sqlalchemy"]
+EXTRAS += ["boto3", "botocore", "distributed", "django", "ray", "sqlalchemy"]
 NEED_A_PROJECT = {f"coterie.django.{name}" for name in ("backend", "models", "setup", "simulation")}
 
 

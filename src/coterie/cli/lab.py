@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 from ..errors import InvalidArgument
 from ..gateway.admin.registry import Cli
 from ..testing import lab
-from ..testing.lab.registry import PROGRAMS
+from ..testing.lab.registry import POOLS, PROGRAMS
 from . import generator
 from .generator import Terminal
 from .options import Group, as_json, run_async
@@ -129,11 +129,13 @@ async def _watch(cluster: lab.Cluster, member: lab.Member, as_json: bool) -> Non
 @generator.command("lab install", ())
 def install(
     _: Terminal,
-    engines: Annotated[tuple[str, ...], Cli(metavar="ENGINE", choices=tuple(PROGRAMS))] = (),
+    engines: Annotated[tuple[str, ...], Cli(metavar="ENGINE", choices=(*PROGRAMS, *POOLS))] = (),
     *,
     tls: bool = False,
 ) -> None:
     """Install the programs of each ENGINE, by default of all, with pip, Go or apt-get.
+
+    The pools dask, ray and lambda (AWS's emulator) are installed only if you name them.
 
     Options:
         --tls: A build that speaks TLS, as not all wheels do.

@@ -153,6 +153,9 @@ class NodeConfig:
     workers: Annotated[int, Range(0, 10_000)] | None = _setting(
         None, "How many tasks it runs in processes at a time; by default one a core. With 0 they use threads."
     )
+    pool: str = _setting(
+        "", "Runs those tasks on `dask://`, `ray://` or `lambda://` instead, by default 32 at a time.", "URL"
+    )
 
     lease_s: Annotated[float, Range(0.2, 3600, or_zero=True)] = _setting(
         0.0, "How long a silent node stays a member and keeps its locks; 0 for what the engine needs."
@@ -213,6 +216,8 @@ class NodeConfig:
         self._check_urls()
         self._check_tls()
         parse_levels(self.log_level)
+        if self.pool and self.workers == 0:
+            raise InvalidConfiguration("with workers=0, nothing would run on the pool", hint="remove one")
         if self.edge:
             self._check_edge()
         elif self.sync or self.sync_every_s or self.local_services:
@@ -229,7 +234,7 @@ class NodeConfig:
     def worker_count(self) -> int:
         """`workers`, or its default."""
         cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
-        return cores if self.workers is None else self.workers
+        return (32 if self.pool else cores) if self.workers is None else self.workers
 
     def _check_names(self) -> None:
         if len(self.name) > 64 or not self.name.isprintable() or set(self.name) & {" ", "/"}:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
+from importlib.metadata import version
 
 from ...engines import all_engines, load
 from ...ports import EngineDescriptor
@@ -11,7 +12,7 @@ from .binaries import Binary, Recipe, locate, version_of
 from .driver import Driver
 from .errors import LabError
 
-__all__ = ["ENGINES", "PROGRAMS", "SERVERS", "driver_of", "find", "recipe_of"]
+__all__ = ["ENGINES", "POOLS", "PROGRAMS", "SERVERS", "driver_of", "find", "recipe_of"]
 
 SERVERS: Mapping[str, tuple[EngineDescriptor, str]] = {
     name: (engine, driver) for engine in all_engines() for name, driver in engine.servers.items()
@@ -22,6 +23,18 @@ ENGINES = tuple(SERVERS)
 _POOLER = "pgbouncer"
 PROGRAMS = (*ENGINES, _POOLER, "etcdutl")
 """What can be found and installed: the engines, a pooler for PostgreSQL, and etcd's tool for restoring."""
+_EMULATOR = "v0.0.0-20261030222936-bef5c4ba774d"
+POOLS: Mapping[str, Recipe] = {
+    "dask": Recipe(program="dask", wheel="distributed", read_version=lambda _: version("distributed")),
+    "ray": Recipe(program="ray", wheel="ray[client]", read_version=lambda _: version("ray")),
+    "lambda": Recipe(
+        program="aws-lambda-rie",
+        go_module="github.com/aws/aws-lambda-runtime-interface-emulator/cmd/aws-lambda-rie",
+        version=_EMULATOR,
+        read_version=lambda _: _EMULATOR,  # Whatever it is asked, it would serve on all addresses.
+    ),
+}
+"""Systems that run tasks. They are installed only by name."""
 
 
 def driver_of(name: str) -> type[Driver]:
@@ -33,7 +46,9 @@ def driver_of(name: str) -> type[Driver]:
 
 
 def recipe_of(name: str) -> Recipe:
-    """Return where one of `PROGRAMS` comes from. Raises `LabError` for another name."""
+    """Return where one of `PROGRAMS` or `POOLS` comes from. Raises `LabError` for another name."""
+    if name in POOLS:
+        return POOLS[name]
     if name == _POOLER:
         return Recipe(program=_POOLER, debian=_POOLER, globs=("/usr/sbin",))
     if name == "etcdutl":
