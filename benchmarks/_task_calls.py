@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coterie import App
 
-__all__ = ["app", "echo", "nothing"]
+__all__ = ["app", "echo", "nothing", "spin"]
 
 app = App("bench")
 
@@ -18,3 +18,9 @@ def nothing(number: int) -> int:
 def echo(number: int) -> int:
     """Do nothing, in a worker process."""
     return number
+
+
+@app.task(process=True)
+def spin(rounds: int) -> int:
+    """Keep a processor busy."""
+    return sum(number % 7 for number in range(rounds))

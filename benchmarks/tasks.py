@@ -8,13 +8,15 @@ transaction of SQLAlchemy, one after the other, as Celery and DBOS send theirs; 
 `start` in flight. Coterie and DBOS use PostgreSQL, and Celery uses Redis. `make peers` installs those two.
 
 `an idle worker starts a job`: the time from before the sender's call to the first line of the function.
-`calls of a worker process`: `task.local` with `process=True`, beside the pool of the standard library.
+`calls of a worker process`: `task.local` with `process=True`, beside the pool of the standard library, and
+beside Dask if that is installed. `a map`: a million inputs, stored on SQLite, until their sum is known.
 """
 
 from __future__ import annotations
 
 import asyncio
 import multiprocessing
+import operator
 import statistics
 import sys
 import time
@@ -143,15 +145,53 @@ async def process_calls(*, quick: bool) -> list[Row]:
             for _ in range(2 if quick else 4):
                 samples["ProcessPoolExecutor"].append(await rate(in_pool, 2000))
                 samples["coterie"].append(await rate(partial(calls.echo.local, 1), 10_000))
+    if find_spec("distributed"):
+        import distributed
+
+        local = {"n_workers": 2, "threads_per_worker": 1, "dashboard_address": "127.0.0.1:0"}
+        async with distributed.Client(asynchronous=True, **local) as dask:
+            on_dask = partial(dask.submit, calls.nothing, 1, pure=False)
+            samples["Dask"] = [await rate(on_dask, 300) for _ in samples["coterie"]]
     warm = {name: each[1:] for name, each in samples.items()}
-    goals = [Goal("coterie", at_least=15_000)]
+    goals = [Goal("coterie", at_least=15_000)] + [Goal("coterie", of="Dask", at_least=5)] * ("Dask" in warm)
     return compare("calls of a worker process", warm, in_flight=IN_FLIGHT, unit=UNIT, goals=goals)
+
+
+async def mapped(*, quick: bool) -> list[Row]:
+    """Measure a durable map, and how its memory and its time on CPU-bound work change with its size."""
+    count, me = 100_000 if quick else 1_000_000, psutil.Process()
+
+    async def cpu_s(inputs: int) -> Sample:
+        before = processor_s([me.pid])
+        total = await (await calls.echo.map(range(inputs))).reduce(operator.add, 0)
+        assert total == inputs * (inputs - 1) // 2
+        return Sample(processor_s([me.pid]) - before)
+
+    async def wall_s(workers: int) -> Sample:
+        async with Cluster(calls.app, nodes=1, lease_s=10, workers=workers, engine="sqlite"):
+            await asyncio.gather(*(calls.spin(100_000) for _ in range(workers)))
+            began = time.perf_counter()
+            await (await calls.spin.map([count // 2] * 100)).reduce(operator.add, 0)
+            return Sample(time.perf_counter() - began)
+
+    async with Cluster(calls.app, nodes=1, lease_s=10, workers=2, engine="sqlite"):
+        await cpu_s(count // 10)
+        memory = {f"{count // 10:,}": [Sample(me.memory_info().rss / 1e6)]}
+        costs = {"coterie": [await cpu_s(count) for _ in range(3)]}
+        memory[f"{count:,}"] = [Sample(me.memory_info().rss / 1e6)]
+    times = {"two workers": [await wall_s(2)], "one": [await wall_s(1)]}
+    return [
+        *compare(f"a map of {count:,}", costs, unit="CPU-s", goals=[Goal("coterie", at_most=1.5)]),
+        *compare("memory after a map of", memory, unit="MB"),
+        *compare("a map that computes", times, unit="s", goals=[Goal("one", of="two workers", at_least=1.8)]),
+    ]
 
 
 def run(quick: bool = False) -> list[Row]:
     """Measure all parts."""
     with asyncio.Runner(loop_factory=loop_factory) as runner:
-        return stored_jobs(runner, quick=quick) + runner.run(process_calls(quick=quick))
+        rows = stored_jobs(runner, quick=quick) + runner.run(process_calls(quick=quick))
+        return rows + runner.run(mapped(quick=quick))
 
 
 if __name__ == "__main__":
