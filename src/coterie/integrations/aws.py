@@ -81,7 +81,7 @@ def pool_handler(event: str, _context: object) -> str:
 class LambdaPool:
     """`lambda://FUNCTION`. The region, the endpoint and the credentials are found as by AWS's other tools."""
 
-    guarantees = PoolGuarantees(stops_calls=False, isolates_calls=True, max_bytes=4_500_000)
+    guarantees: PoolGuarantees = PoolGuarantees(stops_calls=False, isolates_calls=True, max_bytes=4_500_000)
 
     def __init__(self, url: str, size: int) -> None:
         import boto3

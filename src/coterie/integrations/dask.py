@@ -18,7 +18,7 @@ _CONNECT_S = 5
 class DaskPool:
     """If a worker dies, Dask itself repeats its calls on other workers, by default three times."""
 
-    guarantees = PoolGuarantees(stops_calls=False, isolates_calls=False)
+    guarantees: PoolGuarantees = PoolGuarantees(stops_calls=False, isolates_calls=False)
 
     def __init__(self, url: str, size: int) -> None:
         import distributed

@@ -25,7 +25,7 @@ class RayPool:
     It takes the one connection that Ray has for a process: further ones are not safe among threads.
     """
 
-    guarantees = PoolGuarantees(stops_calls=True, isolates_calls=True)
+    guarantees: PoolGuarantees = PoolGuarantees(stops_calls=True, isolates_calls=True)
 
     def __init__(self, url: str, size: int) -> None:
         import ray

@@ -72,7 +72,7 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
         result: Any = task.result.type
         chunk.__annotations__ = {"inputs": task.inputs.type, "return": Outcomes[result]}
         super().__init__(task.base, chunk, version)
-        self.pool = task.pool
+        self.pool: str = task.pool
         self._task, self._parameter = task, parameter
         self._read_slice = codec_for(tuple[list[result], bool]).decode
 
