@@ -6,7 +6,7 @@ import pytest
 
 from coterie.testing.simulation import Edits, Verdict
 
-from .test_campaign import campaign, found
+from .test_campaign import campaign, explored, found
 
 
 def test_a_synchronous_program_keeps_its_promises_while_its_workers_die() -> None:
@@ -19,9 +19,7 @@ def test_a_synchronous_program_keeps_its_promises_while_its_workers_die() -> Non
 
 @pytest.mark.parametrize("seeds", [2, pytest.param(12, marks=pytest.mark.engines)])
 def test_each_input_of_a_map_has_exactly_one_outcome(seeds: int) -> None:
-    tried = campaign("mapped:app", seeds, duration_s=6.0)
-    for _ in tried.run():
-        pass
+    tried = explored("mapped:app", seeds, duration_s=6.0)
     assert tried.failing is None
     assert tried.progress.done == seeds
 

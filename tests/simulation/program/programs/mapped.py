@@ -10,7 +10,7 @@ import uuid
 import coterie
 
 app = coterie.App("squares")
-started = app.map("started", int)
+started, total = app.map("started", int), app.counter("total")
 
 
 @app.error
@@ -28,7 +28,8 @@ def square(number: int) -> int:
 @app.task
 async def square_all(name: str, count: int) -> None:
     await square.map(range(count), id=name, chunk=5)
-    await started.put(name, count)
+    await started.put(name, count, ttl_s=3 * 86400)  # Time may jump, and a batch is kept for a week.
+    await total.add("batches")
 
 
 @app.workload(clients=1)
@@ -39,9 +40,8 @@ async def sender() -> None:
 
 @app.eventually(within_s=300)
 async def each_input_has_exactly_one_outcome() -> None:
-    batches = [item async for item in started.scan()]
-    assert batches
-    for item in batches:
+    assert await total.get("batches")
+    for item in [item async for item in started.scan()]:
         progress = await square.batch(item.key).progress()
         assert progress.done + progress.failed == progress.total == item.value
         found = [
