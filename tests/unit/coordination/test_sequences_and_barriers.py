@@ -115,7 +115,7 @@ async def test_a_party_whose_node_died_is_not_counted(place: Place) -> None:
 
 
 async def arrived(place: Place, count: int) -> bool:
-    return sum(bool(entry.lease) for entry in await place.left_behind()) == count
+    return sum("/at/" in entry.key for entry in await place.left_behind()) == count
 
 
 @in_memory
