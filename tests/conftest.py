@@ -61,6 +61,7 @@ def pytest_collection_finish() -> None:
     """Hide thousands of tests from the garbage collector, whose pauses could otherwise outlast a lease."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(20_000)  # Most objects die by themselves before then, and are never looked at.
 
 
 def _bounded(test: Callable[..., Awaitable[None]], limit_s: float) -> Callable[..., Awaitable[None]]:
