@@ -31,6 +31,9 @@ __all__ = [
 
 LISTS = (inspect.ListType, inspect.SetType, inspect.FrozenSetType, inspect.VarTupleType)
 _LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length")
+_DESCRIPTIONS = (inspect.Type, inspect.Field)
+_NO_TYPES = {"cls", "default", "default_factory"}
+"""The attributes of a description that hold the program's own objects."""
 
 
 class Portable:
@@ -70,24 +73,17 @@ def parts(info: Any, *, in_models: bool = False) -> Iterator[Any]:
 
     Only with `in_models` that includes the fields of pydantic models.
     """
-    return _parts(info, set(), in_models=in_models)
-
-
-def _parts(info: Any, seen: set[int], *, in_models: bool) -> Iterator[Any]:
-    if isinstance(info, tuple | list):
-        for item in info:
-            yield from _parts(item, seen, in_models=in_models)
-        return
-    if not isinstance(info, (inspect.Type, inspect.Field)) or id(info) in seen:
-        return
-    seen.add(id(info))
-    yield info
-    for name in info.__struct_fields__:
-        if name not in {"cls", "default", "default_factory"}:
-            yield from _parts(getattr(info, name), seen, in_models=in_models)
-    model: Any = getattr(info, "cls", None)
-    if in_models and is_model(model):
-        yield from _parts(_model_fields(model), seen, in_models=True)
+    pending, seen = [info], set[int]()
+    while pending:
+        part = pending.pop()
+        if isinstance(part, tuple | list):
+            pending += reversed(part)
+        elif isinstance(part, _DESCRIPTIONS) and id(part) not in seen:
+            seen.add(id(part))
+            yield part
+            if in_models and is_model(model := getattr(part, "cls", None)):
+                pending.append(_model_fields(model))
+            pending += [getattr(part, name) for name in part.__struct_fields__[::-1] if name not in _NO_TYPES]
 
 
 def nests_freely(info: Any) -> bool:
