@@ -28,6 +28,7 @@ class _Declared(Protocol):
     name: str
     arguments: Codec[Any]
     result: Codec[Any]
+    errors: ErrorRegistry
     presence: Presence
     timeout_s: float | None
 
@@ -56,13 +57,11 @@ class Job:
         self.declared = declared
         self.function = function
         self.memory_mb = memory_mb
-        self.errors: ErrorRegistry = ErrorRegistry()
-        """Those of its app, once that has it."""
         self.id: str = ""
 
-    def register(self, app: str, errors: ErrorRegistry) -> None:
+    def register(self, app: str) -> None:
         """Let a worker find it."""
-        self.id, self.errors = f"{app}/{self.declared.name}", errors
+        self.id = f"{app}/{self.declared.name}"
         JOBS[self.id] = self
 
 

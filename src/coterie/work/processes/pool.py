@@ -145,7 +145,7 @@ class Workers:
         code, message, hint, outcome, trace = reply.failure
         if reply.is_last and job.memory_mb:
             message = f"{job.declared.name} needs more than its memory_mb of {job.memory_mb}"
-        raise job.errors.from_failure(
+        raise job.declared.errors.from_failure(
             Failure(code, message, hint=hint, outcome=outcome, detail=reply.value, traceback=trace)
         )
 

@@ -16,8 +16,8 @@ import signal
 import socket
 import sys
 import traceback
-from collections.abc import Callable, Generator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import BinaryIO, NoReturn
 
@@ -135,19 +135,19 @@ def reply_to(
             return Reply(_encoded(job, _managed(job)(**given)))
     except BaseException as error:  # noqa: BLE001 - even `sys.exit()` fails only the call
         on_error(error)
-        sent = job.errors.to_failure(error)
+        sent = job.declared.errors.to_failure(error)
         failure = sent.code, sent.message, sent.hint, sent.outcome, sent.traceback
         return Reply(sent.detail, failure, is_last=isinstance(error, MemoryError))
 
 
-@contextmanager
-def _limited(memory_mb: int) -> Generator[None, None, None]:
-    with ExitStack() as stack:
-        if memory_mb:
-            before = resource.getrlimit(resource.RLIMIT_DATA)
-            resource.setrlimit(resource.RLIMIT_DATA, (memory_mb << 20, before[1]))
-            stack.callback(resource.setrlimit, resource.RLIMIT_DATA, before)
-        yield
+def _limited(memory_mb: int) -> ExitStack:
+    """Limit the memory of this process, until the result is closed."""
+    stack = ExitStack()
+    if memory_mb:
+        before = resource.getrlimit(resource.RLIMIT_DATA)
+        resource.setrlimit(resource.RLIMIT_DATA, (memory_mb << 20, before[1]))
+        stack.callback(resource.setrlimit, resource.RLIMIT_DATA, before)
+    return stack
 
 
 def _managed(job: Job) -> Callable[..., object]:

@@ -168,7 +168,7 @@ class WorkflowDeclarations(ServiceDeclarations):
             task: Task[..., Any] = Task(called, function, version, **options)
             task.errors = self.errors
             if task.job is not None:
-                task.job.register(self.name, self.errors)
+                task.job.register(self.name)
             return self._declare_workflow(task, function, allow, manage)
 
         return declare if function is None else declare(function)
