@@ -71,7 +71,9 @@ class Follower:
     @property
     def waiting_s(self) -> float:
         """For how long the tail has made no progress."""
-        return 0.0 if self._busy_since is None else self._time() - self._busy_since
+        if self._busy_since is None or not self.replica.view.changes:
+            return 0.0
+        return self._time() - self._busy_since
 
     @property
     def is_cut_off(self) -> bool:
