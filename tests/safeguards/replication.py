@@ -13,7 +13,7 @@ import pytest
 from coterie.kernel.sessions.calls import SessionChannel, unwrap
 from coterie.kernel.sessions.session import Session
 from coterie.state.crdt import Delta, Entries
-from coterie.state.merged import block, causal, changes, journal, schema
+from coterie.state.merged import block, causal, changes, journal, replica, schema
 from coterie.state.merged.access import Access
 from coterie.state.merged.causal import CausalAccess
 from coterie.state.merged.follower import Follower
@@ -224,7 +224,17 @@ def begin_no_generation(patch: pytest.MonkeyPatch) -> None:
 @safeguard("undelivered changes outlive a restore")
 def drop_the_tail(patch: pytest.MonkeyPatch) -> None:
     """A node forgets the changes that it had yet to deliver."""
-    patch.setattr(Replica, "_redo", nothing)
+    patch.setattr(replica, "redo", lambda *_: ())
+
+
+@safeguard("a change is made again only once")
+def forget_what_was_made_again(patch: pytest.MonkeyPatch) -> None:
+    """Each copy of a disk makes its undelivered changes again after a restore."""
+
+    @around(patch, Replica, "replace")
+    def _(replace: Any, copy: Replica, logged: Logged, deliver: Any) -> Any:
+        logged.head.redone = {}
+        return replace(copy, logged, deliver)
 
 
 @safeguard("nodes gossip without the engine")
@@ -238,8 +248,8 @@ def deliver_writer_by_writer(patch: pytest.MonkeyPatch) -> None:
     """A node passes on only its own changes, so an effect may come before its cause."""
 
     @around(patch, Replica, "undelivered")
-    def _(undelivered: Any, replica: Replica) -> Any:
-        return [each for each in undelivered(replica) if each.dot in replica.own]
+    def _(undelivered: Any, copy: Replica) -> Any:
+        return [each for each in undelivered(copy) if each.dot in copy.own]
 
 
 @safeguard("totals of ended writers are folded")

@@ -140,7 +140,7 @@ class Universe:
             site.engine.lose_leader(lasts_s / 4)
         elif kind == "restore":
             await self.restore()
-        elif kind == "clone" and (self.may_restore or not self.image):
+        elif kind == "clone" and not self.image:
             self.image = {
                 path.replace(f"replicas/{host}/", "replicas/?/"): e for path, e in site.files(host).items()
             }

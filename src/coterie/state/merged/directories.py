@@ -105,7 +105,7 @@ class Orphans:
             if is_in_use(directory) or is_behind:
                 return False
             while batch := batch_of(tail):
-                if not await ours.adopt(generation, batch):
+                if not await ours.adopt(generation, batch, as_own=True):
                     text = "%s has changes of %s from before a restore: start a node on it to deliver them"
                     _log.warning(text, directory, ours)
                     break

@@ -8,7 +8,7 @@ otherwise the steps that run again would count twice.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NoReturn
@@ -20,7 +20,7 @@ from ...ports.background import cancel_and_wait, wait_at_most
 from ...ports.codec.encryption import key_id
 from ...ports.log import Record, Stored
 from .changes import batch_of
-from .logged import Began, Delivered, Logged, LogRecord, Position, Seal
+from .logged import Began, Delivered, Logged, LogRecord, Position, Redone, Seal
 from .replica import Replica
 from .snapshots import Snapshots
 from .spec import prefix_of, topic_of
@@ -31,6 +31,8 @@ _PAGE = 200
 _VERIFY_S = 60.0
 """How often an idle node makes sure that the Log is still the same."""
 _STUCK_S = 1.0
+_REDO_S = 5.0
+"""How long the engine may take for a record of changes that are made again. Writes wait meanwhile."""
 _GATHER_S = 0.025
 """After a delivery, changes that nobody waits for gather this long. Each record costs every node a sync."""
 
@@ -164,25 +166,30 @@ class Follower:
                 await self._load()
 
     async def _read(self, until: int) -> None:
-        replica, read = self.replica, partial(self.log.read, self.topic, 0)
         while True:
-            last = replica.logged.head.position
-            page = await read(last.offset, limit=_PAGE)
-            first, new = page.records[:1], page.records[1:]
-            if first and not new and page.next_offset < until:  # One record may fill a page.
-                page = await read(last.offset + 1, limit=_PAGE)
-                first, new = (await read(last.offset, limit=1)).records, page.records
-            if [*map(Position.of, first)] != [last] or not replica.take(last, new, self.seal):
+            last = self.replica.logged.head.position
+            new = await self._after(last, until)
+            if new is None or not self.replica.take(last, new, self.seal):
                 return await self._load()
-            self.key_ids.update(key_id(each.record.value) for each in new)
-            if page.next_offset >= until or not new:
+            if not new or new[-1].offset + 1 >= until:
                 return None
             await asyncio.sleep(0)
+
+    async def _after(self, last: Position, until: int) -> Sequence[Stored] | None:
+        """Return the next records, or None if the Log no longer has `last`."""
+        read = partial(self.log.read, self.topic, 0)
+        page = await read(last.offset, limit=_PAGE)
+        first, new = page.records[:1], page.records[1:]
+        if first and not new and page.next_offset < until:  # One record may fill a page.
+            page = await read(last.offset + 1, limit=_PAGE)
+            first, new = (await read(last.offset, limit=1)).records, page.records
+        self.key_ids.update(key_id(each.record.value) for each in new)
+        return new if [*map(Position.of, first)] == [last] else None
 
     async def _load(self) -> None:
         """Replace the replica's state by the engine's. Begin a generation if that has lost something."""
         await self.log.create(self.topic, 1)
-        mine, has_begun = self.replica.logged, False
+        mine, ended = self.replica.logged, None
         while True:
             manifest, version = await self.snapshots.manifest()
             try:
@@ -196,11 +203,29 @@ class Follower:
             if (await self.snapshots.manifest())[1] != version:  # The Log may have been trimmed meanwhile.
                 continue
             ours, theirs = mine.head.generations[1:], logged.head.generations[1:]
+            has_begun = ended not in {None, logged.generation}
             if is_same or has_begun or ours[:1] != theirs[:1] or mine.generation in theirs[:-1]:
                 break
             await self._begin(logged)
-            has_begun = True
-        await self.replica.replace(logged)
+            ended = logged.generation
+        await self.replica.replace(logged, partial(self._deliver_again, logged))
+
+    async def _deliver_again(self, logged: Logged, record: Redone) -> None:
+        """Append a record, and read up to it into a state that is not yet the replica's."""
+        try:
+            async with asyncio.timeout(_REDO_S):
+                offset = await self._append(record)
+                while logged.head.position.offset < offset:
+                    if not (new := await self._after(logged.head.position, offset + 1)):
+                        break
+                    for stored in new:
+                        for _ in logged.take(stored, self.seal.decode(stored)):
+                            pass
+        except TimeoutError:
+            raise Unavailable("the restored engine does not take this node's changes") from None
+        has_moved = any(after != logged.last_of(writer) for writer, (after, _) in record.spans.items())
+        if not has_moved or logged.generation != record.generation:
+            raise Unavailable("the Log was restored or trimmed while this node made its changes again")
 
     async def _catch_up(self, logged: Logged, wanted: int) -> bool:
         """Apply the records that follow a snapshot. Return whether the Log has the record `wanted`."""

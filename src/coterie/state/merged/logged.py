@@ -19,7 +19,18 @@ from .changes import Change, Effect, Numbers, State, patching
 from .patches import Patch, Spans
 from .table import encode_rows
 
-__all__ = ["Began", "Delivered", "Head", "LogRecord", "Logged", "Position", "Seal", "Turn", "Uploaded"]
+__all__ = [
+    "Began",
+    "Delivered",
+    "Head",
+    "LogRecord",
+    "Logged",
+    "Position",
+    "Redone",
+    "Seal",
+    "Turn",
+    "Uploaded",
+]
 
 _log = logging.getLogger("coterie.replication")
 
@@ -63,7 +74,17 @@ class Turn(_Record, frozen=True, tag=3):
     marked_at: float = 0.0
 
 
-LogRecord: TypeAlias = Began | Delivered | Uploaded | Turn
+class Redone(_Record, frozen=True, tag=4):
+    """Changes from before a restore, under new dots. They count only if `spans` continues their former ones.
+
+    So each counts once, however many copies of its disk there are.
+    """
+
+    changes: list[Change]
+    spans: Spans
+
+
+LogRecord: TypeAlias = Began | Delivered | Uploaded | Turn | Redone
 _UNION: Any = LogRecord
 _read_record: Callable[[bytes], tuple[bytes, LogRecord]] = record_decoder(
     tuple[bytes, _UNION], "a record of eventual or causal maps"
@@ -149,6 +170,8 @@ class Head(msgspec.Struct, kw_only=True):
     """How many turns have had intents."""
     marks: tuple[Numbers, ...] = ()
     marked_at: float = 0.0
+    redone: Numbers = {}
+    """The last former dots of the changes that were made again. These writers have ended."""
 
 
 _read_head = record_decoder(tuple[Head, Numbers], "the head of a snapshot")
@@ -178,6 +201,14 @@ class Logged(State):
         """The changes that arrived before the horizon. Nobody waits for what is concurrent with them."""
         return VersionVector(self.head.marks[0] if len(self.head.marks) == MARKS else {})
 
+    def last_of(self, writer: int) -> int:
+        """Return the number of a writer's last change, as it was or made again after a restore."""
+        return self.head.redone.get(writer) or self.seen.get(writer, 0)
+
+    def has(self, dot: Dot) -> bool:
+        """Return whether the Log has had this change, or a later one of its writer."""
+        return dot[1] <= self.last_of(dot[0])
+
     def take(self, stored: Stored, record: LogRecord | None) -> Iterator[Effect]:
         """Apply the next record, and yield each effect as soon as it has happened."""
         head = self.head
@@ -191,8 +222,8 @@ class Logged(State):
             if all(after == self.seen.get(writer, 0) for writer, (after, _) in record.spans.items()):
                 dots = ((writer, last) for writer, (_, last) in record.spans.items())
                 yield self.carry_out(patching(dots, record.patches))
-        elif isinstance(record, Delivered) or self._has_won(record):
-            for change in record.changes:
+        elif isinstance(record, Delivered) or self._counts(record):
+            for change in (each for each in record.changes if each.dot[0] not in head.redone):
                 before = self.get(change.key) if self.on_kept else EMPTY
                 try:
                     effect = self.apply(change)
@@ -202,6 +233,14 @@ class Logged(State):
                 if effect and self.on_kept and isinstance(record, Turn):
                     self.on_kept(change.key, change.dot, before, self.get(change.key))
                 yield from (effect,) if effect else ()
+
+    def _counts(self, record: Turn | Redone) -> bool:
+        if isinstance(record, Turn):
+            return self._has_won(record)
+        if any(after != self.last_of(writer) for writer, (after, _) in record.spans.items()):
+            return False
+        self.head.redone = self.head.redone | {writer: last for writer, (_, last) in record.spans.items()}
+        return True
 
     def _has_won(self, turn: Turn) -> bool:
         head = self.head

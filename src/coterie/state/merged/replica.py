@@ -9,19 +9,20 @@ import asyncio
 import itertools
 import logging
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
 import msgspec
 
-from ...errors import CoterieError, InvalidArgument, Overloaded, Unavailable
+from ...errors import CoterieError, Overloaded, Unavailable
 from ...ports.codec import record_decoder
 from ...ports.log import Stored
 from ..crdt import Dot, Entries
 from .changes import Change, Layer, Mutator, batch_of
 from .durable import Changes, Disk, Durable, Rows
-from .logged import Began, Logged, LogRecord, Position, Seal, Turn
+from .logged import Began, Logged, LogRecord, Position, Redone, Seal, Turn
+from .redo import redo
 from .spec import describe_log
 from .table import load_rows
 
@@ -47,7 +48,7 @@ class _Read(msgspec.Struct, array_like=True, tag=4):
 
 
 class _Own(msgspec.Struct, array_like=True, tag=5):
-    dots: list[tuple[Dot, tuple[Dot, ...]]]
+    dots: list[Dot]
 
 
 _RECORD: Any = Changes | Rows | _Head | _Read | _Own
@@ -69,15 +70,14 @@ class Replica(Durable):
         """Another object after each `replace`."""
         self.on_logged: list[Callable[[Collection[str]], None]] = []
         """Each is called with the keys that have changed in `logged`; with none if it was replaced."""
-        self.own: dict[Dot, tuple[Dot, ...]] = {}
-        """The changes in the tail that were made here, each with its dots in earlier generations."""
+        self.own: set[Dot] = set()
+        """The changes in the tail that were made here, or on a disk that no node uses any more."""
         self.view = Layer(self.logged)
         self._recent = deque[tuple[Position, Stored]]()
         self._recent_bytes = 0
         self._relayed = deque[str](maxlen=500)
         self._changed, self._is_open = asyncio.Event(), asyncio.Event()
         self._is_open.set()
-        self._has_redone = False
         self.roll_back()
 
     def __str__(self) -> str:
@@ -94,7 +94,7 @@ class Replica(Durable):
 
     def roll_back(self) -> None:
         super().roll_back()
-        self.own = {dot: former for dot, former in self.own.items() if dot in self.view.changes}
+        self.own = {dot for dot in self.own if dot in self.view.changes}
 
     # The tail.
 
@@ -102,7 +102,7 @@ class Replica(Durable):
         await self._make_room()
         return await super().write(key, mutate)
 
-    async def adopt(self, generation: int, changes: Iterable[Change]) -> bool:
+    async def adopt(self, generation: int, changes: Iterable[Change], *, as_own: bool = False) -> bool:
         """Add the changes of another node's tail, given in its order. Return whether all of them are here."""
         await self._make_room()
         if generation != self.logged.generation:
@@ -110,7 +110,7 @@ class Replica(Durable):
         new, is_whole = list[Change](), False
         try:
             for change in changes:
-                if self.staged.apply(change) is not None:
+                if self.staged.apply(change) is not None or (as_own and change.dot in self.view.changes):
                     new.append(change)
                 elif not self.staged.seen.covers(change.dot):
                     break
@@ -118,7 +118,7 @@ class Replica(Durable):
                 is_whole = True
         finally:
             if new:
-                await self.store(Changes(new))
+                await self.store(Changes(new, is_own=as_own))
                 self.on_write()
         return is_whole
 
@@ -138,25 +138,29 @@ class Replica(Durable):
 
     def _publish(self, record: Changes) -> None:
         if record.is_own:
-            self.own.update((change.dot, ()) for change in record.changes)
+            self.own.update(change.dot for change in record.changes)
         super()._publish(record)
 
     def undelivered(self) -> Iterable[Change]:
-        """Return the tail. What was made again waits until the disk knows, or a crash would double it."""
-        return () if self._has_redone and self.gaps else self.view.changes.values()
+        """Return the tail, causes first."""
+        return self.view.changes.values()
 
     # The Log.
 
     def take(self, previous: Position, records: Sequence[Stored], seal: Seal) -> bool:
         """Apply the records that follow `previous`, except those that it has.
 
-        Return False if it has stopped at a new generation. Only the engine can say what that begins with.
+        Return False if it has stopped at a new generation, or where another node has made its tail again.
+        Only the engine can say what follows.
         """
         keys: dict[str, None] = {}
         try:
             for stored in records:
                 if previous == self.logged.head.position and self._is_open.is_set():
-                    if isinstance(record := seal.decode(stored), Began):
+                    record = seal.decode(stored)
+                    if isinstance(record, Began) or (
+                        isinstance(record, Redone) and self._has_any_of(record.spans)
+                    ):
                         return False
                     keys |= self._take(read := _Read(previous, stored, record))
                     self._note(read)
@@ -167,6 +171,9 @@ class Replica(Durable):
                 listener(keys)
             self._notify(keys)
 
+    def _has_any_of(self, writers: Iterable[int]) -> bool:
+        return not self.view.ahead.keys().isdisjoint(writers)
+
     def _take(self, read: _Read) -> dict[str, None]:
         keys: dict[str, None] = {}
         self.is_set_aside = False
@@ -175,7 +182,7 @@ class Replica(Durable):
             if self.view.follow(effect):
                 self.staged.follow(effect)
             else:
-                self.own.pop(effect.dots[0], None)
+                self.own.discard(effect.dots[0])
             keys |= dict.fromkeys(effect.keys)
         if isinstance(read.record, Turn) and self.logged.head.turn == self.logged.head.position.id:
             self._relayed.extend(read.record.relayed)
@@ -208,25 +215,32 @@ class Replica(Durable):
         rest = itertools.dropwhile(lambda each: each[0] != position, self._recent)
         return [stored for _, stored in rest] or None
 
-    async def replace(self, logged: Logged) -> None:
-        """Begin again with the state of the engine. Writes wait meanwhile. Only one task may call it."""
+    async def replace(self, logged: Logged, deliver: Callable[[Redone], Awaitable[None]]) -> None:
+        """Begin again with the state of the engine. Writes wait meanwhile. Only one task may call it.
+
+        After a restore the tail no longer fits. Then `deliver` has to append records and bring `logged` on.
+        """
         self._is_open.clear()
         try:
-            with suppress(CoterieError):
+            try:
                 await self.flush()
-            is_restored = self.logged.generation not in {0, logged.generation}
-            if is_restored:
+            except CoterieError:
+                if self.staged.changes:  # They may yet be acknowledged.
+                    raise
+            tail = list(self.view.changes.values())
+            if self.logged.generation not in {0, logged.generation} or self._has_any_of(logged.head.redone):
+                own = [change for change in tail if change.dot in self.own]
+                for record in redo(own, self.logged, logged, self._disk.new_writer):
+                    await deliver(record)
                 _log.error(
                     "the engine was restored or replaced, so %s is now as the engine has it. Changes since "
                     "its backup are lost, except for %d that this node had yet to deliver. %s",
                     self, len(self.own), await self._disk.set_aside(self.name),
                 )  # fmt: skip
-            tail, self.logged, self.view = self.view.changes, logged, Layer(logged)
-            if is_restored:
-                self._redo(tail)
-            else:
-                for change in tail.values():
-                    self.view.apply(change)
+                tail, self.writer = [], self._disk.new_writer()
+            self.logged, self.view = logged, Layer(logged)
+            for change in tail:
+                self.view.apply(change)
             self.is_set_aside = False
             self._recent.clear()
             self._recent_bytes, self.gaps = 0, self.gaps + 1
@@ -239,30 +253,15 @@ class Replica(Durable):
         with suppress(Unavailable):  # It still serves reads, and tries again at each write.
             await self._disk.save()
 
-    def _redo(self, tail: dict[Dot, Change]) -> None:
-        """Make this node's own changes again. Their causes may be lost, and their dots may be in use."""
-        own, self.own, self.writer = self.own, {}, self._disk.new_writer()
-        former: dict[Dot, Dot] = {}
-        for old, earlier in own.items():
-            if not any(map(self.logged.seen.covers, (old, *earlier))):
-                again = tail[old].again(self.view.seen, former)
-                try:
-                    _, change = self.view.write(tail[old].key, again, self.writer)
-                except InvalidArgument as error:
-                    _log.error("an update of %s is lost with the restore: %s", self, error)
-                    continue
-                if change is not None:
-                    self.own[change.dot], former[change.dot] = (old, *earlier), old
-                    self._has_redone = True
-
     # The disk.
 
     def replay(self, encoded: bytes) -> None:
         match record := _decode(encoded):
             case Changes():
                 for change in record.changes:
-                    if self.view.apply(change) is not None and record.is_own:
-                        self.own[change.dot] = ()
+                    self.view.apply(change)
+                    if record.is_own and change.dot in self.view.changes:
+                        self.own.add(change.dot)
             case _Read() if record.previous == self.logged.head.position:
                 self._take(record)
             case _Head():
@@ -274,7 +273,7 @@ class Replica(Durable):
                 self.own.update(record.dots)
 
     def checkpoint(self) -> Iterator[object]:
-        parts, tail, own = self.logged.parts(), list(self.view.changes.values()), list(self.own.items())
+        parts, tail, own = self.logged.parts(), list(self.view.changes.values()), sorted(self.own)
 
         def records() -> Iterator[object]:
             yield _Head(next(parts))
