@@ -15,7 +15,6 @@ import asyncio
 import zlib
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import lru_cache
 from typing import Any
 
 from ...errors import CoterieError
@@ -110,7 +109,6 @@ class Hints:
             self.on_hint(set(checksums))
 
 
-@lru_cache(maxsize=4096)
 def checksum(path: str) -> str:
     """Return what hints say if something changes that begins with `path`."""
     return f"{zlib.crc32(_folder_of(path).encode()):x}"

@@ -7,7 +7,6 @@ state, and each write of the owner demands that it has not.
 from __future__ import annotations
 
 import enum
-import functools
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -321,7 +320,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def path(self) -> str:
         """The name of the run in keys and in commands: `checkout/order-7`."""
-        return _path_of(self.workflow, self.id)
+        return path_of(self.workflow, self.id)
 
     @property
     def title(self) -> str:
@@ -368,7 +367,6 @@ def checked_id(of: str, id_: str) -> str:
     return id_
 
 
-_path_of = functools.lru_cache(maxsize=4096)(path_of)
 read_head: Callable[[bytes], Head] = record_decoder(Head, "a run of a workflow")
 encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder().encode
 """Returns the encoding of one of the records of this module."""
