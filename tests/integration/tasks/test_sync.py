@@ -259,6 +259,28 @@ def test_it_connects_at_first_use_also_after_a_fork(tmp_path: Path) -> None:
     assert (done.stdout, done.stderr) == ("63\n", "")
 
 
+@pytest.mark.parametrize("connection", ["contextlib.nullcontext()", "app.sync.connect()"])
+def test_a_program_ends_although_it_has_left_a_scan_unfinished(connection: str, tmp_path: Path) -> None:
+    program = f"""
+        import contextlib
+        from coterie import App
+
+        app = App("counter")
+        counts = app.map("counts", int)
+
+        def keys():
+            with {connection}:
+                counts.sync.put_many(dict(a=1, b=2))
+                for item in counts.sync.scan():
+                    yield item.key
+
+        print(next(unfinished := keys()))
+    """
+    command = [sys.executable, "-c", textwrap.dedent(program)]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert (done.stdout, done.returncode) == ("a\n", 0), done.stderr
+
+
 def test_a_fork_shares_no_connection_with_its_parent(tmp_path: Path) -> None:
     program = """
         import os

@@ -7,6 +7,7 @@ for each request, which stays for as long as the thread is within a `with`: a lo
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, wait
@@ -124,7 +125,8 @@ class Portal:
                 raise self._cancelled
             return bool(is_suppressed)
 
-        return self.ask(leave, CURRENT.get(None), is_exit=True)
+        # Python closes unfinished generators at its exit, when no other thread runs any more.
+        return not sys.is_finalizing() and self.ask(leave, CURRENT.get(None), is_exit=True)
 
     def _ask(
         self, operation: Callable[[], Awaitable[T]], call: Call | None, *, is_exit: bool

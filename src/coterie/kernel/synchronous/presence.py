@@ -6,6 +6,7 @@ import asyncio
 import atexit
 import gc
 import os
+import sys
 import threading
 from collections.abc import Callable, Generator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager
@@ -43,8 +44,9 @@ def own_loop(manager: AbstractAsyncContextManager[T]) -> Generator[tuple[T, Call
         finally:
             Context().run(portal.exit, manager, None)
     finally:
-        loop.call_soon_threadsafe(over.set)
-        thread.join()
+        if not sys.is_finalizing():
+            loop.call_soon_threadsafe(over.set)
+            thread.join()
 
 
 class Presence:
