@@ -176,9 +176,10 @@ async def mapped(*, quick: bool) -> list[Row]:
 
     async with Cluster(calls.app, nodes=1, lease_s=10, workers=2, engine="sqlite"):
         await cpu_s(count // 10)
-        memory = {f"{count // 10:,}": [Sample(me.memory_info().rss / 1e6)]}
         costs = {"coterie": [await cpu_s(count) for _ in range(3)]}
-        memory[f"{count:,}"] = [Sample(me.memory_info().rss / 1e6)]
+        memory = {f"{count:,}": [Sample(me.memory_info().rss / 1e6)]}
+        await cpu_s(5 * count)
+        memory[f"{5 * count:,}"] = [Sample(me.memory_info().rss / 1e6)]
     times = {"two workers": [await wall_s(2)], "one": [await wall_s(1)]}
     return [
         *compare(f"a map of {count:,}", costs, unit="CPU-s", goals=[Goal("coterie", at_most=1.5)]),
