@@ -14,6 +14,7 @@ from coterie import App, Retry
 app = App("shop")
 mail = app.queue("mail", concurrency=10, per_node=4)
 heavy = app.queue("heavy", concurrency=2)
+source = app.query("source", str)
 calls: Counter[str] = Counter()
 
 
@@ -29,6 +30,7 @@ def send_invoice(order: int, to: str) -> None:
 
 @app.task(queue=heavy)
 async def import_file(path: str) -> None:
+    await source.report(f"https://files.example/{path}")
     await asyncio.sleep(3600)
 
 

@@ -408,6 +408,10 @@ def test_a_team_with_only_jobs_sees_its_queues_and_retries_what_has_failed(
         office.shell("""python -c 'import shop; shop.monthly_report.sync.map(["2026-02-01"], id="q1")'""")
         batch = row(panel(page, "Batches"), "monthly_report/q1")
         expect(batch.locator("td")).to_contain_text(["monthly_report/q1", "done", "0", "1"])
+        importing = min(runs("running"))
+        page.goto(f"{office.url()}/console/#workflows?run={importing}")
+        reported = f"https://files.example/uploads/{importing.partition('/')[2]}.csv"
+        expect(page.get_by_role("link", name=reported)).to_have_attribute("href", reported)
 
 
 def test_bad_links_are_explained(page: Page) -> None:

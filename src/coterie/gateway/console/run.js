@@ -93,7 +93,7 @@ export function runPanel(path) {
     ]),
     footer(
       cli("workflows show", path),
-      askForValues("Show arguments and result"),
+      askForValues("Show its values"),
       answer.data?.status === "failed" && link("#errors", "Tracebacks of the last hour"),
     ),
   );
@@ -107,7 +107,18 @@ function sentence(story) {
 /** @param {RunDetail} run */
 function values({ run, status }) {
   return loaded(live("run_values", { run }, { everyS: 5 }), (found) =>
-    facts({ Arguments: jsonBlock(found.arguments), Result: status === "done" && jsonBlock(found.result) }),
+    facts({
+      Arguments: jsonBlock(found.arguments),
+      Result: status === "done" && jsonBlock(found.result),
+      Reported: found.queries !== "{}" && [jsonBlock(found.queries), linksIn(found.queries ?? "")],
+    }),
+  );
+}
+
+/** Link the web addresses that a run has reported, such as the logs of its job. @param {string} json */
+function linksIn(json) {
+  return [...new Set(json.match(/(?<=")https?:\/\/[^"\\\s]+(?=")/g))].map((href) =>
+    h("p", {}, h("a", { href, target: "_blank", rel: "noreferrer" }, href)),
   );
 }
 
