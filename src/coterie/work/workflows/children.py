@@ -23,7 +23,7 @@ from .ownership import OwnedRun
 from .payloads import pieces_of
 from .records import Head, Parent, Status, path_of, read_head
 from .runs import Start
-from .steps import Arguments, RunningStep, StepCall
+from .steps import Arguments, StepCall, salted
 from .waits import Waits
 from .workflow import Workflow
 
@@ -38,7 +38,7 @@ class Child:
         self._runs = parent.runs
         self._waits = waits
         self._call = call
-        self._id = RunningStep(key, parent).step_key
+        self._id = salted(key, parent.head)
         self._key = f"{key}-child/"  # With the slash, the journal deletes the entry but does not replay it.
 
     async def run(self, workflow: Workflow[..., Any], given: Arguments, timeout_s: float | None) -> Any:

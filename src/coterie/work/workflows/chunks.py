@@ -22,7 +22,7 @@ from ...ports.context import current
 from ..processes import SLICE_S, Job, Workers
 from .definition import WorkflowDefinition
 from .records import Cause, Head
-from .steps import Arguments, Coro, RunningStep, encode_result, step_here
+from .steps import Arguments, Coro, encode_result, salted, step_here
 
 __all__ = ["Chunks", "Outcomes"]
 
@@ -133,8 +133,8 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
 
 def _key() -> str:
     """Return how `step_key()` begins in a worker. An input keeps its key when it leaves its slice."""
-    run = step_here("a chunk").run
-    return RunningStep(f"{run.head.path}/{run.head.turn}", run).step_key
+    head = step_here("a chunk").run.head
+    return salted(f"{head.path}/{head.turn}", head)
 
 
 def _no_room(task: str) -> TooLarge:

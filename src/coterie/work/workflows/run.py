@@ -294,6 +294,11 @@ class Run(OwnedRun, Player):
 
     # One step.
 
+    @property
+    def is_leaving(self) -> bool:
+        """Implement `RunOfStep.is_leaving`."""
+        return self._workload.leaving
+
     async def _do(self, call: StepCall, *, undoes: bool = False, unsure: bool = False) -> StepRecord:
         """Execute a step or its undo until it succeeds or runs out of attempts; return its record."""
         if self.answers:
@@ -305,7 +310,7 @@ class Run(OwnedRun, Player):
         while True:
             if (after or undoes) and (found := (await self.read()).get(key)) is not None:
                 return await self._concluded(found[0])
-            if self._workload.leaving:
+            if self.is_leaving:
                 raise Left
             execution = Execution(
                 self.journal,

@@ -73,6 +73,7 @@ __all__ = [
     "now",
     "patched",
     "running_step_key",
+    "salted",
     "sleep",
     "step",
     "step_here",
@@ -300,6 +301,11 @@ class RunOfStep(Protocol):
         """Its state."""
         ...
 
+    @property
+    def is_leaving(self) -> bool:
+        """Whether its node is shutting down. A step that raises an outage then continues on another."""
+        ...
+
     async def report(self, key: str, query: str, answer: bytes) -> None:
         """Store the run's answer to a query, and note that the step with this key has given it."""
         ...
@@ -318,8 +324,12 @@ class RunningStep(NamedTuple):
     @property
     def step_key(self) -> str:
         """The idempotency key of the step, also in its undo."""
-        text = f"{self.key.removesuffix(UNDO)} {self.run.head.salt!r}"
-        return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
+        return salted(self.key, self.run.head)
+
+
+def salted(key: str, head: Head) -> str:
+    """Return an id for a step and its undo. A later run with the same id gets another."""
+    return hashlib.blake2b(f"{key.removesuffix(UNDO)} {head.salt!r}".encode(), digest_size=16).hexdigest()
 
 
 @overload
