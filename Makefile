@@ -100,9 +100,9 @@ test-engines: $(ENGINES) $(PYTHONS) ## All other engines, partitions, the browse
 	$(PYTEST) -m 'engines and not integrations' $(ARGS)
 
 $(INTEGRATIONS): $(ENGINES)
-	@echo "Installing Ray and AWS's emulator of Lambda ..."
+	@echo "Installing Ray, Hadoop, Spark and AWS's emulator of Lambda ..."
 	@$(PIP) -c constraints.txt --group integrations
-	@$(BIN)/coterie lab install ray lambda
+	@$(BIN)/coterie lab install ray lambda hadoop spark
 	@touch $@
 
 test-integrations: $(INTEGRATIONS) ## Heavy foreign systems; run by hand

@@ -135,7 +135,7 @@ def install(
 ) -> None:
     """Install the programs of each ENGINE, by default of all, with pip, Go or apt-get.
 
-    The pools dask, ray and lambda (AWS's emulator) are installed only if you name them.
+    The systems dask, ray, lambda (AWS's emulator), hadoop and spark are installed only if you name them.
 
     Options:
         --tls: A build that speaks TLS, as not all wheels do.

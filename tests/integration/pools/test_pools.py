@@ -19,6 +19,7 @@ from pathlib import Path
 import httpx
 import psutil
 import pytest
+from isolation import ran_isolated
 from pooled import Refused, app, behave, linger, newer, order, square
 
 from coterie.errors import Cancelled, CoterieError, InvalidConfiguration, RemoteError, Unavailable
@@ -178,10 +179,7 @@ async def test_a_pool_keeps_the_contract(
     caplog: pytest.LogCaptureFixture,
     request: pytest.FixtureRequest,
 ) -> None:
-    if pool == "ray" and len(socket.if_nameindex()) > 1 and "IN_A_NAMESPACE" not in os.environ:
-        again = 'ip link set lo up && exec "$@"', "sh", sys.executable, "-m", "pytest", request.node.nodeid
-        command = ["unshare", "--net", "--map-root-user", "sh", "-c", *again]
-        subprocess.run(command, env=os.environ | {"IN_A_NAMESPACE": "1"}, check=True)
+    if pool == "ray" and ran_isolated(request):
         return
     site, stops = Site(pool, request), pool in {"own", "ray"}
     async with site.node():

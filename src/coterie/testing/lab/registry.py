@@ -24,6 +24,10 @@ _POOLER = "pgbouncer"
 PROGRAMS = (*ENGINES, _POOLER, "etcdutl")
 """What can be found and installed: the engines, a pooler for PostgreSQL, and etcd's tool for restoring."""
 _EMULATOR = "v0.0.0-20261030222936-bef5c4ba774d"
+_HADOOP = "3.5.0"
+# Not the shaded jars `hadoop-client-*`: they lack MapReduce's application master.
+_HADOOP_PARTS = ["common", "hdfs", "hdfs-client", "mapreduce-client-app", "mapreduce-client-jobclient"]
+_HADOOP_PARTS += ["yarn-server-nodemanager", "yarn-server-resourcemanager", "yarn-server-timelineservice"]
 POOLS: Mapping[str, Recipe] = {
     "dask": Recipe(program="dask", wheel="distributed", read_version=lambda _: version("distributed")),
     "ray": Recipe(program="ray", wheel="ray[client]", read_version=lambda _: version("ray")),
@@ -33,8 +37,18 @@ POOLS: Mapping[str, Recipe] = {
         version=_EMULATOR,
         read_version=lambda _: _EMULATOR,  # Whatever it is asked, it would serve on all addresses.
     ),
+    "hadoop": Recipe(
+        program="hadoop-run-class.sh",
+        jars=(
+            *(f"org.apache.hadoop:hadoop-{part}:{_HADOOP}" for part in _HADOOP_PARTS),
+            "org.apache.hadoop:hadoop-mapreduce-examples:3.4.2",  # It also runs on newer versions.
+            "org.bouncycastle:bcpkix-jdk18on:1.82",
+        ),
+        version=_HADOOP,
+    ),
+    "spark": Recipe(program="spark-submit", wheel="pyspark", read_version=lambda _: version("pyspark")),
 }
-"""Systems that run tasks. They are installed only by name."""
+"""Systems that run tasks or jobs. They are installed only by name."""
 
 
 def driver_of(name: str) -> type[Driver]:
