@@ -27,8 +27,10 @@ MAY_ASK_THE_MACHINE = ("ports/system/", "engines/", "cli/", "testing/")
 MAY_ASK_THE_MACHINE += ("kernel/telemetry/log_output.py",)  # Its thread serves the process, and no node.
 EXTRAS = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "grpc", "nats", "redis", "sqlite3"]
 EXTRAS += ["click", "cryptography", "httpx", "opentelemetry", "pydantic", "rich", "uvloop"]
-EXTRAS += ["boto3", "botocore", "distributed", "django", "ray", "sqlalchemy"]
+EXTRAS += ["boto3", "botocore", "distributed", "django", "pyspark", "ray", "sqlalchemy"]
 NEED_A_PROJECT = {f"coterie.django.{name}" for name in ("backend", "models", "setup", "simulation")}
+NEEDS_SPARK = "coterie.integrations.spark"
+"""Only `make test-integrations` installs that."""
 
 
 @functools.cache
@@ -176,7 +178,7 @@ def test_a_decision_does_no_io() -> None:
 
 def test_every_exported_name_exists_once() -> None:
     for module_info in walk_packages(coterie.__path__, "coterie."):
-        if module_info.name.endswith("__main__") or module_info.name in NEED_A_PROJECT:
+        if module_info.name.endswith("__main__") or module_info.name in {*NEED_A_PROJECT, NEEDS_SPARK}:
             continue
         module = import_module(module_info.name)
         exported = list(getattr(module, "__all__", ()))

@@ -17,6 +17,8 @@ PROGRAM = Path(__file__).with_name("typed_program.py").read_text()
 
 FOR_DJANGO = ("coterie.django.models.", "coterie.django.migrations.")
 """Only Django uses these, and dictates their names and their form."""
+FOR_SPARK = "coterie.integrations.spark."
+"""The same for Spark, which only `make test-integrations` installs."""
 
 
 def test_each_public_name_has_a_type() -> None:
@@ -28,7 +30,9 @@ def test_each_public_name_has_a_type() -> None:
     symbols = json.loads(ran.stdout)["typeCompleteness"]["symbols"]
     # A package that it does not find has no symbols, and so none without a type.
     public = [
-        symbol for symbol in symbols if symbol["isExported"] and not symbol["name"].startswith(FOR_DJANGO)
+        symbol
+        for symbol in symbols
+        if symbol["isExported"] and not symbol["name"].startswith((*FOR_DJANGO, FOR_SPARK))
     ]
     assert len(public) > 4000, ran.stdout[:1000] + ran.stderr[:1000]
     unclear = [symbol["name"] for symbol in public if not symbol["isTypeKnown"] or symbol["isTypeAmbiguous"]]

@@ -1,0 +1,270 @@
+"""Strong maps and topics as tables of Apache Spark.
+
+    spark.dataSource.register(CoterieSource)
+    orders = spark.read.format("coterie").options(app="shop:app", engine=URL, map="orders").load()
+
+Spark's driver and executors import the program, and connect to its engine. Source: Spark's Python Data Source
+API.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from abc import abstractmethod
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from datetime import UTC, datetime
+from itertools import pairwise
+from typing import Any, NamedTuple, TypeAlias
+
+from msgspec import UNSET, inspect, to_builtins
+from pyspark.sql import types
+from pyspark.sql.datasource import DataSource, DataSourceReader, InputPartition
+
+from ..errors import CorruptData, InvalidConfiguration
+from ..events.reading import Gap, Position
+from ..events.topic import Topic
+from ..kernel.reading import pages
+from ..kernel.synchronous import blocking
+from ..kernel.tenancy import as_tenant, tenant_prefix
+from ..node.target import load_app
+from ..ports.codec import encode_hook, fields_of
+from ..ports.codec.descriptions import LISTS, is_model
+from ..state.strong.binding import binding_of
+from ..state.strong.maps import StrongMap
+
+__all__ = ["CoterieSource"]
+
+Rows: TypeAlias = list[tuple[Any, ...]]
+
+_OPTIONS = ("app", "engine", "map", "topic", "tenant", "rows", "failondataloss")
+_PAGE = 1000
+_SAME_ENGINE = "set the option engine to one that the driver and all executors reach"
+_SCALARS: dict[type, types.DataType] = {
+    inspect.StrType: types.StringType(),
+    inspect.IntType: types.LongType(),
+    inspect.FloatType: types.DoubleType(),
+    inspect.BoolType: types.BooleanType(),
+    inspect.BytesType: types.BinaryType(),
+    inspect.DateTimeType: types.TimestampType(),
+    inspect.DateType: types.DateType(),
+    inspect.TimeDeltaType: types.DayTimeIntervalType(),
+}
+
+_TEXTS = (inspect.DecimalType, inspect.EnumType, inspect.LiteralType, inspect.TimeType, inspect.UUIDType)
+
+
+class CoterieSource(DataSource):
+    """The format `coterie`. Its options are:
+
+    app             the program, as on the command line: `shop:app`
+    map, topic      the name of what to read; give one of them
+    engine          the URL of the engine; by default the variable COTERIE_ENGINE of each process
+    tenant          whose data to read, if it is kept per tenant
+    rows            how many entries of a map make a partition; 50,000 by default
+    failOnDataLoss  `false` leaves out events that cannot be read or that retention deletes meanwhile
+    """
+
+    @classmethod
+    def name(cls) -> str:
+        return "coterie"
+
+    def schema(self) -> types.StructType:
+        return self._reader().schema()
+
+    def reader(self, schema: types.StructType) -> DataSourceReader:
+        reader = self._reader()
+        if schema != reader.schema():
+            raise InvalidConfiguration("the columns follow from the program's types", hint="give no schema")
+        return reader
+
+    def _reader(self) -> _Reader:
+        options = {name.lower(): value for name, value in self.options.items()}
+        if options.keys() - _OPTIONS or "app" not in options or ("map" in options) == ("topic" in options):
+            raise InvalidConfiguration(
+                f"the format coterie cannot work with the options {', '.join(options) or 'left out'}",
+                hint="give app, and map or topic; there are also engine, tenant, rows and failOnDataLoss",
+            )
+        return (_MapReader if "map" in options else _TopicReader)(options)
+
+
+class _Reader(DataSourceReader):
+    """Spark pickles it, so it holds nothing but the options."""
+
+    kind: str
+    details: tuple[types.StructField, ...] = ()
+    """The columns after the key and the value."""
+
+    def __init__(self, options: Mapping[str, str]) -> None:
+        self.options = options
+
+    def schema(self) -> types.StructType:
+        key, value = types.StringType(), _column(self._declared().codec.info).type
+        return types.StructType(
+            [types.StructField("key", key), types.StructField("value", value), *self.details]
+        )
+
+    def partitions(self) -> list[InputPartition]:
+        with self._connected() as call:
+            return [InputPartition(each) for each in call(self._split, self._declared()) or [None]]
+
+    def read(self, partition: InputPartition) -> Iterator[tuple[Any, ...]]:
+        if partition.value is None:
+            return
+        declared = self._declared()
+        convert = _column(declared.codec.info).convert
+        with self._connected() as call:
+            for rows in call(self._pages, declared, partition.value):
+                yield from ((key, convert(value), *details) for key, value, *details in rows)
+
+    def _declared(self) -> Any:
+        app, name = load_app(self.options["app"]), self.options[self.kind]
+        declared = app.maps if self.kind == "map" else app.topics
+        if name not in declared:
+            what = "strong map" if self.kind == "map" else self.kind
+            hint = f"there are: {', '.join(declared) or 'none'}"
+            raise InvalidConfiguration(f"the app {app.name!r} declares no {what} {name!r}", hint=hint)
+        if "tenant" in self.options and not declared[name].per_tenant:
+            raise InvalidConfiguration(f"{declared[name]!r} is not kept per tenant", hint="leave out tenant")
+        return declared[name]
+
+    def _engine(self) -> str:
+        """Return its URL. There is no default: each executor would create an empty engine of its own."""
+        if not (url := self.options.get("engine") or os.environ.get("COTERIE_ENGINE")):
+            raise InvalidConfiguration("a process of Spark does not know the engine", hint=_SAME_ENGINE)
+        return url
+
+    @contextmanager
+    def _connected(self) -> Generator[Callable[..., Any], None, None]:
+        app, tenant = load_app(self.options["app"]), self.options.get("tenant")
+        with app.sync.connect(self._engine()), as_tenant(tenant) if tenant else nullcontext():
+            yield lambda *call: blocking(app.presence, *call)
+
+    @abstractmethod
+    async def _split(self, declared: Any) -> list[Any]:
+        """Return where each partition is. There may be none, although Spark needs one."""
+
+    @abstractmethod
+    def _pages(self, declared: Any, where: Any) -> AsyncIterator[Rows]: ...
+
+
+class _MapReader(_Reader):
+    """A partition is a range of keys. The first and the last are open, so each key is in exactly one."""
+
+    kind = "map"
+
+    async def _split(self, declared: StrongMap[Any]) -> list[tuple[str, str]]:
+        binding, rows = binding_of(declared), self.options.get("rows", "50000")
+        if not rows.isdecimal() or not int(rows):
+            raise InvalidConfiguration(f"rows must be a whole number above 0, not {rows!r}")
+        ends, count = [], 0
+        async for entries in pages(binding.store, binding.locate_prefix(""), size=_PAGE):
+            ends += [each.key for at, each in enumerate(entries, count + 1) if at % int(rows) == 0]
+            count += len(entries)
+        return list(pairwise(["", *ends, ""])) if count else []
+
+    async def _pages(self, declared: StrongMap[Any], where: tuple[str, str]) -> AsyncIterator[Rows]:
+        binding, (after, last) = binding_of(declared), where
+        prefix = binding.locate_prefix("")
+        if not (await binding.store.scan(prefix, limit=1)).entries:
+            raise CorruptData(f"{declared!r} is empty here, but not for the driver", hint=_SAME_ENGINE)
+        while True:
+            entries, after = await binding.page(prefix, after, _PAGE)
+            wanted = (each for each in entries if not last or each.key <= last)
+            yield [(each.key.removeprefix(prefix), declared.decode(each)) for each in wanted]
+            if not after or "" < last <= after:
+                return
+
+
+class _TopicReader(_Reader):
+    """A partition is one of the topic, up to where it ended when Spark planned the query."""
+
+    kind = "topic"
+    details = (
+        types.StructField("time", types.TimestampType()),
+        types.StructField("partition", types.IntegerType()),
+        types.StructField("offset", types.LongType()),
+        types.StructField("id", types.StringType()),
+    )
+
+    async def _split(self, declared: Topic[Any]) -> list[tuple[int, int, int]]:
+        tail = declared.binding().tail
+        firsts, ends = await tail.positions("earliest"), await tail.positions("latest")
+        # A partition that was added in between begins at 0.
+        return [(at, firsts[at].offset if at < len(firsts) else 0, end.offset) for at, end in enumerate(ends)]
+
+    async def _pages(self, declared: Topic[Any], where: tuple[int, int, int]) -> AsyncIterator[Rows]:
+        tail, (partition, first, end), rows = declared.binding().tail, where, Rows()
+        positions = await tail.positions("latest")
+        if partition >= len(positions) or positions[partition].offset < end:
+            raise CorruptData(f"{declared!r} is shorter here than for the driver", hint=_SAME_ENGINE)
+        positions[partition], owner = Position(first), tenant_prefix(declared) if declared.per_tenant else ""
+        async with tail.reader(positions) as reader:
+            while reader.positions[partition].offset < end and (found := await reader.next(wait=False)):
+                if found.partition != partition:
+                    continue
+                if isinstance(found, Gap):
+                    if self.options.get("failondataloss", "").lower() != "false":
+                        hint = "to go on without them, set the option failOnDataLoss to false"
+                        raise CorruptData(f"events of {declared!r} are missing: {found.reason}", hint=hint)
+                elif found.offset < end:
+                    key = found.key.removeprefix(owner)
+                    rows.append((key, found.value, found.time, partition, found.offset, found.id))
+                if len(rows) == _PAGE:
+                    yield rows
+                    rows = []
+        yield rows
+
+
+class _Column(NamedTuple):
+    type: types.DataType
+    convert: Callable[[Any], Any]
+    """Turns a value of the program into one that Spark takes."""
+
+
+def _column(info: inspect.Type, within: tuple[type, ...] = ()) -> _Column:
+    """Return how values of a type are shown. `within` are the classes around it: one may hold itself."""
+    if isinstance(info, inspect.Metadata):
+        return _column(info.type, within)
+    if isinstance(info, inspect.UnionType) and info.includes_none and len(info.types) == 2:
+        return _column(next(each for each in info.types if not isinstance(each, inspect.NoneType)), within)
+    type_, convert = _column_without_none(info, within)
+    return _Column(type_, lambda value: None if value is None or value is UNSET else convert(value))
+
+
+def _column_without_none(info: Any, within: tuple[type, ...]) -> _Column:
+    if type(info) in _SCALARS:
+        return _Column(_SCALARS[type(info)], _in_utc)
+    if isinstance(info, _TEXTS):
+        return _Column(types.StringType(), lambda value: str(to_builtins(value)))
+    if isinstance(info, LISTS):
+        item = _column(info.item_type, within)
+        return _Column(types.ArrayType(item.type), lambda value: [*map(item.convert, value)])
+    if isinstance(info, inspect.DictType) and type(info.key_type) in _SCALARS:
+        item = _column(info.value_type, within)
+        mapping = types.MapType(_SCALARS[type(info.key_type)], item.type)
+        return _Column(
+            mapping, lambda value: {_in_utc(key): item.convert(each) for key, each in value.items()}
+        )
+    if (fields := fields_of(info)) and info.cls not in within and not _may_have_more(info.cls, fields):
+        columns = {each.name: _column(each.type, (*within, info.cls)) for each in fields}
+        get = dict.get if isinstance(info, inspect.TypedDictType) else getattr
+        struct = types.StructType([types.StructField(name, each.type) for name, each in columns.items()])
+        return _Column(
+            struct, lambda value: {name: c.convert(get(value, name)) for name, c in columns.items()}
+        )
+    return _Column(types.StringType(), _as_json)
+
+
+def _may_have_more(cls: Any, fields: tuple[inspect.Field, ...]) -> bool:
+    return is_model(cls) and (cls.model_config.get("extra") == "allow" or len(cls.model_fields) > len(fields))
+
+
+def _in_utc(value: object) -> object:
+    """Give a time without a zone that of UTC. Spark would take the zone of each executor."""
+    return value.replace(tzinfo=UTC) if isinstance(value, datetime) and value.tzinfo is None else value
+
+
+def _as_json(value: object) -> str:
+    return json.dumps(to_builtins(value, str_keys=True, enc_hook=encode_hook))

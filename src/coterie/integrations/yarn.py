@@ -1,0 +1,251 @@
+"""Spark and Hadoop jobs as steps of a workflow. A tag finds a job again after a crash.
+
+Source: the REST API of YARN's ResourceManager.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import signal
+import ssl
+import subprocess
+from collections.abc import Mapping, Sequence
+from contextlib import closing, suppress
+from functools import cache, partial
+from http import HTTPStatus
+from pathlib import PurePath
+from tempfile import TemporaryFile
+from typing import Any
+
+import httpx
+import msgspec
+
+from ..errors import InvalidArgument, Outcome, RemoteError, Unavailable
+from ..kernel.executions import patiently
+from ..node import App
+from ..ports.engine import mask_url
+from ..ports.system import SystemEntropy
+from ..work.workflows.queries import Query
+from ..work.workflows.steps import Coro, step, step_here, step_key
+
+__all__ = ["Application", "JobFailed", "Yarn"]
+
+_TAGS = "{tags}"
+_TAGGING = (
+    "give spark-submit --conf=spark.yarn.tags={tags}, "
+    "and a MapReduce program that uses ToolRunner -Dmapreduce.job.tags={tags}"
+)
+_LEASH = 'exec 3<&0; (cat <&3; kill -KILL 0) & exec "$@" </dev/null 3<&-'
+"""Runs a command, and kills its process group when the input ends. So a submitter dies with its node."""
+_IN_CLUSTER = re.compile(r"(--deploy-mode=|.*deployMode=)?cluster").fullmatch
+_OUTPUT_BYTES = 2000
+_POLL_S = 2.0
+
+
+class JobFailed(Exception):
+    """A job was not accepted, has failed, or was killed by somebody else."""
+
+
+class Application(msgspec.Struct, frozen=True):
+    """A job as YARN knows it."""
+
+    id: str
+    state: str
+    """Such as `ACCEPTED` or `RUNNING`, and in the end `SUCCEEDED`, `FAILED` or `KILLED`."""
+    percent: int
+    url: str
+    """Its page at the ResourceManager."""
+    logs: str
+    """The URL of its master's logs; empty until that has started."""
+
+
+class _Report(msgspec.Struct, frozen=True, rename="camel"):
+    id: str
+    state: str
+    final_status: str
+    started_time: int
+    progress: float = 0
+    application_tags: str = ""
+    am_container_logs: str = ""
+    diagnostics: str = ""
+    manager: str = ""
+    """The URL of the ResourceManager that has sent it."""
+
+    @property
+    def has_ended(self) -> bool:
+        return self.state in {"FINISHED", "FAILED", "KILLED"}
+
+    def described(self) -> Application:
+        state = self.final_status if self.has_ended else self.state
+        page = mask_url(f"{self.manager}/cluster/app/{self.id}")
+        return Application(self.id, state, int(self.progress), page, self.am_container_logs)
+
+
+class Yarn:
+    """The YARN cluster whose ResourceManager is at `url`, such as `http://manager:8088`, or at `standbys`.
+
+    `user` is the name for Hadoop's simple authentication, and `auth` anything else that httpx takes, such as
+    Kerberos. Submitters inherit the node's environment, with `environment` on top.
+    """
+
+    def __init__(
+        self,
+        app: App,
+        url: str,
+        *standbys: str,
+        user: str = "",
+        auth: httpx.Auth | None = None,
+        environment: Mapping[str, str] | None = None,
+    ) -> None:
+        if not app.errors.declares(JobFailed.__name__):  # An app may use several clusters.
+            app.error(JobFailed)
+        self.progress: Query[Application] = app.declared(Query).get("yarn") or app.query("yarn", Application)
+        """The latest news of a run's job: `await run.query(yarn.progress)`."""
+        self._urls = tuple(each.rstrip("/") for each in (url, *standbys))
+        self._user = {"user.name": user} if user else {}
+        self._auth = auth
+        self._environment = environment or {}
+        self._entropy = SystemEntropy()
+
+    def job(self, *command: str, progress: Query[Application] | None = None) -> Coro[Application]:
+        """Be a step that submits one job with `command`, and waits until it has succeeded.
+
+        The command must pass `{tags}` on to YARN. If a node dies, the next finds the job by them. If the run
+        is cancelled or undone, the job is killed. If a run has several jobs at a time, give each a query of
+        its own for its `progress`.
+
+        Raises `JobFailed`, with the end of the command's output and with what YARN says.
+        """
+        if not any(_TAGS in part for part in command):
+            raise InvalidArgument("without tags, the job could not be found after a crash", hint=_TAGGING)
+        if "spark-submit" in {PurePath(part).name for part in command} and not any(map(_IN_CLUSTER, command)):
+            raise InvalidArgument(
+                "a driver outside the cluster would die with its node, and YARN would call that a success",
+                hint="give spark-submit --deploy-mode=cluster",
+            )
+        query = (progress or self.progress).name
+        return step(self._run_job, command, query, undo=self._kill_job, repeatable=True)
+
+    async def _run_job(self, command: Sequence[str], query: str) -> Application:
+        progress = Query(query, Application)
+        known = await progress.reported()
+        with closing(_Submitter(self._entropy.identifier().lower())) as submitter:
+            if known is None and not await self._find():
+                tags = f"{step_key()},{submitter.tag}"
+                submitter.start([part.replace(_TAGS, tags) for part in command], self._environment)
+            while True:
+                is_submitting = submitter.is_running()
+                job = await patiently(partial(self._only_job, known, submitter.tag), self._entropy.random)
+                if job is not None and (news := job.described()) != known:
+                    await progress.report(known := news)
+                if not is_submitting and (job is None or job.has_ended):
+                    break
+                if known is not None and step_here("a job").run.is_leaving:
+                    raise Unavailable("the node leaves the job to another", outcome=Outcome.UNKNOWN)
+                await asyncio.sleep(_POLL_S)
+            if job is None or known is None:
+                raise JobFailed(f"the command has submitted no job with its tags:\n{submitter.last_words()}")
+            if known.state != "SUCCEEDED":
+                raise JobFailed(f"{known.url} ended as {known.state}: {job.diagnostics[:_OUTPUT_BYTES]}")
+            if submitter.tag in job.application_tags and submitter.has_failed():
+                raise JobFailed(
+                    f"the command has failed after it submitted {job.id}:\n{submitter.last_words()}"
+                )
+        return known
+
+    async def _only_job(self, known: Application | None, tag: str) -> _Report | None:
+        """Return the job of the step, and kill any other: a node that was frozen may have submitted one."""
+        found = await self._find()
+        if sum(tag in each.application_tags for each in found) > 1:
+            await self._kill(found)
+            raise JobFailed("the command submits several jobs; give each a step of its own")
+        job = next((each for each in found if known is None or each.id == known.id), None)
+        await self._kill([each for each in found if each is not job])
+        if job is None and known is not None:
+            raise JobFailed(f"YARN has forgotten {known.id}, so nobody knows how it has ended")
+        return job
+
+    async def _kill_job(self, command: Sequence[str], query: str) -> None:
+        while found := [each for each in await self._find() if not each.has_ended]:
+            await self._kill(found)
+            await asyncio.sleep(_POLL_S)
+
+    async def _find(self) -> list[_Report]:
+        """Return the applications of the running step, the oldest first."""
+        for url in self._urls[:-1]:
+            with suppress(Unavailable):
+                return await self._find_at(url)
+        return await self._find_at(self._urls[-1])
+
+    async def _find_at(self, url: str) -> list[_Report]:
+        answer = await self._ask(url, "GET", "", {"applicationTags": step_key()})
+        found = [each | {"manager": url} for each in (answer["apps"] or {}).get("app", [])]
+        # If a proxy dropped the query, the jobs of others would be taken for twins, and killed.
+        ours = (each for each in msgspec.convert(found, list[_Report]) if step_key() in each.application_tags)
+        return sorted(ours, key=lambda each: (each.started_time, each.id))
+
+    async def _kill(self, jobs: Sequence[_Report]) -> None:
+        for job in jobs:
+            if not job.has_ended:
+                await self._ask(job.manager, "PUT", f"/{job.id}/state", {}, {"state": "KILLED"})
+
+    async def _ask(self, url: str, method: str, path: str, query: dict[str, str], body: object = None) -> Any:
+        """Return the answer. All but a refusal is an outage: it must not end a job that is running well."""
+        name, timeout = f"YARN at {mask_url(url)}", httpx.Timeout(30, connect=5)
+        try:
+            async with httpx.AsyncClient(auth=self._auth, verify=_trust(), timeout=timeout) as client:
+                where = f"{url}/ws/v1/cluster/apps{path}"
+                # One on standby redirects to the active one, or to nowhere during an election.
+                reply = await client.request(
+                    method, where, params=query | self._user, json=body, follow_redirects=True
+                )
+            if reply.is_client_error and reply.status_code != HTTPStatus.TOO_MANY_REQUESTS:
+                raise RemoteError(f"{name} refuses with {reply.status_code}: {reply.text[:300]}")
+            return reply.raise_for_status().json()
+        except (httpx.HTTPError, ValueError) as error:
+            raise Unavailable(
+                f"{name} does not answer: {type(error).__name__}", outcome=Outcome.UNKNOWN
+            ) from error
+
+
+@cache
+def _trust() -> ssl.SSLContext:
+    return httpx.create_ssl_context()  # That blocks for some 50 ms.
+
+
+class _Submitter:
+    """A command that ends with this process, or when it is closed. Only its jobs have the `tag`."""
+
+    def __init__(self, tag: str) -> None:
+        self.tag = tag
+        self._output = TemporaryFile()  # noqa: SIM115 - `close` closes it
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
+        self._process = subprocess.Popen(  # noqa: S603 - the program's own command
+            ["/bin/sh", "-c", _LEASH, "sh", *command],
+            stdin=subprocess.PIPE,
+            stdout=self._output,
+            stderr=self._output,
+            env={**os.environ, **environment},
+            start_new_session=True,
+        )
+
+    def is_running(self) -> bool:
+        return self._process is not None and self._process.poll() is None
+
+    def has_failed(self) -> bool:
+        return self._process is not None and bool(self._process.poll())
+
+    def last_words(self) -> str:
+        file = self._output.fileno()
+        start = max(0, os.fstat(file).st_size - _OUTPUT_BYTES)
+        return os.pread(file, _OUTPUT_BYTES, start).decode(errors="replace")
+
+    def close(self) -> None:
+        self._output.close()
+        if self._process is not None:
+            with self._process, suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signal.SIGKILL)
