@@ -259,10 +259,13 @@ async def write_load_and_checkpoint(acknowledged: list[str]) -> None:
             await log.write("a", adding(element))
             acknowledged.append(element)
 
+    async def deliver(record: object) -> None:
+        pytest.fail("nothing was restored, so no change has to be made again")
+
     with suppress(CoterieError):
         storage = await opened()
         log = storage.logs["carts"]
-        await asyncio.gather(write("1", "2", "3"), log.replace(state_of_the_engine()))
+        await asyncio.gather(write("1", "2", "3"), log.replace(state_of_the_engine(), deliver))
         acknowledged.append("loaded")  # The writes after it have seen it.
         await asyncio.gather(write("4", "5"), storage.save(always=True))
         await log.write("c", delete)
