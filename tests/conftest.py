@@ -40,6 +40,14 @@ def forget_secrets() -> Iterator[None]:
     logs._secrets.clear()
 
 
+@pytest.fixture(params=["in C", "in Python"])
+def each_parser(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run a test with each of aiohttp's parsers. It takes the one in Python where it has no wheel."""
+    if request.param == "in Python":
+        parser = pytest.importorskip("aiohttp.http_parser").HttpRequestParserPy
+        monkeypatch.setattr("aiohttp.web_protocol.HttpRequestParser", parser)
+
+
 def pytest_asyncio_loop_factories(item: pytest.Item) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
     try:
         import uvloop

@@ -2,42 +2,54 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
-import h11
 import pytest
+from aiohttp import web
 
-from coterie.gateway import connection, websocket
+from coterie.gateway import asgi, handler
 
 from .switches import safeguard
-from .wrapping import Altered, around, nothing
+from .wrapping import around, await_nothing
 
 
 @safeguard("whole bodies")
 def lose_a_byte(patch: pytest.MonkeyPatch) -> None:
     """The first byte of each part of a body is lost."""
 
-    @around(patch, connection._Request, "add_body")
-    def _(add_body: Any, request: Any, event: Any) -> None:
-        add_body(request, h11.Data(event.data[1:]) if isinstance(event, h11.Data) else event)
+    @around(patch, asgi.HttpCall, "receive")
+    async def _(receive: Any, call: Any) -> Any:
+        message = await receive(call)
+        return message | {"body": message.get("body", b"")[1:]}
 
 
 @safeguard("paths without queries")
 def take_the_target_for_the_path(patch: pytest.MonkeyPatch) -> None:
     """The raw path of a request includes its host and its query."""
-    around(patch, connection, "_scope")(lambda scope, head: scope(head) | {"raw_path": head.target})
+    around(patch, asgi, "_scope")(
+        lambda scope, request: scope(request) | {"raw_path": request.raw_path.encode()}
+    )
+
+
+@safeguard("trailers end the connection")
+def go_on_after_trailers(patch: pytest.MonkeyPatch) -> None:
+    """A request with trailers is followed by the next one."""
+    patch.setattr(handler.Handler, "may_have_trailers", False)
 
 
 @safeguard("WebSockets close")
 def stay_open(patch: pytest.MonkeyPatch) -> None:
     """The connection stays open after the client has closed its WebSocket."""
 
-    @around(patch, websocket.WebSocket, "__init__")
-    def _(init: Any, socket: Any, head: h11.Request, transport: Any, *more: Any) -> None:
-        init(socket, head, Altered(transport, close=nothing), *more)
+    @around(patch, web.WebSocketResponse, "close")
+    async def _(_close: Any, socket: Any, **_options: Any) -> None:
+        while socket._req.transport is not None:
+            await asyncio.sleep(0)
+        socket._set_closed()
 
 
 @safeguard("WebSockets answer pings")
 def ignore_pings(patch: pytest.MonkeyPatch) -> None:
-    """There is never room for a pong."""
-    patch.setattr(websocket, "_MAX_UNREAD_BYTES", 0)
+    """There is never a pong."""
+    patch.setattr(web.WebSocketResponse, "pong", await_nothing)

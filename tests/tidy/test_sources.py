@@ -26,7 +26,7 @@ MAX_FUNCTION_LINES = 65
 MAY_ASK_THE_MACHINE = ("ports/system/", "engines/", "cli/", "testing/")
 MAY_ASK_THE_MACHINE += ("kernel/telemetry/log_output.py",)  # Its thread serves the process, and no node.
 EXTRAS = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "grpc", "nats", "redis", "sqlite3"]
-EXTRAS += ["click", "cryptography", "httpx", "opentelemetry", "pydantic", "rich", "uvloop"]
+EXTRAS += ["aiohttp", "click", "cryptography", "httpx", "opentelemetry", "pydantic", "rich", "uvloop"]
 EXTRAS += ["boto3", "botocore", "distributed", "django", "pyspark", "ray", "sqlalchemy"]
 NEED_A_PROJECT = {f"coterie.django.{name}" for name in ("backend", "models", "setup", "simulation")}
 NEEDS_SPARK = "coterie.integrations.spark"
@@ -146,7 +146,10 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
 
 
 def test_only_what_needs_an_extra_is_imported_late() -> None:
-    needs_an_extra = re.compile(r"pki|certificates|oidc|otel|otlp|prometheus|" + "|".join(EXTRAS))
+    needs_aiohttp = ["HttpConnection", "websocket import dial"]
+    needs_an_extra = re.compile(
+        r"pki|certificates|oidc|otel|otlp|prometheus|" + "|".join(EXTRAS + needs_aiohttp)
+    )
     late = [
         f"{name}:{node.lineno}"
         for name, tree in trees().items()

@@ -35,7 +35,7 @@ from .bindings import CentreRoute, CentreStore, EdgeAccess, centre_only
 from .client import Edge
 from .disk import Disk
 from .protocol import Traffic
-from .websocket import tls_context
+from .tls import tls_context
 
 __all__ = ["EdgeBlock"]
 

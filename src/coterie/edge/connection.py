@@ -35,7 +35,6 @@ from .protocol import (
     decode,
 )
 from .ranges import EVERYTHING, Digests
-from .websocket import dial
 
 __all__ = ["CentreConnection", "connect"]
 
@@ -47,6 +46,7 @@ async def connect(
     links: Links, config: NodeConfig, url: str, traffic: Traffic, changed: asyncio.Event
 ) -> AsyncGenerator[CentreConnection, None]:
     """Connect to a centre node. `changed` is set when that has news, and when the connection breaks."""
+    from .websocket import dial  # aiohttp takes long to load.
 
     async def listen() -> None:
         with suppress(CoterieError, Failure):

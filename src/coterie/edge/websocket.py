@@ -1,40 +1,26 @@
-"""The outbound connection of an edge. wsproto does the handshake and the framing (RFC 6455)."""
+"""The outbound connection of an edge: a WebSocket of aiohttp's client."""
 
 from __future__ import annotations
 
 import asyncio
 import ssl
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
-from urllib.parse import urlsplit
+from contextlib import AsyncExitStack, asynccontextmanager
 
+import aiohttp
 import msgspec
-from wsproto import ConnectionType, WSConnection, events
-from wsproto.utilities import ProtocolError as BadFrame
 
-from ..errors import InvalidConfiguration, PermissionDenied, Unavailable
+from ..errors import CoterieError, PermissionDenied, Unavailable
 from ..kernel import NodeConfig
-from ..ports.tls import strict
 from ..ports.wire import Link
 from .protocol import MAX_REPLY_BYTES
+from .tls import tls_context
 
-__all__ = ["dial", "tls_context"]
+__all__ = ["dial"]
 
 _CONNECT_S = 15.0
-
-
-def tls_context(config: NodeConfig) -> ssl.SSLContext:
-    """Return a context that verifies the centre. Raises `InvalidConfiguration` if a file is unusable."""
-    try:
-        context = strict(ssl.create_default_context(cafile=config.edge_ca or None))
-        if config.edge_certificate:
-            context.load_cert_chain(config.edge_certificate, password="")
-    except OSError as error:
-        raise InvalidConfiguration(
-            f"edge_ca or edge_certificate cannot be loaded: {error}",
-            hint="they must be PEM files, and edge_certificate must also hold its key, without a password",
-        ) from error
-    return context
+_CLOSE_S = 0.5
+_MAX_PROBLEM_BYTES = 4096
 
 
 @asynccontextmanager
@@ -43,25 +29,33 @@ async def dial(config: NodeConfig, url: str) -> AsyncGenerator[Link, None]:
 
     Each connection reads the token and the certificates again, so they can be rotated without a restart.
     """
-    parts, token = urlsplit(url), config.versions("edge_token")[0]
-    tls = tls_context(config) if parts.scheme == "wss" else None
-    headers = [(b"authorization", f"Bearer {token}".encode())] if token else []
-    writer = None
-    try:
+    token = config.versions("edge_token")[0]
+
+    async def handshake(
+        request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+    ) -> aiohttp.ClientResponse:
+        response = await send(request)
+        if response.connection is not None and response.connection.transport is not None:
+            stack.callback(response.connection.transport.abort)  # Closing would wait for a dead centre.
+        if response.status != 101:  # aiohttp would drop the explanation, and follow a redirect.
+            raise await _refusal(response)
+        return response
+
+    async with AsyncExitStack() as stack:
+        session = await stack.enter_async_context(aiohttp.ClientSession(middlewares=[handshake]))
         try:
             async with asyncio.timeout(_CONNECT_S):
-                port = parts.port or (443 if tls else 80)
-                reader, writer = await asyncio.open_connection(parts.hostname, port, ssl=tls)
-                socket = _WebSocket(reader, writer)
-                target = f"{parts.path.rstrip('/')}/edge"
-                await socket.handshake(events.Request(parts.netloc, target, extra_headers=headers))
-        except OSError as error:
-            hint = "name its CA with --edge-ca" if isinstance(error, ssl.SSLCertVerificationError) else None
+                socket = await session.ws_connect(
+                    f"{url.rstrip('/')}/edge",
+                    headers={"authorization": f"Bearer {token}"} if token else {},
+                    max_msg_size=MAX_REPLY_BYTES + 1,
+                    ssl=tls_context(config) if url.startswith("wss:") else True,
+                    timeout=aiohttp.ClientWSTimeout(ws_close=_CLOSE_S),
+                )
+        except (OSError, aiohttp.ClientError) as error:
+            hint = "name its CA with --edge-ca" if isinstance(error, ssl.CertificateError) else None
             raise Unavailable(f"cannot connect to {url}: {str(error) or 'no answer'}", hint=hint) from error
-        yield socket
-    finally:
-        if writer is not None:
-            writer.transport.abort()
+        yield _WebSocket(socket)
 
 
 class _Problem(msgspec.Struct):
@@ -69,66 +63,39 @@ class _Problem(msgspec.Struct):
     hint: str | None = None
 
 
-class _WebSocket:
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
-        self._frames = WSConnection(ConnectionType.CLIENT)
-
-    async def handshake(self, request: events.Request) -> None:
-        self._write(request)
-        answer = await self._next()
-        if not isinstance(answer, events.RejectConnection):
-            return
-        body = b""
-        while (
-            answer.has_body and len(body) < 4096 and isinstance(part := await self._next(), events.RejectData)
-        ):
-            body += part.data
-            if part.body_finished:
-                break
+async def _refusal(response: aiohttp.ClientResponse) -> CoterieError:
+    async with response:
         try:
-            problem = msgspec.json.decode(body, type=_Problem)
-        except msgspec.DecodeError:
-            problem = _Problem("that is no answer of a gateway", "check the URL, and any proxy in between")
-        message = f"the centre answered {answer.status_code}: {problem.detail}"
-        if answer.status_code == 401:
-            raise PermissionDenied(message, hint="set COTERIE_EDGE_TOKEN to a valid API key")
-        raise Unavailable(message, hint=problem.hint)
+            body = await response.content.readexactly(_MAX_PROBLEM_BYTES)
+        except asyncio.IncompleteReadError as short:
+            body = short.partial
+    try:
+        problem = msgspec.json.decode(body, type=_Problem)
+    except msgspec.DecodeError:
+        problem = _Problem("that is no answer of a gateway", "check the URL, and any proxy in between")
+    message = f"the centre answered {response.status}: {problem.detail}"
+    if response.status == 401:
+        return PermissionDenied(message, hint="set COTERIE_EDGE_TOKEN to a valid API key")
+    return Unavailable(message, hint=problem.hint)
+
+
+class _WebSocket:
+    def __init__(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+        self._socket = socket
 
     async def send(self, message: bytes) -> None:
-        self._write(events.BytesMessage(message))
         try:
-            await self._writer.drain()
+            await self._socket.send_bytes(message)
         except OSError as error:
             raise Unavailable(f"the connection to the centre broke: {error}") from error
 
     async def receive(self) -> bytes:
-        message = bytearray()
-        while len(message) <= MAX_REPLY_BYTES:
-            event = await self._next()
-            if isinstance(event, events.Ping):
-                if not self._writer.transport.get_write_buffer_size():  # Or pings could fill the memory.
-                    self._write(event.response())
-            elif isinstance(event, events.BytesMessage):
-                message += event.data
-                if event.message_finished:
-                    return bytes(message)
-            elif not isinstance(event, events.Pong):
-                raise Unavailable("the centre closed the connection")
-        raise Unavailable(f"the centre sent a message of more than {MAX_REPLY_BYTES:,} bytes")
-
-    def _write(self, event: events.Event) -> None:
         try:
-            self._writer.write(self._frames.send(event))
-        except (BadFrame, RuntimeError) as error:
-            raise Unavailable("the connection to the centre is closed") from error
-
-    async def _next(self) -> events.Event:
-        try:
-            while (event := next(self._frames.events(), None)) is None:
-                if not (data := await self._reader.read(65536)):
-                    raise Unavailable("the centre closed the connection")
-                self._frames.receive_data(data)
-        except (OSError, BadFrame) as error:
+            message = await self._socket.receive()
+        except OSError as error:  # It could not answer a ping.
             raise Unavailable(f"the connection to the centre broke: {error}") from error
-        return event
+        if message.type is aiohttp.WSMsgType.ERROR:
+            raise Unavailable(f"the connection to the centre broke: {message.data}")
+        if message.type is not aiohttp.WSMsgType.BINARY:
+            raise Unavailable("the centre closed the connection")
+        return bytes(message.data)

@@ -1,6 +1,6 @@
 """Services as HTTP: JSON over POST, problem details, OpenAPI, probes and metrics.
 
-It uses no web framework. `HttpServer` is a server of its own, and any other ASGI server can run the app.
+It uses no web framework. `HttpServer` runs the app on aiohttp's server, and any ASGI server can run it too.
 """
 
 from .app import Gateway, create_asgi

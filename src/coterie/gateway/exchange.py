@@ -22,6 +22,7 @@ __all__ = [
     "PEER",
     "SSE",
     "TOPICS",
+    "WITHOUT_BODY",
     "Exchange",
     "ResponseHeaders",
     "WebSocketExchange",
@@ -37,7 +38,7 @@ DRAINS = "coterie.drains"
 """The ASGI extension by which the gateway's own server says that it ends streams when it shuts down."""
 PEER = "coterie.peer"
 """Where the gateway's own server puts the verified client certificate in the ASGI scope."""
-_WITHOUT_BODY = frozenset({HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED})
+WITHOUT_BODY = frozenset({HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED})
 _NORMAL, _TRY_AGAIN_LATER = 1000, 1013
 """Close codes of WebSocket."""
 
@@ -98,7 +99,7 @@ class Exchange:
 
     async def respond(self, status: int, headers: ResponseHeaders, body: bytes) -> None:
         """Send a whole response."""
-        length = [] if status in _WITHOUT_BODY else [(b"content-length", b"%d" % len(body))]
+        length = [] if status in WITHOUT_BODY else [(b"content-length", b"%d" % len(body))]
         start = {"type": "http.response.start", "status": status, "headers": headers + self.extra + length}
         await self.send(start)
         self.status = status

@@ -13,6 +13,8 @@ import sys
 from array import array
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING
 
 from ..errors import InvalidConfiguration
 from ..kernel import Runtime
@@ -24,8 +26,10 @@ from ..ports.usage import Usage
 from .app import Gateway
 from .backend import Backend
 from .config import GatewayConfig
-from .connection import Connections, HttpConnection
 from .https import Https
+
+if TYPE_CHECKING:
+    from .connection import HttpConnection
 
 __all__ = ["HttpServer"]
 
@@ -48,7 +52,6 @@ class HttpServer:
         self, backend: Backend, config: GatewayConfig, *, clock: Clock, runtime: Runtime | None = None
     ) -> None:
         self._config = config
-        self._clock = clock
         self._bound: tuple[str, int] | None = None
         self.gateway: Gateway = Gateway(backend, config, clock, runtime)
         self.gateway.sources.append(self._collect)
@@ -72,19 +75,19 @@ class HttpServer:
         Raises `InvalidConfiguration` when the address cannot be bound, or when other machines can reach it
         and there is no token.
         """
-        if self._config.certificate:
-            self._https = Https(self._config, self._connection)
-        listening = await self._bind()
+        from .connection import Connections, HttpConnection  # aiohttp takes long to load.
+
         self._shared = Connections(self._config, self.gateway)
+        connection = partial(HttpConnection, self._shared)
+        if self._config.certificate:
+            self._https = Https(self._config, connection)
+        listening = await self._bind()
         self._tick()
         self._descriptor = listening.fileno()
         keep_from_children(self._descriptor)
         self._server = await asyncio.get_running_loop().create_server(
-            lambda: self._https or self._connection(), sock=listening, backlog=_BACKLOG
+            lambda: self._https or connection(), sock=listening, backlog=_BACKLOG
         )
-
-    def _connection(self) -> HttpConnection:
-        return HttpConnection(self._shared)
 
     @property
     def load_balanced(self) -> bool:
@@ -184,7 +187,6 @@ class HttpServer:
 
     def _tick(self) -> None:
         loop = asyncio.get_running_loop()
-        self._shared.time_s = self._clock.time()
         if self._https is not None:
             self._https.reload()
         now = loop.time()

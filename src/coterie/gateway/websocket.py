@@ -1,94 +1,91 @@
-"""WebSockets on the gateway's own server. wsproto does the handshake and the framing (RFC 6455).
-
-What the client of a topic sends is dropped as it arrives, so it takes no memory. Of an edge node, one
-binary message is held at a time, and no more is read until that is taken.
-"""
+"""A WebSocket of aiohttp's server, as an ASGI app uses it."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
-import h11
-from wsproto import ConnectionType, WSConnection
-from wsproto.connection import ConnectionState
-from wsproto.events import AcceptConnection, BytesMessage, CloseConnection, Event, Ping, TextMessage
-from wsproto.utilities import RemoteProtocolError
+from aiohttp import WSMsgType, web
 
+from .asgi import HttpCall
+from .exchange import EDGE, TOPICS
+from .handler import invalid
 from .request import Message
 
-__all__ = ["WebSocket"]
+__all__ = ["WebSocketCall", "wants_websocket"]
 
-_MAX_UNREAD_BYTES = 2 * 1024 * 1024
-_MAX_MESSAGE_BYTES = 4 * 1024 * 1024
+_CLOSE_S = 0.5
+"""How long the client may take to confirm the end."""
+_MAX_EDGE_BYTES = 4 * 1024 * 1024
+_MAX_IGNORED_BYTES = 256 * 1024
+"""The longest message from the client of a topic, which has nothing to say."""
+_HANDSHAKE = ("upgrade", "sec-websocket-key", "sec-websocket-version")
+"""The headers that aiohttp may see. It would log the subprotocols that a client asks for."""
 
 
-class WebSocket:
-    """The frames of one connection. Raises `h11.RemoteProtocolError` if `head` is no valid handshake.
+def wants_websocket(request: web.BaseRequest) -> bool:
+    """Return whether a request is the handshake of a WebSocket. Other upgrades are ignored."""
+    return (
+        request.headers.get("upgrade", "").lower() == "websocket"
+        and request.method == "GET"
+        and (request.path.startswith(TOPICS) or request.path == EDGE)
+        and not request.body_exists
+    )
 
-    It calls `arrived` when there is a message to `take`. Without `arrived`, it drops all messages.
-    """
+
+class WebSocketCall(HttpCall):
+    """Until the app accepts it, it can be refused like any other request. Text from the client is ignored."""
 
     def __init__(
-        self, head: h11.Request, transport: asyncio.Transport, arrived: Callable[[], None] | None = None
+        self, request: web.BaseRequest, writable: asyncio.Event, must_close: Callable[[], bool]
     ) -> None:
-        self._arrived = arrived
-        self._message = bytearray()
-        self._complete = False
-        self._transport = transport
-        self._frames = WSConnection(ConnectionType.SERVER)
-        try:
-            self._frames.initiate_upgrade_connection(list(head.headers), head.target)
-        except (RemoteProtocolError, h11.ProtocolError, UnicodeError) as error:
-            raise h11.RemoteProtocolError(f"WebSocket: {error}") from error
-
-    def send(self, message: Message) -> None:
-        """Write the ASGI message `websocket.accept`, `websocket.send` or `websocket.close`."""
-        if message["type"] == "websocket.accept":
-            self._write(AcceptConnection())
-        elif self._frames.state is ConnectionState.OPEN:
-            if "code" in message:
-                self._write(CloseConnection(message["code"]))
-            else:
-                self._write(
-                    TextMessage(message["text"]) if "text" in message else BytesMessage(message["bytes"])
-                )
-
-    def take(self) -> bytes | None:
-        """Return the message that has arrived, if any."""
-        if not self._complete:
-            return None
-        message, self._message, self._complete = bytes(self._message), bytearray(), False
-        self._parse()
-        return message
-
-    def received(self, data: bytes) -> None:
-        """Answer pings, and close the connection when the client does or breaks the protocol."""
-        self._frames.receive_data(data)
-        self._parse()
-
-    def _parse(self) -> None:
-        while not self._complete and (event := next(self._frames.events(), None)) is not None:
-            if isinstance(event, CloseConnection):
-                if self._frames.state in {ConnectionState.OPEN, ConnectionState.REMOTE_CLOSING}:
-                    self._write(event.response())
-                if not self._transport.is_closing():
-                    self._transport.close()
+        super().__init__(request, writable, must_close)
+        self.scope["type"] = "websocket"
+        most = _MAX_EDGE_BYTES if request.path == EDGE else _MAX_IGNORED_BYTES
+        self._socket = web.WebSocketResponse(
+            timeout=_CLOSE_S, autoping=False, compress=False, max_msg_size=most + 1
+        )
+        self._socket.headers["server"] = "coterie"
+        with suppress(ValueError):  # A header is not ASCII.
+            self._handshake = request.clone(
+                headers={name: request.headers.get(name, "") for name in _HANDSHAKE}
+            )
+            if self._socket.can_prepare(self._handshake):
                 return
-            if isinstance(event, BytesMessage) and self._arrived is not None:
-                if len(self._message) + len(event.data) > _MAX_MESSAGE_BYTES:
-                    self._transport.abort()
-                    return
-                self._message += event.data
-                if event.message_finished:
-                    self._complete = True
-                    self._transport.pause_reading()
-                    self._arrived()
-            # A client that sends pings and reads nothing must not fill the buffer.
-            room = self._transport.get_write_buffer_size() < _MAX_UNREAD_BYTES
-            if isinstance(event, Ping) and room and self._frames.state is ConnectionState.OPEN:
-                self._write(event.response())
+        raise invalid("it is no handshake of a WebSocket")
 
-    def _write(self, event: Event) -> None:
-        if not self._transport.is_closing():
-            self._transport.write(self._frames.send(event))
+    async def receive(self) -> Message:
+        if self._more_body:
+            self._more_body = False
+            return {"type": "websocket.connect"}
+        if not self._socket.prepared:
+            await self.finished.wait()
+        while self._socket.prepared and not self._socket.closed:
+            message = await self._socket.receive()
+            if message.type is WSMsgType.BINARY:
+                return {"type": "websocket.receive", "bytes": message.data}
+            # A client that sends pings and reads nothing must not fill the buffer.
+            if message.type is WSMsgType.PING and self._writable.is_set():
+                with suppress(ConnectionError):
+                    await self._socket.pong(message.data)
+        return {"type": "websocket.disconnect"}
+
+    async def send(self, message: Message) -> None:
+        kind = message["type"].removeprefix("websocket.")
+        if kind.startswith("http."):
+            await super().send({**message, "type": kind})
+            return
+        await self._writable.wait()
+        if self.finished.is_set() or self._socket.closed:
+            return
+        with suppress(ConnectionError):
+            if kind == "accept":
+                self.status = self._socket.status
+                await self._socket.prepare(self._handshake)
+            elif kind == "close":
+                await self._socket.close(code=message["code"])
+            elif "text" in message:
+                await self._socket.send_str(message["text"])
+            else:
+                await self._socket.send_bytes(message["bytes"])

@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from edge_kit import Halls, add, counts, on, stock, tags, totals, until
 from msgspec.msgpack import encode
 from safeguards import fails_without
@@ -35,6 +37,7 @@ from coterie.edge.protocol import (
     Write,
 )
 from coterie.edge.session import EdgeSession
+from coterie.edge.websocket import dial
 from coterie.engines.common.calls import Datagram, Request
 from coterie.engines.tcp.links import TcpLinks
 from coterie.errors import TooLarge
@@ -463,3 +466,15 @@ async def test_an_edge_recovers_from_a_hostile_centre() -> None:
                 await until(lambda problem=problem: problem in edge.edge.status().problem)
             await edge.edge.sync()
         assert await totals() == await on(edge, totals("a/")) == {"a/1": len(lies)}
+
+
+async def test_an_edge_follows_no_redirect() -> None:
+    """It could lead to a host that gets the data without TLS."""
+
+    async def redirect(_request: web.BaseRequest) -> web.Response:
+        return web.Response(status=307, headers={"location": "http://127.0.0.1:1/edge"})
+
+    async with RawTestServer(redirect) as server:
+        with pytest.raises(Unavailable, match="answered 307"):
+            async with dial(NodeConfig(), f"ws://127.0.0.1:{server.port}"):
+                pass

@@ -9,12 +9,15 @@ from typing import Any
 
 import pytest
 from gateway_sample import SampleBackend, SystemClock
+from safeguards import fails_without
 from uvicorn.config import Config
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from uvicorn.server import ServerState
 
 from coterie.gateway import GatewayConfig, HttpServer, create_asgi
+
+pytestmark = pytest.mark.usefixtures("each_parser")
 
 Exchange = Callable[[bytes], Awaitable[list[bytes]]]
 
@@ -42,11 +45,11 @@ HARMLESS = {
     "upgrade": post(UPGRADE + LENGTH, BODY),
     "upgrade, chunked": post(UPGRADE + CHUNKED, chunks(BODY)),
     "websocket": post(b"Connection: upgrade\r\nUpgrade: websocket\r\n" + LENGTH, BODY),
-    "trailers": post(CHUNKED, chunks(BODY, end=b"0\r\nHost: evil\r\nAuthorization: x\r\n\r\n")),
+    "trailers": post(CHUNKED, chunks(BODY, end=b"0\r\nX-Checksum: 1\r\nAuthorization: x\r\n\r\n")),
     "extension": post(CHUNKED, chunks(BODY, size=b"%x;a=b")),
 }
 """Requests that are right, and that some servers read in a wrong way."""
-LOST_BY_HTTPTOOLS = {"upgrade", "upgrade, chunked", "websocket", "trailers"}
+LOST_BY_HTTPTOOLS = {"upgrade", "upgrade, chunked", "websocket"}
 """Where the gateway can only refuse what uvicorn has made of a request."""
 AMBIGUOUS = {
     "both lengths": post(b"Content-Length: 5\r\n" + CHUNKED, b"0\r\n\r\n" + HIDDEN),
@@ -54,6 +57,8 @@ AMBIGUOUS = {
     "list of lengths": post(b"Content-Length: 0, 0\r\n", HIDDEN),
     "signed length": post(b"Content-Length: +0\r\n", HIDDEN),
     "unknown coding": post(b"Transfer-Encoding: xchunked\r\n", b"0\r\n\r\n" + HIDDEN),
+    "chunked is not alone": post(b"Transfer-Encoding: gzip, chunked\r\n", b"0\r\n\r\n" + HIDDEN),
+    "endless length": post(b"Content-Length: %b\r\n" % (b"0" * 5000), HIDDEN),
     "chunked is not last": post(b"Transfer-Encoding: chunked, identity\r\n", b"0\r\n\r\n" + HIDDEN),
     "control character": post(b"Transfer-Encoding: \x0bchunked\r\n" + SIZE % len(HIDDEN), HIDDEN),
     "space before colon": post(b"Transfer-Encoding : chunked\r\n" + SIZE % len(HIDDEN), HIDDEN),
@@ -139,4 +144,23 @@ async def test_no_request_is_taken_for_two(exchange: Exchange, name: str) -> Non
 @pytest.mark.parametrize("name", DOUBTFUL)
 @pytest.mark.parametrize("exchange", ["coterie"], indirect=True)
 async def test_nothing_is_read_after_a_doubtful_end(exchange: Exchange, name: str) -> None:
-    assert await exchange(post(CHUNKED, DOUBTFUL[name]) + HIDDEN) == [b'200 "receipt-7"']
+    [answer] = await exchange(post(CHUNKED, DOUBTFUL[name]) + HIDDEN)
+    assert answer == b'200 "receipt-7"' or answer[:3] == b"400"
+
+
+async def test_a_trailer_names_no_host(exchange: Exchange) -> None:
+    [answer] = await exchange(post(CHUNKED, chunks(BODY, end=b"0\r\nHost: evil\r\nAuthorization: x\r\n\r\n")))
+    assert answer == b'200 "receipt-7"' or answer[:3] == b"400"
+
+
+@pytest.mark.parametrize("exchange", ["coterie"], indirect=True)
+async def test_a_trailer_is_no_header_of_the_next_request(exchange: Exchange) -> None:
+    """Behind a proxy, that is the request of another user."""
+
+    async def check() -> None:
+        sent = post(CHUNKED, chunks(BODY, end=b"0\r\nOrigin: http://evil\r\n\r\n")) + post(LENGTH, BODY)
+        assert await exchange(sent) == [b'200 "receipt-7"']
+
+    await check()
+    with fails_without("trailers end the connection"):
+        await check()

@@ -12,6 +12,8 @@ from gateway_sample import Raw, SampleBackend, Serve, eventually
 
 from coterie.gateway import HttpServer
 
+pytestmark = pytest.mark.usefixtures("each_parser")
+
 
 @pytest.fixture
 async def tight(serve: Serve) -> AsyncIterator[HttpServer]:
@@ -299,7 +301,8 @@ async def test_the_answer_to_garbage_is_not_lost_in_a_reset(tight: HttpServer) -
         await raw.writer.drain()
         await asyncio.sleep(0)
     status, headers, _ = await raw.reply()
-    assert (status, headers["content-type"]) == (400, "application/problem+json")
+    assert status in {400, 431}  # The parser in Python waits for the end of the line.
+    assert headers["content-type"] == "application/problem+json"
     await raw.close()
 
 
@@ -309,3 +312,70 @@ async def test_an_upgrade_is_ignored(tight: HttpServer) -> None:
     raw.writer.write(f"GET /healthz HTTP/1.1\r\nHost: 127.0.0.1\r\n{upgrade}\r\n".encode())
     assert (await raw.reply())[0] == 200
     await raw.close()
+
+
+async def test_nothing_is_read_after_a_request_for_an_upgrade(raw: Raw) -> None:
+    # The parser in C drops the second head, and would take the body that follows for a request.
+    raw.writer.write(
+        b"GET /healthz HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: upgrade\r\nUpgrade: h2c\r\n\r\n"
+        b"POST /Shop/buy HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 200\r\n\r\n"
+    )
+    assert (await raw.reply())[1]["connection"] == "close"
+    raw.post("/Shop/nothing")
+    assert await raw.rest() == b""
+
+
+async def test_a_chunked_body_and_an_unread_one_keep_the_connection(raw: Raw) -> None:
+    raw.post("/Shop/nothing", b"2\r\n{}\r\n0\r\n\r\n", headers="Transfer-Encoding: chunked\r\n")
+    assert (await raw.reply())[0] == 200
+    raw.post("/no/such", b" " * 900_000)
+    assert (await raw.reply())[0] == 404
+    raw.post("/Shop/nothing")
+    assert (await raw.reply())[0] == 200
+
+
+async def test_a_body_that_breaks_after_its_call_has_begun(
+    serve: Serve, caplog: pytest.LogCaptureFixture
+) -> None:
+    server = await serve(body_timeout_s=3600)
+    raw = await Raw.connect(server)
+    raw.post("/Shop/nothing", b"1\r\n{\r\n", headers="Transfer-Encoding: chunked\r\n")
+    await eventually(lambda: server.gateway.running == 1)
+    raw.writer.write(b"zz\r\n")
+    assert (await raw.reply())[0] == 400
+    await eventually(lambda: server.gateway.running == 0)
+    assert (server._shared.malformed, caplog.records) == (1, [])
+    await raw.close()
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        b"GET / HTTP/1.1\r\n",
+        b"POST /Shop/buy HTTP/1.1\r\nHost: 127.0.0.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n",
+    ],
+    ids=["head", "trailers"],
+)
+async def test_lines_that_are_too_long_only_together(serve: Serve, start: bytes) -> None:
+    raw = await Raw.connect(await serve(head_timeout_s=3600, body_timeout_s=3600))
+    raw.writer.write(start + b"X: %b\r\n" % (b"x" * 8000) * 10)
+    assert (await raw.reply())[0] == 431
+    await raw.close()
+
+
+async def test_a_client_that_is_far_ahead_has_to_wait(
+    server: HttpServer, raw: Raw, backend: SampleBackend
+) -> None:
+    raw.post("/Shop/hold")
+    for _ in range(20):
+        raw.post("/Shop/nothing", b"{}" + b" " * 30_000)
+    await backend.shop.entered.wait()
+    await eventually(lambda: not server._connections()[0].transport.is_reading())
+    backend.shop.release.set()
+    assert [(await raw.reply())[0] for _ in range(21)] == [200] * 21
+
+
+async def test_a_probe_that_closes_its_side_at_once_is_answered(raw: Raw) -> None:
+    raw.writer.write(b"GET /healthz HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n")
+    raw.writer.write_eof()
+    assert (await raw.rest()).startswith(b"HTTP/1.1 200")

@@ -106,7 +106,7 @@ async def served(protocol: str, mounted: bool = False, **options: Any) -> AsyncI
         if mounted:
             site.gateway = create_asgi(node, config)
             outer = Starlette(routes=[Mount("/live", site.gateway)])
-            server = uvicorn.Server(uvicorn.Config(outer, ws="wsproto", log_config=None))
+            server = uvicorn.Server(uvicorn.Config(outer, ws="websockets-sansio", log_config=None))
             listening = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
             site.address = f"127.0.0.1:{listening.getsockname()[1]}/live"
             serving = asyncio.create_task(server.serve([listening]))
@@ -295,3 +295,15 @@ async def test_a_websocket_answers_pings_ignores_messages_and_refuses_garbage() 
         assert (
             await site.http.get(f"http://{site.address}/topics/posts", headers=keyless)
         ).status_code == 400
+
+
+async def test_the_client_of_a_topic_fills_neither_memory_nor_the_log(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with served("ws") as site:
+        await site.follow(headers={"Sec-WebSocket-Protocol": "chosen-by-a-stranger"})
+        with suppress(ConnectionClosedError):
+            await site.socket.send("x" * 300_000)
+        await site.socket.wait_closed()
+        await until(lambda: not site.gateway.topics.open)
+    assert not [each for each in caplog.records if each.name.startswith("aiohttp")]

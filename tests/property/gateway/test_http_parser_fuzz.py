@@ -1,6 +1,6 @@
 """Mutated requests and WebSocket frames go to the server's real connections, without sockets.
 
-Each request is read by two parsers: ours, on h11, and httptools, which feeds a gateway under uvicorn. Where
+Each request is read by two parsers: aiohttp's, in C or in Python, and httptools, which feeds a gateway under uvicorn. Where
 both accept a request, they must agree on it: otherwise one could be smuggled past a proxy. Frames are
 compared with the library websockets. Nothing may crash, hang or be answered with a 500.
 
@@ -18,7 +18,6 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import unquote
 
-import h11
 import httptools
 import pytest
 from gateway_sample import SampleBackend
@@ -26,8 +25,8 @@ from safeguards import fails_without
 from websockets.frames import Frame, Opcode
 from websockets.protocol import Protocol, Side
 
-from coterie.gateway import GatewayConfig, connection, create_asgi
-from coterie.gateway.connection import Connections
+from coterie.gateway import GatewayConfig, create_asgi
+from coterie.gateway.connection import Connections, HttpConnection
 
 INPUTS = int(os.environ.get("COTERIE_FUZZ_INPUTS", "150000"))
 SEED = int(os.environ.get("COTERIE_FUZZ_SEED", random.randrange(1 << 32)))
@@ -83,17 +82,6 @@ def mutated(data: bytes, rng: random.Random) -> bytes:
     return data
 
 
-class TerseConnection(connection.HttpConnection):
-    """Skips formatting the answer to an unreadable head, a third of all work. The gateway's test has it."""
-
-    def _refuse(self, problem: Any, headers: Any = None) -> None:
-        if self._http.our_state is h11.IDLE:
-            self.transport.write(b"HTTP/1.1 %d" % problem.status)
-            self.hang_up()
-        else:
-            super()._refuse(problem, headers)
-
-
 class Client(asyncio.Transport):
     """A connection that sends `data` in two packets, and keeps the answer."""
 
@@ -139,14 +127,15 @@ class Client(asyncio.Transport):
             await app(scope, receiving, send)
 
         shared = Connections(CONFIG, recording)
-        http = (TerseConnection if app is sink else connection.HttpConnection)(shared)
+        http = HttpConnection(shared)
         http.connection_made(self)
+        await asyncio.sleep(0)
         for packet in self.packets:
             if packet and not self.closed:
                 http.get_buffer(-1)[: len(packet)] = packet
                 http.buffer_updated(len(packet))
-                for _ in range(4):
-                    if shared.tasks:
+                for _ in range(8):
+                    if http._busy:
                         await asyncio.sleep(0)
         http.connection_lost(None)
         for task in list(shared.tasks):
@@ -265,7 +254,9 @@ async def fuzz_frames(inputs: int, seed: int, caplog: pytest.LogCaptureFixture) 
         answers, error = read_frames(Side.CLIENT, client.written.partition(b"\r\n\r\n")[2])
         assert error is None, repr(client)
         assert not caplog.records, repr(client)
-        sent, _ = read_frames(Side.SERVER, data)
+        sent, violation = read_frames(Side.SERVER, data)
+        if str(violation) == "incorrect masking":
+            continue  # aiohttp also reads frames without a mask, see decision 78.
         pings = [each.data for each in sent if each.opcode is Opcode.PING]
         pongs = [each.data for each in answers if each.opcode is Opcode.PONG]
         assert pongs == (pings[: len(pongs)] if client.closed else pings), repr(client)
@@ -286,11 +277,13 @@ def test_mutated_frames_do_no_harm(caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(fuzz_frames(INPUTS // 40, SEED, caplog))
 
 
+@pytest.mark.usefixtures("each_parser")
 def test_mutated_requests_do_not_harm_the_gateway(caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(fuzz_requests(create_asgi(SampleBackend(), CONFIG), INPUTS // 20, SEED + 1, caplog))
 
 
 @pytest.mark.engines
+@pytest.mark.usefixtures("each_parser")
 def test_both_parsers_agree(caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(fuzz_requests(sink, INPUTS, SEED, caplog))
 

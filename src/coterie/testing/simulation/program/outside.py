@@ -12,8 +12,7 @@ import errno
 import inspect
 import socket
 import sys
-import time
-from collections.abc import Generator
+from collections.abc import Coroutine, Generator
 from contextlib import closing, contextmanager
 from functools import partial
 from types import ModuleType
@@ -22,7 +21,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from ....gateway import GatewayConfig
-from ....gateway.connection import Connections, HttpConnection
 from ....gateway.request import Message, Receive, Scope, Send
 from ....kernel.synchronous import as_async
 from ....ports.background import backoff_s
@@ -91,7 +89,7 @@ class _System:
         self.listening: asyncio.Future[None] = stage.world.loop.create_future()
         self._stage = stage
         self._name = name
-        self._webhooks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
 
     async def main(self, systems: dict[str, _System]) -> None:
         stage = self._stage
@@ -106,17 +104,36 @@ class _System:
             self.listening.set_result(None)
             await asyncio.Event().wait()
 
-    def _connection(self) -> HttpConnection:
-        async def serve(scope: Scope, receive: Receive, send: Send) -> None:
-            shared.time_s = time.time()
-            try:
-                await self._serve(connection.transport, scope, receive, send)
-            except Exception as error:  # noqa: BLE001 - judged here
-                self._stage.exceptions.judge(error, "the stand-in")
+    def _connection(self) -> asyncio.BaseProtocol:
+        from ....gateway.connection import Connections, HttpConnection  # aiohttp takes long to load.
 
-        shared = Connections(GatewayConfig(), serve)
-        connection = HttpConnection(shared)
+        async def serve(scope: Scope, receive: Receive, send: Send) -> None:
+            # The next request waits until this returns, but must not wait for what follows the answer.
+            answered = asyncio.Event()
+
+            async def answer(message: Message) -> None:
+                await send(message)
+                if message["type"] == "http.response.body" and not message.get("more_body"):
+                    answered.set()
+
+            async def judged() -> None:
+                try:
+                    await self._serve(connection.transport, scope, receive, answer)
+                except Exception as error:  # noqa: BLE001 - judged here
+                    self._stage.exceptions.judge(error, "the stand-in")
+                finally:
+                    answered.set()
+
+            self._spawn(judged())
+            await answered.wait()
+
+        connection = HttpConnection(Connections(GatewayConfig(), serve))
         return connection
+
+    def _spawn(self, work: Coroutine[object, None, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     async def _serve(self, transport: asyncio.Transport, scope: Scope, receive: Receive, send: Send) -> None:
         world = self._stage.world
@@ -162,9 +179,7 @@ class _System:
                 hit.action
             ]
         for delay_s in delays_s:
-            task = asyncio.create_task(self._deliver(deliver, delay_s))
-            self._webhooks.add(task)
-            task.add_done_callback(self._webhooks.discard)
+            self._spawn(self._deliver(deliver, delay_s))
 
     async def _deliver(self, deliver: partial[object], delay_s: float) -> None:
         await asyncio.sleep(delay_s)

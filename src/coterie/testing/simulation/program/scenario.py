@@ -14,6 +14,7 @@ import socket
 from collections import Counter
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
+from importlib import import_module
 from typing import Any
 
 from ..database.host import HOST
@@ -58,6 +59,8 @@ def scenario(trial: Trial) -> Scenario:
     import_spares(trial.nodes + sum(each.clients for each in app.workloads) + _MORE_STARTS)
     template = make_template(trial, app)
     compile_ahead()
+    if app.stand_ins or trial.edges:
+        import_module("aiohttp.web")  # Once, and not in each universe.
 
     async def universe(world: World) -> dict[str, Any]:
         stage = Stage(world, with_length(trial, app, world.tape), app)

@@ -1,0 +1,129 @@
+"""A request of aiohttp's server, as an ASGI app receives and answers it."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable
+from http.client import responses
+from urllib.parse import unquote
+
+from aiohttp import HttpVersion10, HttpVersion11, web
+from aiohttp.helpers import rfc822_formatted_time
+from multidict import CIMultiDict
+
+from .exchange import DRAINS, WITHOUT_BODY
+from .handler import invalid
+from .request import Message, Scope
+
+__all__ = ["HttpCall"]
+
+_EXTENSIONS: dict[str, object] = {"websocket.http.response": {}, DRAINS: {}}
+_VERSIONS = {HttpVersion10: "1.0", HttpVersion11: "1.1"}
+_TARGET = re.compile(r"(?:https?://([^/?#]+))?(/[^?#]*|\*)(?:\?([^#]*))?", re.IGNORECASE)
+
+
+class HttpCall:
+    """One request. Raises `HttpError` for one that a proxy may have read in another way.
+
+    `writable` is set while the client keeps up. `must_close` says whether the connection is to end.
+    """
+
+    def __init__(
+        self, request: web.BaseRequest, writable: asyncio.Event, must_close: Callable[[], bool]
+    ) -> None:
+        self.scope: Scope = _scope(request)
+        self.status = 0
+        """That of the response; 0 until it has begun."""
+        self.finished: asyncio.Event = asyncio.Event()
+        """Set when the whole response was written, or nobody waits for it."""
+        # After a request for an upgrade, aiohttp drops the bytes that came with it. It could then go on
+        # inside the next request. In HTTP/1.0, only the end of the connection can end a stream.
+        self.is_last: bool = (
+            not request.keep_alive or "upgrade" in request.headers or request.version == HttpVersion10
+        )
+        self._request = request
+        self._writable = writable
+        self._must_close = must_close
+        self._start: Message = {}
+        self._more_body = True
+        self._awaits_permission = request.headers.get("expect", "").lower() == "100-continue"
+
+    async def receive(self) -> Message:
+        if not self._more_body or self.finished.is_set():
+            await self.finished.wait()
+            return {"type": "http.disconnect"}
+        content = self._request.content
+        try:
+            if self._awaits_permission and not self.status and self._request.version == HttpVersion11:
+                self._awaits_permission = False
+                await self._request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            body = await content.readany()
+        except Exception:  # noqa: BLE001 - whatever has broken the body, the connection ends
+            return {"type": "http.disconnect"}
+        self._more_body = not content.at_eof()
+        return {"type": "http.request", "body": body, "more_body": self._more_body}
+
+    async def send(self, message: Message) -> None:
+        if message["type"] == "http.response.start":
+            self._start = message  # By the rules of ASGI it is sent with the first part of the body.
+            return
+        await self._writable.wait()
+        if self.finished.is_set():
+            return
+        # A `web.Response` would make a small request a seventh slower, and tell the versions of the server.
+        writer = self._request.writer
+        body = b"" if self._request.method == "HEAD" else message.get("body", b"")
+        try:
+            if not self.status:
+                self.status = status = self._start["status"]
+                await writer.write_headers(f"HTTP/1.1 {status} {responses.get(status, '')}", self._headers())
+            if message.get("more_body"):
+                await writer.write(body)
+            else:
+                await writer.write_eof(body)
+                self.finished.set()
+        except ConnectionError:
+            return  # The app learns of it from `receive`.
+
+    def _headers(self) -> CIMultiDict[str]:
+        request = self._request
+        headers = CIMultiDict([(name.decode(), value.decode()) for name, value in self._start["headers"]])
+        headers.setdefault("date", rfc822_formatted_time())
+        has_length = "content-length" in headers or self.status in WITHOUT_BODY or request.method == "HEAD"
+        if not has_length and request.version == HttpVersion11:
+            headers["transfer-encoding"] = "chunked"
+            request.writer.enable_chunking()
+        # A client that waits for permission to send its body may also continue with the next request instead.
+        if self.is_last or self._awaits_permission or self._must_close():
+            headers["connection"] = "close"
+        self.is_last = headers.get("connection") == "close"
+        return headers
+
+
+def _scope(request: web.BaseRequest) -> Scope:
+    headers, version = request.headers, _VERSIONS.get(request.version)
+    if version is None:
+        raise invalid("its version is not 1.0 or 1.1")
+    coding = headers.get("transfer-encoding")
+    if coding is not None and (coding.lower() != "chunked" or version == "1.0"):
+        raise invalid("the length of the body is ambiguous")
+    if len(headers.get("content-length", "")) > 15:
+        raise invalid("the length of the body is too large")
+    target = _TARGET.fullmatch(request.raw_path)
+    if target is None or not target[0].isascii() or request.method == "CONNECT":
+        raise invalid("its target is not a path")
+    host, path, query = target.groups("")
+    if host and host != headers.get("host"):
+        raise invalid("the header Host is not the host of the target")
+    return {
+        "type": "http",
+        "asgi": {"version": "3.0", "spec_version": "2.3"},
+        "http_version": version,
+        "method": request.method,
+        "path": unquote(path),
+        "raw_path": path.encode(),
+        "query_string": query.encode(),
+        "headers": [(name.lower(), value) for name, value in request.raw_headers],
+        "extensions": _EXTENSIONS,
+    }

@@ -1,0 +1,140 @@
+"""aiohttp's protocol for one connection. All that relies on more than its documented API stands here.
+
+`tests/integration/gateway/test_http_limits.py` and `test_http_framing.py` fail if one of these things changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import NoReturn
+
+from aiohttp import StreamReader, web
+from aiohttp.abc import AbstractStreamWriter
+from aiohttp.http import RawRequestMessage
+from aiohttp.http_exceptions import LineTooLong
+from aiohttp.streams import EMPTY_PAYLOAD
+
+from ..ports.ranges import DAY_S
+from .problems import HttpError
+
+__all__ = ["SENT", "Handler", "head_too_large", "invalid"]
+
+_BUFFERED_BYTES = 32 * 1024
+"""Twice as many bytes of a body wait for the app before the client has to."""
+_PLAIN_END = b"\n0\r\n\r\n"
+"""How a chunked body without trailers ends. No head and no trailer can end so."""
+
+
+def invalid(reason: str) -> HttpError:
+    return HttpError(400, f"this is not a valid request: {reason}")
+
+
+def head_too_large(max_bytes: int) -> HttpError:
+    return HttpError(431, f"the head has more than {max_bytes} bytes, or too many lines")
+
+
+class _Sent(web.StreamResponse):
+    """Stands for any response that was written already. The connection decides whether another follows."""
+
+    @property
+    def keep_alive(self) -> bool:
+        return True
+
+
+SENT: web.StreamResponse = _Sent()
+
+
+class Handler(web.RequestHandler):
+    """Reads requests, and passes one after the other to `answer`. It calls `refuse` for what it cannot read."""
+
+    def __init__(
+        self,
+        answer: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
+        refuse: Callable[[HttpError], None],
+        max_head_bytes: int,
+    ) -> None:
+        super().__init__(
+            web.Server(answer, request_factory=self._begin),
+            loop=asyncio.get_running_loop(),
+            access_log=None,  # type: ignore[arg-type]  # As documented.
+            auto_decompress=False,
+            keepalive_timeout=3 * DAY_S,  # The connection has its own time limits, which are all shorter.
+            lingering_time=0,
+            max_field_size=max_head_bytes,
+            max_line_size=max_head_bytes,
+            read_bufsize=_BUFFERED_BYTES,
+            tcp_keepalive=False,
+        )
+        self._refuse = refuse
+        self.body: StreamReader = EMPTY_PAYLOAD
+        """That of the latest request whose turn has come."""
+        self.begun = 0
+        """How many requests have had their turn."""
+        self._chunked = False
+        self._last_bytes = b""
+
+    @property
+    def has_queue(self) -> bool:
+        """Whether something that was read waits for its turn: a request, or an error."""
+        return bool(self._messages)
+
+    @property
+    def has_broken_body(self) -> bool:
+        """Whether `body` cannot be read to its end. The parser in C only queues the error behind it."""
+        return not self.body.is_eof() and (self.has_queue or self.body.exception() is not None)
+
+    @property
+    def may_have_trailers(self) -> bool:
+        """Whether fields may follow `body`. The parser in C would add the last one to the next request."""
+        return self._chunked and (self._last_bytes != _PLAIN_END or self.has_queue or not self.body.is_eof())
+
+    def detach(self) -> None:
+        """Begin no further request, and leave the transport alone.
+
+        aiohttp would close it while the client still sends, and close it twice, which breaks `abort` for TLS.
+        """
+        self.transport = None
+        self.force_close()
+        if not self.body.is_eof():
+            self.body.set_exception(ConnectionResetError())
+
+    def data_received(self, data: bytes) -> None:
+        self._last_bytes = (self._last_bytes + data[-len(_PLAIN_END) :])[-len(_PLAIN_END) :]
+        try:
+            super().data_received(data)
+        except ValueError:  # The parser in Python raises it for a length with thousands of digits.
+            self._refuse(invalid("it cannot be read"))
+
+    async def finish_response(
+        self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
+    ) -> tuple[web.StreamResponse, bool]:
+        """Send nothing more. Return the response, and whether the connection has ended."""
+        return resp, not self.connected
+
+    def handle_error(
+        self,
+        request: web.BaseRequest,
+        status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> NoReturn:
+        """Refuse a request. aiohttp would log a traceback, and show its bytes in the log and the answer."""
+        too_large = isinstance(exc, LineTooLong) or message == "Too many headers received"
+        self._refuse(head_too_large(self.max_field_size) if too_large else invalid("it cannot be read"))
+        raise ConnectionResetError
+
+    def _begin(
+        self,
+        message: RawRequestMessage,
+        body: StreamReader,
+        protocol: web.RequestHandler,
+        writer: AbstractStreamWriter,
+        task: asyncio.Task[None],
+    ) -> web.BaseRequest:
+        self.body = body
+        self.begun += 1
+        self._chunked = message.chunked
+        if message.url.absolute:  # Nothing would catch the error if its host cannot be decoded.
+            message = message._replace(url=message.url.relative())
+        return web.BaseRequest(message, body, protocol, writer, task, task.get_loop())
