@@ -263,7 +263,7 @@ def run(quick: bool = False) -> list[Row]:
         for in_flight in (1, 64):
             candidates = {name: load(port, in_flight) for name, port in ports.items()}
             samples = take_turns(candidates, rounds=rounds)
-            goals = [Goal("coterie", of="fastapi", at_least=1.0)] if in_flight > 1 else []
+            goals = [Goal("coterie", of="fastapi", at_least=1.5)] if in_flight > 1 else []
             rows += compare("POST", samples, in_flight=in_flight, beside="raw asgi", goals=goals)
         return rows
 

@@ -66,7 +66,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         self._answered = 0
         self._has_left = False
         self._ahead = 0
-        """How many bytes have arrived since a request began or its body grew. aiohttp holds them, and
+        """How many bytes have arrived since a request began or its body went on. aiohttp holds them, and
         limits only each line of a head or a trailer."""
         self._writable = asyncio.Event()
         """Not left to aiohttp, whose writers would all be cancelled if one is while it waits."""
@@ -123,10 +123,11 @@ class HttpConnection(asyncio.BufferedProtocol):
         handler = self._handler
         if not handler.connected:
             return
-        before = handler.body.total_bytes
+        body = handler.body
+        before = body.total_bytes, body.is_eof()
         handler.data_received(bytes(self._read[:nbytes]))
         if self._call is None or self._call.status != HTTPStatus.SWITCHING_PROTOCOLS:
-            self._ahead = self._ahead + nbytes if handler.body.total_bytes == before else 0
+            self._ahead = self._ahead + nbytes if (body.total_bytes, body.is_eof()) == before else 0
             self._check()
 
     def _check(self) -> None:

@@ -1,6 +1,6 @@
 """aiohttp's protocol for one connection. All that relies on more than its documented API stands here.
 
-`tests/integration/gateway/test_http_limits.py` and `test_http_framing.py` fail if one of these things changes.
+`test_http_limits.py` and `test_http_framing.py` fail if one of these things changes.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ SENT: web.StreamResponse = _Sent()
 
 
 class Handler(web.RequestHandler):
-    """Reads requests, and passes one after the other to `answer`. It calls `refuse` for what it cannot read."""
+    """Reads requests, and passes one after the other to `answer`. What it cannot read goes to `refuse`."""
 
     def __init__(
         self,

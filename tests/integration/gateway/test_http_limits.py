@@ -169,6 +169,17 @@ async def test_an_idle_connection_is_closed(tight: HttpServer) -> None:
     await raw.close()
 
 
+async def test_the_last_chunk_is_no_beginning_of_a_head(serve: Serve) -> None:
+    server = await serve(head_timeout_s=1.0, keep_alive_s=1)
+    raw = await Raw.connect(server)
+    raw.post("/Shop/nothing", b"2\r\n{}\r\n", headers="Transfer-Encoding: chunked\r\n")
+    await eventually(lambda: server.gateway.running == 1)
+    raw.writer.write(b"0\r\n\r\n")
+    assert (await raw.reply())[0] == 200
+    assert await raw.rest() == b""
+    await raw.close()
+
+
 async def test_a_peer_that_reads_nothing_does_not_keep_its_connection(
     serve: Serve, backend: SampleBackend
 ) -> None:

@@ -1,6 +1,6 @@
 """Mutated requests and WebSocket frames go to the server's real connections, without sockets.
 
-Each request is read by two parsers: aiohttp's, in C or in Python, and httptools, which feeds a gateway under uvicorn. Where
+Each request is read by two parsers: aiohttp's, and httptools, which feeds a gateway under uvicorn. Where
 both accept a request, they must agree on it: otherwise one could be smuggled past a proxy. Frames are
 compared with the library websockets. Nothing may crash, hang or be answered with a 500.
 
