@@ -18,7 +18,7 @@ from ..ports.repeats import Repeats
 from .access import OPEN_PATHS
 from .asgi import HttpCall
 from .config import GatewayConfig
-from .exchange import PEER
+from .exchange import PEER, ResponseHeaders
 from .floods import SilentConnections, host_of
 from .handler import SENT, Handler, head_too_large, invalid
 from .problems import PROBLEM_HEADERS, HttpError, coterie_problem, http_problem
@@ -283,7 +283,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         if not self._handler.connected:
             return
         if isinstance(error, HttpError):
-            problem, headers = http_problem(error), []
+            problem, headers = http_problem(error), ResponseHeaders()
             self.shared.malformed += problem.status != HTTPStatus.REQUEST_TIMEOUT
         else:
             problem, headers = coterie_problem(error, 503)
