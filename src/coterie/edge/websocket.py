@@ -35,6 +35,7 @@ async def dial(config: NodeConfig, url: str) -> AsyncGenerator[Link, None]:
         request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
     ) -> aiohttp.ClientResponse:
         response = await send(request)
+        stack.callback(response.close)
         if response.connection is not None and response.connection.transport is not None:
             stack.callback(response.connection.transport.abort)  # Closing would wait for a dead centre.
         if response.status != 101:  # aiohttp would drop the explanation, and follow a redirect.
@@ -64,11 +65,10 @@ class _Problem(msgspec.Struct):
 
 
 async def _refusal(response: aiohttp.ClientResponse) -> CoterieError:
-    async with response:
-        try:
-            body = await response.content.readexactly(_MAX_PROBLEM_BYTES)
-        except asyncio.IncompleteReadError as short:
-            body = short.partial
+    try:
+        body = await response.content.readexactly(_MAX_PROBLEM_BYTES)
+    except asyncio.IncompleteReadError as short:
+        body = short.partial
     try:
         problem = msgspec.json.decode(body, type=_Problem)
     except msgspec.DecodeError:
