@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import AsyncIterator
 
 import pytest
 from resilience_place import calling, eventually
 from virtual import virtual
 
 from coterie import App
-from coterie.calls.resilience import Balancer, LeastRequests, Local, Weighted
+from coterie.calls.resilience import Balancer, LeastRequests, Local, Policy, RoundRobin, Weighted
 from coterie.errors import InvalidConfiguration
 from coterie.node import NodeConfig
 from coterie.ports.context import current
@@ -32,6 +33,9 @@ def an_app(site: Site) -> tuple[App, type]:
         async def once(self) -> None:
             site.calls[current().node[-1]] += 1
             await site.gate.wait()
+
+        async def where(self) -> AsyncIterator[str]:
+            yield current().node[-1]
 
     return app, Work
 
@@ -69,6 +73,51 @@ async def test_calls_stay_in_the_zone_of_their_caller(inner: Balancer) -> None:
             for _ in range(60):
                 await near.once()
         assert min(site.calls.values()) > 0, "a zone without the service calls all others"
+
+
+@pytest.mark.parametrize("zones", [2, 6, 12])
+@virtual
+async def test_calls_stay_in_their_zone_however_many_zones_there_are(zones: int) -> None:
+    site = Site()
+    app, cls = an_app(site)
+    near = app.client(cls, balancer=Local())
+    async with Cluster(app, nodes=1) as cluster:
+        for zone in range(1, zones):
+            await cluster.add(zone=f"zone-{zone}")
+        async with calling(app, cluster, zone="zone-1"):
+            for _ in range(30):
+                await near.once()
+    assert site.calls == {"2": 30}
+
+
+@virtual
+async def test_a_caller_that_hosts_the_service_obeys_a_balancer_that_it_names() -> None:
+    site = Site()
+    app, cls = an_app(site)
+    plain, patient = app.client(cls), app.client(cls, policy=Policy(timeout_s=9))
+    in_turn = app.client(cls, balancer=RoundRobin())
+    async with Cluster(app, nodes=3) as cluster:
+        await asyncio.sleep(1)
+        with cluster.on(cluster.nodes[0]):
+            for _ in range(30):
+                await plain.once()
+                await patient.once()
+            assert site.calls == {"1": 60}
+            for _ in range(30):
+                await in_turn.once()
+            assert site.calls == {"1": 70, "2": 10, "3": 10}
+            assert {node for _ in range(3) async for node in in_turn.where()} == {"1", "2", "3"}
+
+
+@virtual
+async def test_the_last_node_answers_its_own_calls_while_it_drains() -> None:
+    site = Site()
+    app, cls = an_app(site)
+    in_turn = app.client(cls, balancer=RoundRobin())
+    async with Cluster(app, nodes=1) as cluster:
+        await cluster.nodes[0].drain()
+        await in_turn.once()
+    assert site.calls == {"1": 1}
 
 
 @virtual

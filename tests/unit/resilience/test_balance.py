@@ -112,7 +112,7 @@ def test_no_target_is_loaded_beyond_its_bound(pending: list[int], key: str) -> N
 
 
 def test_calls_stay_in_the_zone_while_it_is_a_fair_part() -> None:
-    east = Local("east", least_share=0.3)
+    east = Local("east", least_share=0.6)
     assert set(shares(east, FIVE, Loads())) == {"node-0", "node-1"}
     assert len(shares(east, FIVE[1:], Loads())) == 4, "one of four is too few"
     assert len(shares(Local("north"), FIVE, Loads())) == 5

@@ -226,19 +226,20 @@ class ConsistentHash:
 class Local(msgspec.Struct, frozen=True):
     """A target of the caller's own zone, chosen by `inner`.
 
-    If the zone has less than `least_share` of all targets, calls go to all zones, since they would overload
-    the few. A client of an app has the zone of its node, unless another one is given.
+    If the zone has less than `least_share` of the targets of an average zone, calls go to all zones, since
+    they would overload the few. A client of an app has the zone of its node, unless another one is given.
     """
 
     zone: str = ""
     inner: Balancer = msgspec.field(default_factory=PowerOfTwo)
-    least_share: float = 0.2
+    least_share: float = 0.5
 
     def choose(
         self, targets: Sequence[Target], loads: Loads, *, now: float, chance: float, key: str | None
     ) -> Target:
         near = [target for target in targets if target.zone == self.zone]
-        if len(near) < self.least_share * len(targets) or not near:
+        average = len(targets) / len({target.zone for target in targets})
+        if len(near) < self.least_share * average or not near:
             near = list(targets)
         return self.inner.choose(near, loads, now=now, chance=chance, key=key)
 

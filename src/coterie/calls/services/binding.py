@@ -41,7 +41,8 @@ class ServiceBinding:
     `dispatcher` answers the calls if the node hosts the service; `host` sets it later. A call that certainly
     reached no node goes to another one at once. `Retry.decide` says whether any other failure is repeated.
 
-    With `delegate`, that function makes the calls that the policy admits, and chooses their node.
+    With `delegate`, that function makes the calls that the policy admits, and chooses their node. If the client
+    `is_balanced`, its balancer chooses among all nodes, and this one is like any other.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class ServiceBinding:
         dispatcher: Dispatcher | None = None,
         delegate: Send | None = None,
         is_foreign: bool = False,
+        is_balanced: bool = False,
     ) -> None:
         self.is_foreign: bool = is_foreign
         """Whether the service belongs to another app, or to the centre of an edge node."""
@@ -64,6 +66,7 @@ class ServiceBinding:
         self.spec = spec
         self._dispatcher = dispatcher
         self._delegate = delegate
+        self._is_balanced = is_balanced
         self._directory = directory
         self._channels = channels
         self.errors: ErrorRegistry = errors
@@ -77,7 +80,10 @@ class ServiceBinding:
     @property
     def local(self) -> bool:
         """Whether calls are answered in this process."""
-        return self._dispatcher is not None and self._delegate is None
+        if self._dispatcher is None or self._delegate is not None:
+            return False
+        # A balancer has no choice while the first node starts, or while the last one drains.
+        return not (self._is_balanced and self._directory.serving.get(self.spec.name))
 
     def tripped(self) -> list[tuple[str, str, str]]:
         """Return the method, address and state of each breaker that is not closed."""
@@ -92,7 +98,7 @@ class ServiceBinding:
     ) -> Coroutine[Any, Any, Any]:
         """Call `method` for the code that runs in `here`, and return its result."""
         plan = self.plans[method.name]
-        if plan.plain and self._dispatcher is None and here.session is None:
+        if plan.plain and not self.local and here.session is None:
             return self._call_plainly(plan, args, kwargs, here)
         return self._call(plan, args, kwargs, here)
 
@@ -190,7 +196,7 @@ class ServiceBinding:
         """Make a call that has passed the throttle of its policy."""
         method = plan.method
         sent = method.encode_call(args, kwargs)
-        if self._dispatcher is not None:
+        if self.local:
             return await self._call_here(plan, sent, here, deadline)
         metadata = _outgoing(here)
         plan.budget.fresh += 1
@@ -203,7 +209,7 @@ class ServiceBinding:
     ) -> AsyncGenerator[Any, None]:
         """Call a streaming `method` and iterate over its items, until the deadline of `here`, if any."""
         sent = method.encode_call(args, kwargs)
-        if self._dispatcher is not None:
+        if self.local:
             async with aclosing(self._stream_here(method, sent, here)) as items:
                 async for item in items:
                     yield item

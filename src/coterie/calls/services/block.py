@@ -147,6 +147,7 @@ class ServiceBlock(Block):
             "errors": self.app.errors,
             "entropy": runtime.ports.entropy,
             "delegate": delegate,
+            "is_balanced": client.balancer is not None,
         }
         route = (
             runtime.bindings[Route, client] if client.provider else runtime.bindings.get((Route, spec.name))

@@ -137,8 +137,8 @@ class ServiceDeclarations(Declarations):
     ) -> S:
         """Return a client of a service, typed as the service. Its calls run on any node that has the service.
 
-        `policy` replaces those of the service and its methods. `balancer` chooses the node; it gets the value
-        of the parameter called `key`.
+        `policy` replaces those of the service and its methods. `balancer` chooses the node, even if the
+        caller's own hosts the service; it gets the value of the parameter called `key`.
 
         For a service that another app exports, give that `app` and the `version` that this code was written
         for. If the apps share no engine, `at` has the addresses of its nodes, `HOST:PORT`. `identity` is a
