@@ -18,6 +18,7 @@ from . import (
     config,
     data,
     doctor,
+    envoy,
     errors,
     in_doubt,
     jobs,
@@ -39,8 +40,8 @@ from .options import Group, ListGroup, epilog
 __all__ = ["commands"]
 
 _MODULES = (
-    *(actors, api_keys, audit, ca, call, can, chaos, config, data, doctor, errors, in_doubt, jobs, locks),
-    *(maps, policies, rekey, replicas, status, top, topics, trace, workflow_replays, workflows),
+    *(actors, api_keys, audit, ca, call, can, chaos, config, data, doctor, envoy, errors, in_doubt, jobs),
+    *(locks, maps, policies, rekey, replicas, status, top, topics, trace, workflow_replays, workflows),
 )
 _GROUPS = {
     "actors": "Show where actors live, which are hot, and their reminders.",

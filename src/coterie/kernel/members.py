@@ -57,6 +57,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     unreachable: str = ""
     """Why nodes on other hosts cannot connect to `address`; empty unless the node has found that out."""
     zone: str = ""
+    release: str = ""
+    """The version of the program, as its operator calls it. `version` is that of Coterie."""
     weight: float = 1.0
     identity: str = ""
     """The name in its certificate, which callers expect at its address; empty if it has none."""

@@ -141,7 +141,9 @@ async def test_a_node_that_drains_finishes_what_it_has_and_gets_nothing_new() ->
         await asyncio.gather(*calls, *later, drained)
 
 
-@pytest.mark.parametrize("wrong", [{"weight": 0.0}, {"weight": float("nan")}, {"zone": "a\nb"}])
-def test_a_wrong_weight_or_zone_is_refused(wrong: dict[str, float | str]) -> None:
+@pytest.mark.parametrize(
+    "wrong", [{"weight": 0.0}, {"weight": float("nan")}, {"zone": "a\nb"}, {"release": "a=b"}]
+)
+def test_a_wrong_weight_zone_or_release_is_refused(wrong: dict[str, float | str]) -> None:
     with pytest.raises(InvalidConfiguration):
         NodeConfig(**wrong)  # type: ignore[arg-type]

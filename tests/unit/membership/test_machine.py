@@ -93,3 +93,13 @@ def test_the_view_is_what_a_plain_dict_would_be(steps: list[tuple[str, str]]) ->
             events = view.apply(Batch(number, (change(model[id_]),)))
             assert all(event.kind in {EventKind.JOINED, EventKind.CHANGED} for event in events)
         assert view.members == model
+
+
+def test_records_of_other_versions_are_read() -> None:
+    """An older node writes no `release`, and a newer one writes fields that this one does not know."""
+    record = msgspec.to_builtins(member("a", release="1.4"))
+    older = {name: value for name, value in record.items() if name != "release"}
+    view = View("app/member/")
+    for written, release in ((older, ""), ({**record, "colour": "red"}, "1.4")):
+        view.apply(Batch(1, (Change("app/member/a", encode(written), 1),)))
+        assert view.members == {"a": member("a", release=release)}

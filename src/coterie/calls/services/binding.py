@@ -41,8 +41,8 @@ class ServiceBinding:
     `dispatcher` answers the calls if the node hosts the service; `host` sets it later. A call that certainly
     reached no node goes to another one at once. `Retry.decide` says whether any other failure is repeated.
 
-    With `delegate`, that function makes the calls that the policy admits, and chooses their node. If the client
-    `is_balanced`, its balancer chooses among all nodes, and this one is like any other.
+    With `delegate`, that function makes the calls that the policy admits, and chooses their node. If the
+    client `is_balanced`, its balancer chooses among all nodes, and this one is like any other.
     """
 
     def __init__(

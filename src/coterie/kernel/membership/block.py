@@ -112,6 +112,7 @@ class MembershipBlock(Block):
             host=socket.gethostname(),
             machine=_machine(),
             zone=runtime.config.zone,
+            release=runtime.config.release,
             weight=runtime.config.weight,
             identity="" if runtime.ports.credentials is None else runtime.ports.credentials.identity,
         )

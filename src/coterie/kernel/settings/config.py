@@ -179,6 +179,7 @@ class NodeConfig:
         400 * 86400.0, "How long the audit log keeps an event."
     )
     zone: str = _setting("", "The node's rack or region, for callers that prefer what is near.", "NAME")
+    release: str = _setting("", "The version of your program, for `coterie endpoints --share`.", "NAME")
     weight: Annotated[float, Range(above=0, most=1_000_000)] = _setting(
         1.0, "The node's share of the calls, relative to the weights of the other nodes."
     )
@@ -244,6 +245,10 @@ class NodeConfig:
             )
         if len(self.zone) > 64 or not self.zone.isprintable():
             raise InvalidConfiguration(f"zone must have at most 64 printable characters, not {self.zone!r}")
+        if len(self.release) > 64 or not self.release.isprintable() or "=" in self.release:
+            raise InvalidConfiguration(
+                f"release must have at most 64 printable characters and no =, not {self.release!r}"
+            )
 
     def _check_addresses(self) -> None:
         if self.listen == "tunnel:0":

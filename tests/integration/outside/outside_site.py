@@ -1,0 +1,75 @@
+"""Nodes in processes of their own, and the foreign programs that stand in front of them."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from free_ports import free_ports
+from process_harness import Coterie, eventually
+
+ROOT = Path(__file__).parents[3]
+TILL = str(Path(__file__).with_name("till.py"))
+PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+
+
+def program(name: str) -> str:
+    found = shutil.which(name, path=PATH)
+    assert found, f"{name} is not installed; `make test-integrations` installs it"
+    return found
+
+
+@dataclass
+class Site:
+    """All that it starts runs in `folder`, and ends with `stack`."""
+
+    folder: Path
+    stack: ExitStack
+    nodes: dict[str, Coterie] = field(default_factory=dict)
+
+    def start(self, *words: str) -> Coterie:
+        process = Coterie(words, self.folder)
+        self.stack.callback(process.close)
+        self.stack.callback(process.kill)
+        return process
+
+    def node(self, name: str, *options: str, target: str = TILL) -> str:
+        """Start a node, and return its URL when it is ready."""
+        node = self.start("run", target, "--name", name, "--http", "127.0.0.1:0", "--json", *options)
+        self.nodes[name] = node
+        return str(node.wait_event("ready")["http"])
+
+    def watch(self, *options: str) -> Coterie:
+        """Keep shop.json up to date."""
+        return self.start("endpoints", TILL, "--to", "shop.json", "--watch", "--json", *options)
+
+    def envoy(self, file: str = "envoy.yaml", changes: Mapping[str, str] | None = None) -> str:
+        """Start Envoy with a file of deploy/, and return its address."""
+        port, text = free_ports(), (ROOT / "deploy" / file).read_text()
+        for old, new in {"8080": str(port), "/var/lib/envoy": str(self.folder), **(changes or {})}.items():
+            assert old in text
+            text = text.replace(old, new)
+        (self.folder / file).write_text(text)
+        words = [program("envoy"), "-c", file, "--concurrency", "1", "--disable-hot-restart", "-l", "warn"]
+        envoy = self.stack.enter_context(subprocess.Popen(words, cwd=self.folder))
+        self.stack.callback(envoy.kill)
+
+        def listens() -> bool:
+            assert envoy.poll() is None
+            with socket.socket() as probe:
+                return probe.connect_ex(("127.0.0.1", port)) == 0
+
+        eventually(listens, "Envoy listens")
+        return f"127.0.0.1:{port}"
+
+
+def wait_listed(watcher: Coterie, *names: str) -> None:
+    """Return when the file has become a list of just these nodes."""
+    watcher.wait_until(lambda event: event["nodes"] == sorted(names))

@@ -1,0 +1,41 @@
+"""A shop that tells which node has answered, and whose node can die after a payment."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+from coterie import App, idempotent
+from coterie.ports.context import current
+
+app = App("shop")
+paid = app.map("paid", int)
+
+
+async def take(cents: int) -> int:
+    """Return the new total. If the file `doom` exists, remove it and die before the answer."""
+    total = await paid.update("total", lambda before: before + cents, default=0)
+    with suppress(FileNotFoundError):
+        Path("doom").unlink()
+        os.kill(os.getpid(), signal.SIGKILL)
+    return total
+
+
+@app.service
+class Shop:
+    async def where(self, seconds: float = 0.0) -> str:
+        await asyncio.sleep(seconds)
+        return current().node
+
+    @idempotent
+    async def pay(self, cents: int) -> int:
+        return await take(cents)
+
+    async def tip(self, cents: int) -> int:
+        return await take(cents)
+
+    async def total(self) -> int:
+        return await paid.get("total", 0)
