@@ -189,7 +189,7 @@ class FaultInjector:
 def _require_local(config: NodeConfig) -> None:
     """Raise `InvalidConfiguration` if anything suggests that these nodes are part of a real cluster."""
     found = [name for name in ("advertise", "cluster_key", "certificates") if getattr(config, name)]
-    addresses = [("listen", config.listen), ("http", config.http)]
+    addresses = [("listen", config.listen), ("http", config.http), ("grpc", config.grpc)]
     for name, url in (("engine", config.engine), ("store", config.store), ("log", config.log)):
         hosts = urlsplit(url).netloc.rpartition("@")[2].split(",")
         addresses += [

@@ -39,6 +39,7 @@ _MODULES = {
     "lab": "lab",
     "demo": "demo.command",
     "key": "key",
+    "proto": "proto",
 }
 """The modules of all commands but the operators'. Each is imported when used: a node needs no simulator."""
 

@@ -72,6 +72,7 @@ async def serve(
         if not drain.is_set():
             addresses = {
                 "http": node.http_address,
+                "grpc": node.runtime.grpc_address,
                 "wire": node.wire_address,
                 "console": node.console_address,
             }
@@ -150,6 +151,7 @@ def _sentence(node: Node, event: str, facts: dict[str, Any]) -> str:
     if event == "ready":
         name = click.style(node.name, bold=True)
         where = click.style(facts["http"], fg="cyan") if facts["http"] else "no HTTP"
+        where += facts["grpc"] and f", gRPC at {click.style(facts['grpc'], fg='cyan')}"
         peers = f"edge of {node.config.edge}" if node.config.edge else f"other nodes: {facts['wire']}"
         others = f"{peers}, pid {os.getpid()}"
         console = facts["console"] and f"\nconsole: {click.style(facts['console'], fg='cyan')}"

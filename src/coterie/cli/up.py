@@ -35,7 +35,7 @@ __all__ = ["command"]
 
 _NAMING = ("engine", "store", "log")
 """The options that may name an engine in place of a URL."""
-_OWN = ("advertise", "zone")
+_OWN = ("advertise", "grpc", "zone")
 """What each node gets by its environment."""
 
 Urls = dict[str, Any]
@@ -149,6 +149,7 @@ def node_config(app: str, config: NodeConfig, index: int) -> NodeConfig:
         config,
         name=f"{(config.name or app)[:61]}-{index + 1}",
         http=_address(config.http, index),
+        grpc=_address(config.grpc, index),
         listen=_address(config.listen, index),
         advertise=_address(config.advertise, index) if has_port else config.advertise,
     )

@@ -14,7 +14,7 @@ from contextlib import suppress
 import msgspec
 
 from ..calls.services import Dispatcher
-from ..calls.services.spec import MethodSpec
+from ..calls.services.spec import MethodSpec, ServiceSpec
 from ..calls.services.versions import refer_to_other_versions
 from ..errors import InvalidConfiguration, NotFound, Overloaded, RemoteError, TooLarge, most_similar
 from ..kernel import Runtime
@@ -93,17 +93,20 @@ class Gateway:
         self._sessions = None if runtime is None else runtime.sessions
         self._access = _access(config, runtime, mounted=mounted)
         self._workflows = _workflows(config, runtime, self._access)
-        self._services = {**backend.services, **(self._workflows.specs if self._workflows else {})}
+        self.services: dict[str, ServiceSpec] = {
+            **backend.services,
+            **(self._workflows.specs if self._workflows else {}),
+        }
         self._methods: dict[str, MethodSpec] = {
             f"/{service.name}/{method.name}": method
-            for service in self._services.values()
+            for service in self.services.values()
             for method in service.methods.values()
         }
         self.console_off: str = _why_no_console(config, runtime, mounted=mounted)
         """Why the console is not served; empty if it is."""
         self._runtime = runtime
         self._console: Console | None = None
-        self._pages = Pages(backend, self._services, config, self._access, self.collect)
+        self._pages = Pages(backend, self.services, config, self._access, self.collect)
         self.topics: TopicStreams = TopicStreams(backend, config, self._access, self._sessions)
         self._running: set[RequestGuard] = set()
         self._polls = (-math.inf, -math.inf)

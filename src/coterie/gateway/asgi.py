@@ -33,7 +33,7 @@ class HttpCall:
         self, request: web.BaseRequest, writable: asyncio.Event, must_close: Callable[[], bool]
     ) -> None:
         self.scope: Scope = _scope(request)
-        self.status = 0
+        self.status: int = 0
         """That of the response; 0 until it has begun."""
         self.finished: asyncio.Event = asyncio.Event()
         """Set when the whole response was written, or nobody waits for it."""

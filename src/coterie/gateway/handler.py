@@ -69,7 +69,7 @@ class Handler(web.RequestHandler):
         self._refuse = refuse
         self.body: StreamReader = EMPTY_PAYLOAD
         """That of the latest request whose turn has come."""
-        self.begun = 0
+        self.begun: int = 0
         """How many requests have had their turn."""
         self._chunked = False
         self._last_bytes = b""
@@ -94,7 +94,7 @@ class Handler(web.RequestHandler):
 
         aiohttp would close it while the client still sends, and close it twice, which breaks `abort` for TLS.
         """
-        self.transport = None
+        self.transport: asyncio.Transport | None = None
         self.force_close()
         if not self.body.is_eof():
             self.body.set_exception(ConnectionResetError())

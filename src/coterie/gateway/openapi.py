@@ -18,7 +18,7 @@ from .backend import Backend, DeclaredErrors
 from .config import GatewayConfig
 from .problems import ArgumentFault, Problem
 
-__all__ = ["openapi"]
+__all__ = ["MethodSchemas", "openapi"]
 
 _STATUSES: dict[int, str] = {
     400: "The arguments, or a header of the request, are wrong; `errors` says which.",
@@ -39,7 +39,7 @@ def openapi(
 ) -> dict[str, Any]:
     """Return the document as plain JSON values; `root` is the path under which the gateway is mounted."""
     methods = [method for service in services.values() for method in service.methods.values()]
-    schemas = _MethodSchemas(methods)
+    schemas = MethodSchemas(methods)
     responses = _error_responses(backend.errors, secured=config.secured)
     document: dict[str, Any] = {
         "openapi": "3.1.0",
@@ -75,7 +75,7 @@ def _as_json(value: Any) -> Any:
     return msgspec.json.decode(msgspec.json.encode(value, enc_hook=encode_hook))
 
 
-def _operation(method: MethodSpec, schemas: _MethodSchemas, responses: Mapping[str, Any]) -> dict[str, Any]:
+def _operation(method: MethodSpec, schemas: MethodSchemas, responses: Mapping[str, Any]) -> dict[str, Any]:
     summary, _, description = method.doc.partition("\n")
     operation: dict[str, Any] = {
         "operationId": method.target.replace("/", "."),
@@ -94,7 +94,7 @@ def _operation(method: MethodSpec, schemas: _MethodSchemas, responses: Mapping[s
     return operation
 
 
-def _result(method: MethodSpec, schemas: _MethodSchemas) -> dict[str, Any]:
+def _result(method: MethodSpec, schemas: MethodSchemas) -> dict[str, Any]:
     schema = schemas.of(method.returns)
     if not method.streaming:
         return {"description": "The result.", "content": {"application/json": {"schema": schema}}}
@@ -153,7 +153,7 @@ def _parameters(config: GatewayConfig) -> dict[str, Any]:
     }
 
 
-class _MethodSchemas(Schemas):
+class MethodSchemas(Schemas):
     """The JSON schemas of the arguments and results of all methods."""
 
     def __init__(self, methods: Iterable[MethodSpec]) -> None:

@@ -81,7 +81,7 @@ class WebSocketCall(HttpCall):
             return
         with suppress(ConnectionError):
             if kind == "accept":
-                self.status = self._socket.status
+                self.status: int = self._socket.status
                 await self._socket.prepare(self._handshake)
             elif kind == "close":
                 await self._socket.close(code=message["code"])

@@ -25,7 +25,7 @@ from ..work.workflows import Query, RunStatus, Signal, Status, Update, Workflow
 from .access import Access
 from .exchange import Exchange
 
-__all__ = ["WorkflowServices"]
+__all__ = ["WorkflowServices", "describe_workflows"]
 
 A = TypeVar("A")
 R = TypeVar("R")
@@ -135,25 +135,30 @@ def _id_of_request() -> str:
     return _BY_KEY + canonical_digest((who, sent.idempotency_key), 16).hex()
 
 
+def describe_workflows(app: Declarations, served: Mapping[str, Collection[str]]) -> dict[str, ServiceSpec]:
+    """Return a service for each workflow. `served` has their names, and those of their messages."""
+    services = {}
+    for name, messages in served.items():
+        service, workflow = f"workflows/{name}", _latest(app, name)
+        methods = _methods(app, workflow, messages)
+        specs = {
+            each: describe_method(service, each, bound.__func__, types)
+            for each, (bound, types) in methods.items()
+        }
+        doc = inspect.cleandoc(workflow.__doc__ or "")
+        cls = type(service, (), {each: bound for each, (bound, _) in methods.items()})
+        services[service] = ServiceSpec(name=service, cls=cls, methods=specs, doc=doc)
+    return services
+
+
 class WorkflowServices:
     """Serves workflows. `served` has their names, each with those of its signals, updates and queries."""
 
     def __init__(self, runtime: Runtime, served: Mapping[str, Collection[str]], access: Access) -> None:
-        self.specs: dict[str, ServiceSpec] = {}
+        self.specs: dict[str, ServiceSpec] = describe_workflows(runtime.app, served)
         self._access = access
-        self._workflows: dict[str, str] = {}
+        self._workflows = {f"workflows/{name}": _latest(runtime.app, name).name for name in served}
         """The name of the version that each service stands for."""
-        for name, messages in served.items():
-            service, workflow = f"workflows/{name}", _latest(runtime.app, name)
-            methods = _methods(runtime.app, workflow, messages)
-            specs = {
-                each: describe_method(service, each, bound.__func__, types)
-                for each, (bound, types) in methods.items()
-            }
-            doc = inspect.cleandoc(workflow.__doc__ or "")
-            cls = type(service, (), {each: bound for each, (bound, _) in methods.items()})
-            self.specs[service] = ServiceSpec(name=service, cls=cls, methods=specs, doc=doc)
-            self._workflows[service] = workflow.name
         self.dispatcher: Dispatcher = Dispatcher(
             runtime.name,
             self.specs,

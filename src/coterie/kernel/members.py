@@ -56,6 +56,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """The same for nodes that share a kernel, its process ids and its network."""
     unreachable: str = ""
     """Why nodes on other hosts cannot connect to `address`; empty unless the node has found that out."""
+    grpc: str = ""
+    """Where it takes gRPC, as `host:port`; empty if it does not."""
     zone: str = ""
     release: str = ""
     """The version of the program, as its operator calls it. `version` is that of Coterie."""

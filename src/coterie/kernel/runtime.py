@@ -82,6 +82,8 @@ class Runtime:
     """Where other nodes reach this one, once it listens."""
     http_address: str = ""
     """The base URL of its HTTP gateway, or empty."""
+    grpc_address: str = ""
+    """Where its gateway takes gRPC, as `host:port`, or empty."""
     services: tuple[str, ...] = ()
     """The names of the services that it answers."""
     workflows: tuple[str, ...] = ()

@@ -97,6 +97,7 @@ class MembershipBlock(Block):
             name=runtime.name,
             address=runtime.address,
             http=runtime.http_address,
+            grpc=runtime.grpc_address,
             services=runtime.services,
             methods=self.methods,
             workflows=runtime.workflows,

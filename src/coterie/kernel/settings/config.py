@@ -99,6 +99,7 @@ class NodeConfig:
     )
     advertise: str = _setting("", "Where other nodes reach it, if not at `listen`.", "HOST[:PORT]")
     http: str = _setting("127.0.0.1:8000", "Where the HTTP gateway listens, or `off`.", "HOST:PORT|off")
+    grpc: str = _setting("off", "Where the gateway also listens for gRPC, or `off`.", "HOST:PORT|off")
     data: str = _setting(".coterie", "Where the embedded engine keeps its files.", "DIR", for_clients=True)
 
     cluster_key: str = _setting(
@@ -258,6 +259,12 @@ class NodeConfig:
             _check_address("listen", self.listen, "unix:/path")
         if self.http != "off":
             _check_address("http", self.http, "off")
+        if self.grpc != "off":
+            _check_address("grpc", self.grpc, "off")
+            if self.http == "off":
+                raise InvalidConfiguration(
+                    "grpc needs the gateway, but http is off", hint="--http 127.0.0.1:0 keeps it to this host"
+                )
         if self.advertise:
             parse_advertise(self.advertise)
             if not on_tcp:

@@ -1,0 +1,29 @@
+"""`coterie proto`: the schema for gRPC clients."""
+
+from __future__ import annotations
+
+from ..gateway import GatewayConfig
+from ..gateway.grpc import needs_extra
+from ..gateway.workflows import describe_workflows
+from . import generator
+from .generator import Program
+from .options import as_json
+
+__all__ = ["command"]
+
+
+@generator.command("proto", (as_json,))
+def command(program: Program) -> None:
+    """Print the .proto file of what `coterie run --grpc` serves. No node needs to run.
+
+    Examples:
+        coterie proto shop.py > shop.proto
+    """
+    with needs_extra():
+        from ..gateway.grpc.schema import ProtoSchema
+        from ..gateway.grpc.text import proto_text
+
+    app, config = program.app, GatewayConfig.from_table(program.config.gateway, token="")
+    services = {**app.services, **describe_workflows(app, config.workflows)}
+    text = proto_text(ProtoSchema(app.name, services.values()))
+    program.report(text, proto=text)

@@ -1,0 +1,113 @@
+"""Calls to foreign gRPC services, under a policy and with the deadline and the trace of the running code."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import Any
+
+import grpc
+from grpc import StatusCode, aio
+
+from ..calls.resilience import Guard, Policy
+from ..errors import CoterieError, DeadlineExceeded, Outcome, Overloaded, Unavailable
+from ..kernel.telemetry.tracing import trace_headers
+from ..ports.context import CURRENT
+
+__all__ = ["channel"]
+
+_Continuation = Callable[[aio.ClientCallDetails, Any], Awaitable[Any]]
+_FAULTS = {StatusCode.UNKNOWN, StatusCode.INTERNAL, StatusCode.DATA_LOSS}
+
+
+def channel(
+    address: str,
+    credentials: grpc.ChannelCredentials | None = None,
+    *,
+    policy: Policy | None = None,
+    idempotent: Collection[str] = (),
+    options: Sequence[tuple[str, object]] = (),
+) -> aio.Channel:
+    """Return a channel for generated stubs. Make it on the event loop, and close it when you are done.
+
+    Calls with one request and one response run under `policy`. Those whose paths are `idempotent`, such as
+    `/prices.Prices/Get`, are repeated even if they may have had their effect. They raise `Unavailable` and
+    `DeadlineExceeded` for these codes, `Overloaded` if told to come back later, and `AioRpcError` otherwise.
+    Streams get only the deadline and the trace. Without `credentials` there is no TLS.
+    """
+    guarded = _Guarded(Guard(policy, name=address), frozenset(idempotent))
+    interceptors = [guarded, _ServerStream(), _ClientStream(), _BothStreams()]
+    options = [*options, ("grpc.enable_retries", 0)]  # Otherwise two layers would each repeat a call.
+    if credentials is None:
+        return aio.insecure_channel(address, options, interceptors=interceptors)
+    return aio.secure_channel(address, credentials, options, interceptors=interceptors)
+
+
+class _Guarded(aio.UnaryUnaryClientInterceptor):  # type: ignore[misc]
+    def __init__(self, guard: Guard, idempotent: frozenset[str]) -> None:
+        self._guard = guard
+        self._idempotent = idempotent
+
+    async def intercept_unary_unary(
+        self, continuation: _Continuation, details: aio.ClientCallDetails, request: object
+    ) -> aio.UnaryUnaryCall:
+        path, time = details.method.decode(), asyncio.get_running_loop().time
+        until = None if details.timeout is None else time() + details.timeout
+
+        async def attempt() -> aio.UnaryUnaryCall:
+            left_s = None if until is None else until - time()  # The stub's timeout is for all attempts.
+            call = await _passing_on(None, continuation, details._replace(timeout=left_s), request)
+            try:
+                await call
+            except aio.AioRpcError as error:
+                if (ours := _translated(path, error)) is not None:
+                    raise ours from error
+                if error.code() in _FAULTS:  # Any other code is an answer, which must not open the breaker.
+                    raise
+            return call
+
+        return await self._guard.run(attempt, idempotent=path in self._idempotent)
+
+
+async def _passing_on(
+    _: object, continuation: _Continuation, details: aio.ClientCallDetails, request: object
+) -> Any:
+    """Begin a call with the deadline and the trace of the running code."""
+    if (here := CURRENT.get(None)) is not None:
+        metadata = aio.Metadata(*(details.metadata or ()))
+        for name, value in trace_headers().items():
+            if name not in metadata:
+                metadata.add(name, value)
+        left_s = None if here.deadline is None else here.deadline - asyncio.get_running_loop().time()
+        timeout_s = min((each for each in (details.timeout, left_s) if each is not None), default=None)
+        details = details._replace(timeout=timeout_s, metadata=metadata)
+    return await continuation(details, request)
+
+
+# grpcio takes an interceptor for one kind of call only.
+class _ServerStream(aio.UnaryStreamClientInterceptor):  # type: ignore[misc]
+    intercept_unary_stream = _passing_on
+
+
+class _ClientStream(aio.StreamUnaryClientInterceptor):  # type: ignore[misc]
+    intercept_stream_unary = _passing_on
+
+
+class _BothStreams(aio.StreamStreamClientInterceptor):  # type: ignore[misc]
+    intercept_stream_stream = _passing_on
+
+
+def _translated(path: str, error: aio.AioRpcError) -> CoterieError | None:
+    """Return the error that a policy knows. Only a server of Coterie says that a call has had no effect."""
+    trailers = error.trailing_metadata() or aio.Metadata()
+    had_none = trailers.get("coterie-outcome") == Outcome.NOT_APPLIED.value
+    outcome, message = Outcome.NOT_APPLIED if had_none else Outcome.UNKNOWN, f"{path}: {error.details()}"
+    after = str(trailers.get("retry-after", ""))
+    after_s = float(after) if after.isdecimal() else None
+    if error.code() is StatusCode.UNAVAILABLE:
+        return Unavailable(message, outcome=outcome, retry_after_s=after_s)
+    if error.code() is StatusCode.RESOURCE_EXHAUSTED and after_s is not None:
+        return Overloaded(message, outcome=outcome, retry_after_s=after_s)
+    return (
+        DeadlineExceeded(message, outcome=outcome) if error.code() is StatusCode.DEADLINE_EXCEEDED else None
+    )
