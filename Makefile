@@ -102,13 +102,14 @@ test-engines: $(ENGINES) $(PYTHONS) ## All other engines, partitions, the browse
 	$(PYTEST) -m 'engines and not integrations' $(ARGS)
 
 $(VARNISH): $(DEV)
+	@command -v gcc >/dev/null || { echo "Varnish needs gcc, with which it compiles its configuration."; exit 1; }
 	@echo "Installing Varnish ..."
 	@# Only unpacked, since installing it would start a server.
 	@[ "$$(id -u)" != 0 ] || apt-get update -qq
-	@mkdir -p $(VENV)/varnish && cd $(VENV)/varnish && apt-get download -qq varnish libvarnishapi3 libjemalloc2 && \
+	@mkdir -p $(VENV)/varnish && cd $(VENV)/varnish && apt-get download -qq varnish libjemalloc2 && \
 	  for deb in *.deb; do dpkg -x $$deb . && rm $$deb || exit 1; done && lib=$$(echo $$PWD/usr/lib/*-linux-gnu) && \
-	  printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$$@" -p vmod_path="%s"\n' \
-	    "$$lib" "$$PWD/usr/sbin/varnishd" "$$lib/varnish/vmods" > ../bin/varnishd
+	  printf '#!/bin/sh\n[ "$$1" = -V ] || set -- "$$@" -p vmod_path="%s"\nLD_LIBRARY_PATH="%s" exec "%s" "$$@"\n' \
+	    "$$lib/varnish/vmods" "$$lib" "$$PWD/usr/sbin/varnishd" > ../bin/varnishd
 	@chmod +x $@
 
 $(CLIENTS): $(DEV)
