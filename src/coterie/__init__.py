@@ -14,7 +14,17 @@ Run it with `coterie run shop:app`.
 """
 
 from .calls.resilience import Hedge, Policy, Retry, deadline, idempotency_key
-from .calls.services import Replicated, fallback, idempotent, last_good, limit, policy, priority, quorum
+from .calls.services import (
+    Replicated,
+    cacheable,
+    fallback,
+    idempotent,
+    last_good,
+    limit,
+    policy,
+    priority,
+    quorum,
+)
 from .errors import (
     AlreadyExists,
     CallCycle,
@@ -162,6 +172,7 @@ __all__ = [
     "acting_as",
     "allow",
     "as_tenant",
+    "cacheable",
     "deadline",
     "fallback",
     "first",

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from coterie.gateway import asgi, handler
+from coterie.gateway import app, asgi, caching, handler
 
 from .switches import safeguard
 from .wrapping import around, await_nothing
@@ -53,3 +53,15 @@ def stay_open(patch: pytest.MonkeyPatch) -> None:
 def ignore_pings(patch: pytest.MonkeyPatch) -> None:
     """There is never a pong."""
     patch.setattr(web.WebSocketResponse, "pong", await_nothing)
+
+
+@safeguard("private answers")
+def share_every_answer(patch: pytest.MonkeyPatch) -> None:
+    """The answer to any GET is public."""
+    patch.setattr(caching.Caching, "is_public", lambda _, exchange: exchange.method in caching.READS)
+
+
+@safeguard("a GET only reads")
+def let_a_get_write(patch: pytest.MonkeyPatch) -> None:
+    """A GET may have effects, as a POST may."""
+    patch.setattr(app, "Caller", lambda: None)

@@ -23,11 +23,12 @@ from ..kernel.telemetry import Counter, Family, Histogram, gauge
 from ..kernel.telemetry.logs import logged_as
 from ..ports import Clock
 from ..ports.bindings import Bindings
-from ..ports.context import CURRENT, Call, Metadata, trace_ids
+from ..ports.context import CURRENT, Call, Caller, Metadata, trace_ids
 from ..ports.usage import Usage
 from .access import OPEN_PATHS, Access
 from .authentication import AuthenticatingAccess
 from .backend import Backend
+from .caching import READS, Caching, query_as_json
 from .config import GatewayConfig
 from .edges import serve_edge
 from .exchange import EDGE, JSON, TOPICS, Exchange, ResponseHeaders, WebSocketExchange
@@ -92,6 +93,7 @@ class Gateway:
         self._tracer = None if runtime is None else runtime.operations.tracer
         self._sessions = None if runtime is None else runtime.sessions
         self._access = _access(config, runtime, mounted=mounted)
+        self._caching = Caching(config, mounted=mounted)
         self._workflows = _workflows(config, runtime, self._access)
         self.services: dict[str, ServiceSpec] = {
             **backend.services,
@@ -226,8 +228,9 @@ class Gateway:
             await self._page(exchange)
             return
         callee = await self._callee(exchange, method)
-        if exchange.method != "POST":
-            await exchange.answer_other_method(b"POST, OPTIONS")
+        if exchange.method != "POST" and not (method.max_age_s and exchange.method in READS):
+            allowed = b"GET, HEAD, POST, OPTIONS" if method.max_age_s else b"POST, OPTIONS"
+            await exchange.answer_other_method(allowed)
             return
         start_span(self._tracer, exchange, mounted=self._mounted)
         if (quota := self._access.quota(exchange)) is None:
@@ -263,13 +266,18 @@ class Gateway:
     ) -> None:
         headers = exchange.headers
         timeout_s, call_metadata = timeout(headers, method, self._config), exchange.metadata
-        if key := idempotency_key(headers):
+        if exchange.method in READS:  # Any web page can link here, so the call may have no effects.
+            call_metadata = msgspec.structs.replace(call_metadata or Metadata(), caller=Caller())
+        elif key := idempotency_key(headers):
             call_metadata = msgspec.structs.replace(call_metadata or Metadata(), idempotency_key=key)
         if exchange.principal is not None:
             call_metadata = msgspec.structs.replace(call_metadata or Metadata(), principal=exchange.principal)
             if method.streaming:
                 timeout_s = min(timeout_s, exchange.expires - self._backend.clock.time())
-        session = exchange.resume(self._sessions) if self._sessions else None
+        session = None
+        if self._sessions:  # The token of a session must not get into an answer that others are given.
+            is_public = self._caching.is_public(exchange)
+            session = self._sessions.start() if is_public else exchange.resume(self._sessions)
         body = await read_body(receive, headers, self._config.max_body_bytes)
         given = await self._arguments(exchange, method, body)
         guard.called(timeout_s, watch_now=method.streaming)
@@ -282,11 +290,17 @@ class Gateway:
             method, given, timeout_s=timeout_s, metadata=call_metadata, session=session
         )
         guard.answered()
-        await exchange.respond(200, JSON, method.result.encode_json(result))
+        if exchange.method in READS:
+            await self._caching.respond(exchange, method, given, method.result.encode_json(result))
+        else:
+            await exchange.respond(200, JSON, method.result.encode_json(result))
 
     async def _arguments(self, exchange: Exchange, method: MethodSpec, body: bytes) -> object:
+        headers = exchange.headers
+        if exchange.method in READS:
+            headers, body = dict(JSON), query_as_json(exchange, method, body)
         try:
-            return arguments(method, exchange.headers, body)
+            return arguments(method, headers, body)
         except BadArguments:
             await refer_to_other_versions(
                 self._runtime, exchange.path, body or b"{}", is_anonymous=exchange.is_anonymous

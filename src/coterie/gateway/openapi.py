@@ -54,8 +54,7 @@ def openapi(
             for service in services.values()
         ],
         "paths": {
-            f"/{method.service}/{method.name}": {"post": _operation(method, schemas, responses)}
-            for method in methods
+            f"/{method.service}/{method.name}": _operations(method, schemas, responses) for method in methods
         }
         | _PROBES,
         "components": {
@@ -73,6 +72,21 @@ def openapi(
 
 def _as_json(value: Any) -> Any:
     return msgspec.json.decode(msgspec.json.encode(value, enc_hook=encode_hook))
+
+
+def _operations(method: MethodSpec, schemas: MethodSchemas, responses: Mapping[str, Any]) -> dict[str, Any]:
+    post = _operation(method, schemas, responses)
+    if not method.max_age_s:
+        return {"post": post}
+    properties = schemas.arguments(method)["properties"]
+    get = {name: value for name, value in post.items() if name != "requestBody"}
+    get["operationId"] += ".get"
+    get["parameters"] = [
+        {"name": each.name, "in": "query", "required": each.required, "schema": properties[each.name]}
+        for each in method.parameters
+    ]
+    get["responses"] = post["responses"] | {"304": {"description": "`If-None-Match` names the result."}}
+    return {"post": post, "get": get}
 
 
 def _operation(method: MethodSpec, schemas: MethodSchemas, responses: Mapping[str, Any]) -> dict[str, Any]:

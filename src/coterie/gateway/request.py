@@ -178,7 +178,8 @@ def _bad_body(message: str) -> BadArguments:
 
 def _bad_arguments(method: MethodSpec, error: InvalidArgument) -> BadArguments:
     cause = error.__cause__
-    hint = f"the body is a JSON object: {signature(method)}"
+    form = "the query or the JSON body holds" if method.max_age_s else "the body is a JSON object"
+    hint = f"{form}: {signature(method)}"
     if isinstance(cause, msgspec.ValidationError):
         fault = argument_fault(method, cause)
         where = f" (at {fault.pointer})" if fault.pointer.count("/") > 1 else ""

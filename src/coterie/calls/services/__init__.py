@@ -17,7 +17,7 @@ from .dispatch import Dispatcher, Receiver
 from .fallbacks import fallback, last_good
 from .instances import Instance, Instances
 from .overrides import Sourced
-from .policies import Policies, idempotent, policy
+from .policies import Policies, cacheable, idempotent, policy
 from .quorums import Replicated
 from .registry import ErrorRegistry
 from .replies import Replies
@@ -42,6 +42,7 @@ __all__ = [
     "ServiceDeclarations",
     "ServiceSpec",
     "Sourced",
+    "cacheable",
     "describe",
     "fallback",
     "idempotent",

@@ -14,11 +14,12 @@ from typing import Any, TypeVar, overload
 import msgspec
 
 from ...errors import InvalidConfiguration
+from ...ports.ranges import DAY_S, Range
 from ..resilience import Policy
 from .overrides import Sourced, check_tables, place
 from .spec import MethodSpec, ServiceSpec
 
-__all__ = ["Policies", "idempotent", "policy"]
+__all__ = ["Policies", "cacheable", "idempotent", "policy"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -46,6 +47,23 @@ def idempotent(function: Any = None, *, by_nature: bool = False, repeatable: boo
         return function
 
     return mark if function is None else mark(function)
+
+
+def cacheable(*, max_age_s: int) -> Callable[[F], F]:
+    """Let a method answer `GET /Service/method?name=value`, and HTTP caches keep its result for `max_age_s`.
+
+    Within a GET, the method and all that it calls may only read. Caches may share the answer only if the
+    request has no credential and no session. Coterie itself keeps nothing: each call that reaches it is run.
+
+    The method must take only scalars, and must neither be a stream nor keep its replies (`@idempotent`).
+    """
+    Range(1, 365 * DAY_S).whole("max_age_s of @cacheable", max_age_s)
+
+    def decorate(function: F) -> F:
+        function.__coterie_max_age_s__ = max_age_s  # type: ignore[attr-defined]
+        return function
+
+    return decorate
 
 
 def policy(policy: Policy) -> Callable[[F], F]:

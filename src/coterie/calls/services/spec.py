@@ -58,6 +58,21 @@ _encode = ENCODER.encode
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 _DIGEST_BYTES = 20
+_SCALARS = (
+    msgspec.inspect.BoolType,
+    msgspec.inspect.DateTimeType,
+    msgspec.inspect.DateType,
+    msgspec.inspect.DecimalType,
+    msgspec.inspect.EnumType,
+    msgspec.inspect.FloatType,
+    msgspec.inspect.IntType,
+    msgspec.inspect.LiteralType,
+    msgspec.inspect.NoneType,
+    msgspec.inspect.StrType,
+    msgspec.inspect.TimeDeltaType,
+    msgspec.inspect.TimeType,
+    msgspec.inspect.UUIDType,
+)
 
 
 class Admission(msgspec.Struct, frozen=True, kw_only=True):
@@ -121,6 +136,8 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """The policy of the method itself (`@policy`), if it has one."""
     admission: Admission | None = None
     """The limit of the method itself (`@limit`), if it has one."""
+    max_age_s: int = 0
+    """How long HTTP caches may keep its results (`@cacheable`); 0 if it does not answer GET."""
 
     def __repr__(self) -> str:
         return f"MethodSpec({self.target})"
@@ -412,7 +429,7 @@ def describe_method(service: str, name: str, function: Any, typevars: dict[Any, 
         for each in parameters:
             _check_parameter(each)
         codec: Any = codec_for(arguments)
-        return MethodSpec(
+        method = MethodSpec(
             service=service,
             name=name,
             target=where,
@@ -432,12 +449,35 @@ def describe_method(service: str, name: str, function: Any, typevars: dict[Any, 
             policy=getattr(function, "__coterie_policy__", None),
             priority=getattr(function, "__coterie_priority__", 1),
             admission=getattr(function, "__coterie_admission__", None),
+            max_age_s=getattr(function, "__coterie_max_age_s__", 0),
         )
     except InvalidConfiguration as error:
         shown = ", ".join(f"{p.name}: {type_name(p.type)}" for p in parameters)
         raise InvalidConfiguration(
             f"{where}({shown}) -> {type_name(returns)}: {error.message}", hint=error.hint
         ) from error
+    if method.max_age_s:
+        _check_cacheable(method)
+    return method
+
+
+def _check_cacheable(method: MethodSpec) -> None:
+    if method.streaming:
+        raise InvalidConfiguration(
+            f"{method.target} is a stream and cannot be @cacheable", hint="return a list instead"
+        )
+    if method.keeps_replies:
+        raise InvalidConfiguration(
+            f"{method.target} keeps its replies as a method with effects does, so it cannot be @cacheable",
+            hint="if it only reads, write @idempotent(by_nature=True)",
+        )
+    wrappers = (msgspec.inspect.Metadata, msgspec.inspect.UnionType)
+    for each in method.parameters:
+        if not all(isinstance(part, _SCALARS + wrappers) for part in parts(codec_for(each.type).info)):
+            raise InvalidConfiguration(
+                f"{method.target} is @cacheable, but a URL cannot hold `{each.name}: {type_name(each.type)}`",
+                hint="take only text, numbers, bools, enums, UUIDs, dates and times",
+            )
 
 
 def _hints(where: str, function: Any, typevars: dict[Any, Any]) -> dict[str, Any]:

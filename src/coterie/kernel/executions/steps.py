@@ -328,8 +328,8 @@ def called_without_effects(target: str) -> NoEffects:
     """Return the scope of a method whose caller may have no effects."""
     return NoEffects(
         f"{target} may only read, since its caller could repeat its effects: that is a transaction, "
-        "a @reentrant method, a task that has outlived its creator, or code that may run again and calls it "
-        "as a stream or by a quorum",
+        "a @reentrant method, a GET request, a task that has outlived its creator, or code that may run "
+        "again and calls it as a stream or by a quorum",
         "let a plain call make the change, outside of transactions; or call it inside of once(function)",
     )
 
