@@ -8,10 +8,11 @@ import socket
 import subprocess
 import sys
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import httpx
 from free_ports import free_ports
 from process_harness import Coterie, eventually
 
@@ -68,6 +69,27 @@ class Site:
 
         eventually(listens, "Envoy listens")
         return f"127.0.0.1:{port}"
+
+    def varnish(self, node: str, more: str = "") -> tuple[str, str]:
+        """Start Varnish with deploy/varnish.vcl and `more`. Return its URLs for clients and for purges."""
+        text = (
+            (ROOT / "deploy/varnish.vcl").read_text().replace("127.0.0.1:8000", node.removeprefix("http://"))
+        )
+        (file := self.folder / "varnish.vcl").write_text(text + more)
+        front, purges = f"127.0.0.1:{free_ports()}", f"127.0.0.1:{free_ports()}"
+        words = [program("varnishd"), "-F", "-j", "none", "-T", "none", "-n", str(self.folder / "varnish")]
+        words += ["-f", str(file), "-a", front, "-a", f"purges={purges}", "-s", "malloc,16m"]
+        varnish = self.stack.enter_context(subprocess.Popen(words))
+        self.stack.callback(varnish.terminate)  # Then it also ends its child.
+
+        def answers() -> bool:
+            assert varnish.poll() is None
+            with suppress(httpx.TransportError):
+                return httpx.get(f"http://{purges}", trust_env=False, verify=False).status_code == 405
+            return False
+
+        eventually(answers, "Varnish answers")
+        return f"http://{front}", f"http://{purges}"
 
 
 def wait_listed(watcher: Coterie, *names: str) -> None:
