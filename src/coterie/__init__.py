@@ -48,6 +48,7 @@ from .errors import (
     RemoteError,
     TimedOut,
     Unavailable,
+    WrongRegion,
 )
 from .events import Event, Hopping, Latest, SessionWindow, Sliding, Topic, Tumbling
 from .kernel.executions import once
@@ -169,6 +170,7 @@ __all__ = [
     "Tumbling",
     "Unavailable",
     "Workflow",
+    "WrongRegion",
     "acting_as",
     "allow",
     "as_tenant",

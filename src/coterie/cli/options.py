@@ -289,7 +289,9 @@ async def connected(
             async with asyncio.timeout(_CONNECT_S):
                 connecting = connect(app, config=config, timeout_s=timeout_s)
                 connection = await stack.enter_async_context(connecting)
-                runtime = connection.runtime
+                runtime, context = connection.runtime, click.get_current_context(silent=True)
+                if context is not None and (name := context.params.get("tenant")):
+                    stack.enter_context(as_tenant(name))  # First: the log must not get a foreign one's keys.
                 await audit_command(runtime.ports.store, app.name, create=runtime.operations.has_rules)
         except TimeoutError:
             raise Unavailable(
@@ -297,9 +299,6 @@ async def connected(
                 hint="is it stopped, or the process that writes it?",
                 outcome=Outcome.NOT_APPLIED,
             ) from None
-        context = click.get_current_context(silent=True)
-        if context is not None and (name := context.params.get("tenant")):
-            stack.enter_context(as_tenant(name))
         yield connection
 
 

@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 
 from ..errors import PermissionDenied
 from ..kernel import Runtime
+from ..kernel.regions import Homes
 from ..kernel.rules import Action
 from ..kernel.tenancy import Budgets
 from .config import LOOPBACK_HOSTS, GatewayConfig
@@ -54,6 +55,7 @@ class Access:
         )
         """Returns the versions of the node's token, the newest first."""
         self.budgets: Budgets | None = None if runtime is None else runtime.bindings.get(Budgets)
+        self.homes: Homes | None = None if runtime is None else runtime.bindings.get(Homes)
         hosts = config.trusted_hosts
         if hosts is None and not config.secured:
             hosts = LOOPBACK_HOSTS

@@ -120,6 +120,8 @@ class TopicStreams:
             try:
                 ticket = await self._tickets.verify(query["ticket"], name, self._time())
                 tenant, exchange.credential = ticket.tenant, ticket.credential
+                if tenant and self._access.homes:
+                    self._access.homes.check(tenant)
                 await self._access.check_revocation(exchange)
             except (Overloaded, Unavailable):
                 await exchange.start_stream(SSE)  # After a 503, `EventSource` would never reconnect.

@@ -12,6 +12,7 @@ import msgspec
 
 from ..errors import InvalidConfiguration
 from ..ports.context import Call, Metadata, Principal, current, enter, leave
+from .regions import check_home
 
 __all__ = [
     "ANYONE",
@@ -170,8 +171,10 @@ def acting_as(who: Principal | None) -> Iterator[None]:
     """Act for `who` within the `with`; with None, as the app itself, which may do everything.
 
     Use it in tests, and in endpoints of your own web framework after they have authenticated a user.
+    Raises `WrongRegion` if the tenant of `who` has its home in another region.
     """
-    _call()  # Around `app.connect()` or in a workflow's body, it would silently have no effect.
+    call = _call()  # Around `app.connect()` or in a workflow's body, it would silently have no effect.
+    check_home(call.bindings, "" if who is None else who.tenant)
     inner, token = enter()
     who = None if who is None or (who.kind == "node" and not who.tenant) else who
     inner.metadata = msgspec.structs.replace(inner.metadata or Metadata(), principal=who)

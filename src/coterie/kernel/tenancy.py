@@ -10,9 +10,10 @@ from typing import Annotated, Protocol
 import msgspec
 
 from ..errors import InvalidArgument, InvalidConfiguration, PermissionDenied
-from ..ports.context import Principal, current
+from ..ports.context import CURRENT, Principal, current
 from ..ports.ranges import Range, check_fields
 from .names import quoted, unquoted
+from .regions import check_home
 from .rules import acting_as
 
 __all__ = ["Budgets", "Quota", "Quotas", "as_tenant", "tenant_of", "tenant_prefix", "tenant_tag"]
@@ -64,6 +65,7 @@ def as_tenant(name: str) -> AbstractContextManager[None]:
     """Act as the app itself within the `with`, on the data of the tenant `name`: for jobs, scripts and tests.
 
     No rule applies to the app itself, so never take `name` from an argument that a tenant controls.
+    Entering raises `WrongRegion` if the tenant has its home in another region.
     """
     if type(name) is not str or not name or not name.isprintable():
         raise InvalidArgument(f"the name of a tenant must be printable text, not {name!r:.60}")
@@ -78,6 +80,8 @@ def tenant_prefix(what: object, tenant: str = "") -> str:
             f"{what} is kept per tenant, and {who or 'the running code'} belongs to none",
             hint="credentials name the tenant; the app's own code uses as_tenant(NAME), a command --tenant",
         )
+    if (call := CURRENT.get(None)) is not None:  # Stored work may be older than the tenant's present home.
+        check_home(call.bindings, who.tenant)
     return f"{quoted(who.tenant)}/"
 
 

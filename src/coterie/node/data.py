@@ -29,6 +29,7 @@ from .data_file import DataFile, Item, Partition, Writer, check_new, differences
 from .engines import open_engines
 from .moved import Ends, Move, read_move, serve_moved, stays_behind, write_move
 from .moved_log import MovedLog, copied, original
+from .regions import check_region, check_settings, check_store, region_key
 
 __all__ = ["Difference", "EngineData", "compare", "export_data", "import_data", "open_data"]
 
@@ -95,6 +96,7 @@ class EngineData:
         self.store = store
         self.log = log
         self.name = name
+        self.region = config.region
         self._config = config
         self._blocks = tuple(blocks_of(None))
 
@@ -163,13 +165,16 @@ async def open_data(
 ) -> AsyncIterator[EngineData]:
     """Open the data of an app where `config` says, or at `url`.
 
-    A `source` shows imported entries with the versions that nodes see.
+    A `source` shows imported entries with the versions that nodes see. Raises `InvalidConfiguration` if the
+    data belongs to another region than that of `config`.
     """
+    check_settings(config)
     if url:
         config = replace(config, engine=url, store="", log="")
     name = mask_url(config.store or config.engine_url(app))
     async with AsyncExitStack() as stack:
         opened = await open_engines(app, config, stack, clock=SystemClock(), entropy=SystemEntropy())
+        await check_store(opened.store, app, config.region)
         store = await serve_moved(opened.store, app) if source else opened.store
         yield EngineData(app, config, store, opened.log, name=name)
 
@@ -220,8 +225,9 @@ async def import_data(
 
     No node of the app starts on the engine until the import is finished. With `running`, nodes may change the
     source meanwhile: the import stays unfinished, and the next one has little left to do. With `replace`,
-    other data of the app in the engine is deleted.
+    other data of the app in the engine is deleted. Data of another region is refused.
     """
+    await _check_region(source, target)
     await _check_unused(target, target.name)
     if not running:
         await _check_unused(source, "the source")
@@ -281,6 +287,15 @@ async def _topics_stay(source: Source, target: EngineData) -> Ends | None:
     return {} if move is None else move.ends
 
 
+async def _check_region(source: Source, target: EngineData) -> None:
+    if isinstance(source, EngineData):
+        await check_store(source.store, target.app, target.region)
+        return
+    async for item in source.entries():
+        if item.key == region_key(target.app):
+            check_region(item.value, target.region, "the source")
+
+
 async def _check_unused(data: Source, name: str) -> None:
     if await data.is_used():
         raise Conflict(
@@ -329,7 +344,7 @@ class _Round:
                     await self._commit()  # A recorded step must not have the version of what it wrote.
                 self._puts.append(wanted)
                 self._bytes += len(wanted.value)
-            elif there is not None:
+            elif there is not None and there.key != region_key(self._target.app):  # It keeps its region.
                 self._found.extra += 1
                 self._deletes.append(there.key)
             if (

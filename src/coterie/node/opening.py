@@ -26,6 +26,7 @@ from .engines import (
     open_wire,
 )
 from .offline import OfflineStart
+from .regions import check_directory, check_settings, claim_directory, claim_store
 
 __all__ = ["open_runtime"]
 
@@ -53,8 +54,9 @@ async def open_runtime(
         raise Presence.barred()
     if ports is None:
         app.presence.check_engine()
+    check_settings(config)
     async with AsyncExitStack() as stack:
-        ports = await _open_ports(app, config, ports, stack, node=node)
+        ports = await _open_ports(app, config, ports, stack, node=node, serves=node or serves)
         blocks = tuple(blocks_of_process(app, config, ports, blocks, node=node, serves=node or serves))
         check_guarantees(app, ports.store, blocks)
         databases = open_databases(app, node=node or serves, entropy=ports.entropy)
@@ -86,8 +88,19 @@ async def open_runtime(
 
 
 async def _open_ports(
-    app: Declarations, config: NodeConfig, given: Ports | None, stack: AsyncExitStack, *, node: bool
+    app: Declarations,
+    config: NodeConfig,
+    given: Ports | None,
+    stack: AsyncExitStack,
+    *,
+    node: bool,
+    serves: bool,
 ) -> Ports:
+    has_replica = node and not config.edge and "replication" in app.features
+    has_files = has_replica or (given is None and not config.engine and not config.edge)
+    checks_region = given is None or bool(config.region)  # Whoever brings ports has chosen their data.
+    if checks_region and has_files:
+        check_directory(app.name, config)
     if given is None:
         clock: Clock = SystemClock()
         entropy: Entropy = SystemEntropy()
@@ -100,11 +113,17 @@ async def _open_ports(
 
     async def connect(stack: AsyncExitStack) -> Opened:
         if given is not None:
-            return Opened(given.store, given.log, given.engines)
-        return await open_served(app.name, config, stack, clock=clock, entropy=entropy)
+            opened = Opened(given.store, given.log, given.engines)
+        else:
+            opened = await open_served(app.name, config, stack, clock=clock, entropy=entropy)
+        if checks_region:
+            await claim_store(opened.store, app.name, config.region, serves=serves)
+        if config.region and has_files:
+            claim_directory(app.name, config, entropy)
+        return opened
 
-    if not node or config.edge or "replication" not in app.features:
-        return given or build(**(await connect(stack))._asdict())
+    if not has_replica:
+        return build(**(await connect(stack))._asdict())
     start = OfflineStart(app, config, entropy, connect)
     stack.push_async_callback(start.close)
     return build(**(await start.open())._asdict(), connected=None if start.opened else start.connected)

@@ -27,7 +27,7 @@ __all__ = ["KEYS", "Setting", "refuse_removed", "resolve"]
 KEYS = tuple(key for option in OPTIONS.values() for key in (option.name, *option.indirect_keys))
 """What may be set in the file, and in capitals after `COTERIE_` in the environment."""
 
-_TABLES = ("policy", "admission", "gateway")
+_TABLES = ("policy", "admission", "gateway", "regions")
 """Of the file only; what stands in them is checked when a node starts."""
 
 

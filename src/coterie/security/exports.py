@@ -23,6 +23,7 @@ from ..errors import InvalidArgument, InvalidConfiguration, NotFound, Outcome, P
 from ..kernel import Block, Channels, Runtime
 from ..kernel.membership import Endpoint, MemberDirectory
 from ..kernel.membership.membership import Membership
+from ..kernel.regions import check_home
 from ..kernel.telemetry.baggage import checked_baggage
 from ..ports.codec import UNREADABLE
 from ..ports.context import Metadata, Principal
@@ -110,6 +111,7 @@ class _Guard:
         domain = _TRUST_DOMAIN.match("" if credentials is None else credentials.identity)
         self._apps = domain and re.compile(rf"{re.escape(domain[0])}app/([^/]+)/node/")
         self._app = runtime.app.name
+        self._bindings = runtime.bindings
         self._exports = runtime.app.declared(Export)
         self._permissions: Permissions = runtime.bindings.get(Permissions) or Permissions(runtime.app)
         self._inner = inner
@@ -189,6 +191,7 @@ class _Guard:
             metadata = self._tracer.admit(metadata, "other apps")
         if metadata.principal is not None:
             who = self._for_tenant(who, metadata.principal.tenant)
+            check_home(self._bindings, who.tenant)
         request.target = target
         # A request id is free text that would appear in this app's logs. A session belongs to one app.
         request.metadata = msgspec.structs.replace(

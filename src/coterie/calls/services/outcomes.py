@@ -16,6 +16,7 @@ from ...errors import (
     Outcome,
     Parked,
     Unavailable,
+    WrongRegion,
 )
 from ...kernel.executions import OUTAGES
 from ...kernel.telemetry.logs import ErrorGroups, mark_logged
@@ -101,7 +102,8 @@ def correct_outcome(error: Exception, errors: ErrorRegistry, call: Call) -> None
     declared = errors.find(error)
     if not (call.acted or call.changing) or (declared and declared[1] not in COME_BACK):
         return
-    is_retried = declared or isinstance(error, (*OUTAGES, NotRunning, Parked))  # By clients, or by proxies.
+    # By clients, or by proxies.
+    is_retried = declared or isinstance(error, (*OUTAGES, NotRunning, Parked, WrongRegion))
     if (is_retried and error.__cause__ is None) or came_through_a_handle(error) or _is_from_outside(error):
         error.outcome = Outcome.UNKNOWN
 

@@ -179,7 +179,8 @@ class NodeConfig:
     audit_s: Annotated[float, Range(MIN_AUDIT_S)] = _setting(
         400 * 86400.0, "How long the audit log keeps an event."
     )
-    zone: str = _setting("", "The node's rack or region, for callers that prefer what is near.", "NAME")
+    region: str = _setting("", "The cluster's region: a name in `[regions]`.", "NAME", for_clients=True)
+    zone: str = _setting("", "The node's rack or site, for callers that prefer what is near.", "NAME")
     release: str = _setting("", "The version of your program, for `coterie endpoints --share`.", "NAME")
     weight: Annotated[float, Range(above=0, most=1_000_000)] = _setting(
         1.0, "The node's share of the calls, relative to the weights of the other nodes."
@@ -208,6 +209,8 @@ class NodeConfig:
     """The table `[admission]` of the file: what replaces the limits of services and methods at a node."""
     gateway: Mapping[str, Any] = field(default_factory=dict)
     """The table `[gateway]` of the file: limits, timeouts and trusted hosts of the HTTP gateway."""
+    regions: Mapping[str, str] = field(default_factory=dict)
+    """The table `[regions]` of the file: the URL of each region's gateway, by its name."""
     secrets: Mapping[str, Secret] = field(default_factory=dict)
     """The settings that come from a file or a command, and so may change while the node runs."""
 
