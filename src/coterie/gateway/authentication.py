@@ -77,8 +77,12 @@ class AuthenticatingAccess(Access):
         except PermissionDenied as error:
             self._block.denied(ANONYMOUS, "authenticate", "gateway", error.message)
             raise unauthorized(withheld(error) or error.message, b'Bearer error="invalid_token"') from None
-        if self.homes and exchange.principal and exchange.principal.tenant:  # Nobody has read the body yet.
-            self.homes.check(exchange.principal.tenant)
+        self._check_home(exchange)
+
+    def _check_home(self, exchange: Exchange) -> None:
+        """Refuse a tenant of another region. Nobody has read the body yet."""
+        if self.homes is not None and (who := exchange.principal) is not None and who.tenant:
+            self.homes.check(who.tenant)
 
     async def _by_header(self, exchange: Exchange) -> None:
         scheme, _, token = exchange.headers[b"authorization"].decode("latin-1").partition(" ")

@@ -157,7 +157,8 @@ class Declarations:
         without a region never calls it, and serves all tenants. Changing its answer moves no data.
         """
         if home is not None:
-            if not callable(home) or is_async(home) or self.home_of is not None:
+            given: object = home
+            if not callable(given) or is_async(home) or self.home_of is not None:
                 raise InvalidConfiguration(
                     "an app has one `home`: a plain function from a tenant's name to its region",
                     hint='such as home=lambda tenant: tenant.partition("-")[0]',
