@@ -43,7 +43,8 @@ def invites(reply: httpx.Response) -> bool:
     """Return whether a response invites a repetition. Then it must say that nothing has happened."""
     problem = reply.json()
     assert problem["status"] == reply.status_code
-    assert ("retry-after" in reply.headers) == (reply.status_code in REPEATED), problem
+    waiting_helps = reply.status_code in REPEATED and problem["code"] != "wrong_region"
+    assert ("retry-after" in reply.headers) == waiting_helps, problem
     assert reply.status_code not in REPEATED or problem["outcome"] == "not_applied", problem
     return reply.status_code in REPEATED
 
