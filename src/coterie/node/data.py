@@ -96,7 +96,7 @@ class EngineData:
         self.store = store
         self.log = log
         self.name = name
-        self.region = config.region
+        self.region: str = config.region
         self._config = config
         self._blocks = tuple(blocks_of(None))
 
