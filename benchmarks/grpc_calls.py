@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from typing import Any
 
 import grpc
-import psutil
+import psutil  # type: ignore[import-untyped]
 from google.protobuf import message_factory
 
 from coterie.gateway import GatewayConfig

@@ -149,8 +149,8 @@ class ProtoSchema:
         absent: dict[str, object] = {}
 
         def read(message: Message) -> dict[str, object]:
-            for unknown in UnknownFieldSet(message):  # The method might store its argument without it.
-                raise ValueError(f"{name} has no field {unknown.field_number} of that type in this version")
+            if len(unknown := UnknownFieldSet(message)):  # The method might store its argument without it.
+                raise ValueError(f"{name} has no field {unknown[0].field_number} of that type here")
             found = absent.copy()
             for field, value in message.ListFields():
                 json_name, kind = by_number[field.number]
@@ -241,7 +241,7 @@ class ProtoSchema:
         others = [each for each in options if each != _NULL]
         plain, nullable = others[0] if len(others) == 1 else {"anyOf": others}, len(others) < len(options)
         if "$ref" in plain:
-            named = self._schemas.components[plain["$ref"].rpartition("/")[2]]
+            named = self._schemas.components[str(plain["$ref"]).rpartition("/")[2]]
             is_record = "properties" in named or "enum" in named  # An alias of a list may hold itself.
             return ({**named, "$ref": plain["$ref"]} if is_record else _UNION), nullable
         is_any = not plain.keys() & {"type", "enum", "const", "anyOf", "oneOf"}

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 
 import grpc
+from grpc.aio import ServicerContext
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
@@ -23,7 +24,6 @@ from .tls import server_credentials
 
 __all__ = ["GrpcServer"]
 
-_Context = grpc.aio.ServicerContext
 _HEALTH = "grpc.health.v1.Health"
 _MAX_STREAMS = 100
 """How many calls one connection carries at the same time. A client lets further ones wait."""
@@ -68,7 +68,7 @@ class GrpcServer:
 
     async def drain(self, timeout_s: float) -> None:
         """Take no new call, and wait for those under way."""
-        # grpcio must not cut calls off itself. It would say UNAVAILABLE, which invites a proxy to repeat them.
+        # If grpcio cut calls off itself, it would say UNAVAILABLE, which invites a proxy to repeat them.
         self._stopping = asyncio.create_task(self._server.stop(DAY_S))
         await asyncio.wait([self._stopping], timeout=timeout_s)
 
@@ -80,7 +80,7 @@ class GrpcServer:
             await self._stopping
 
     def _routes(self, schema: ProtoSchema) -> _Routes:
-        # Each handler takes a stream. For a single request, grpcio would wait for ever, even for a stranger's.
+        # Each handler takes a stream: grpcio would wait for ever for a single request, even a stranger's.
         single, stream = grpc.stream_unary_rpc_method_handler, grpc.stream_stream_rpc_method_handler
         handlers = {
             path: (stream if rpc.method.streaming else single)(partial(self._answer, rpc))
@@ -94,16 +94,16 @@ class GrpcServer:
             )
         return _Routes(handlers, stream(self._refuse))
 
-    async def _answer(self, rpc: Rpc, _requests: object, context: _Context) -> bytes | None:
+    async def _answer(self, rpc: Rpc, _requests: object, context: ServicerContext) -> bytes | None:
         return await self._call(context).answer(rpc)
 
-    async def _check_health(self, _requests: object, context: _Context) -> bytes:
+    async def _check_health(self, _requests: object, context: ServicerContext) -> bytes:
         """Answer alike for any service, so that strangers learn no names."""
         ready = await self._call(context).request("GET", "/readyz") == 200
         response = health_pb2.HealthCheckResponse(status="SERVING" if ready else "NOT_SERVING")
         return bytes(response.SerializeToString())
 
-    async def _reflect(self, requests: AsyncIterator[object], context: _Context) -> None:
+    async def _reflect(self, requests: AsyncIterator[object], context: ServicerContext) -> None:
         """Tell the schema to those who may read it as OpenAPI."""
         call = self._call(context)
         if await call.request("GET", "/openapi.json") != 200:
@@ -114,7 +114,7 @@ class GrpcServer:
                 async for response in self._reflection.ServerReflectionInfo(requests, context):
                     await context.write(response.SerializeToString())
 
-    async def _refuse(self, _requests: object, context: _Context) -> None:
+    async def _refuse(self, _requests: object, context: ServicerContext) -> None:
         """Answer for a method that does not exist. Strangers are told the same as for one that does."""
         call = self._call(context)
         if await call.request("GET", "/grpc") != 404:
