@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -58,8 +60,14 @@ def test_what_cannot_be_right_is_refused_and_leaves_the_file_alone(site: Site) -
 
 
 async def test_host_names_are_resolved_and_an_unknown_one_holds_up_no_other(site: Site) -> None:
-    def node(name: str) -> Node:
-        return Node(app, NodeConfig(name=name, http="off", data=str(site.folder / ".coterie")))
+    @asynccontextmanager
+    async def node(name: str) -> AsyncIterator[Node]:
+        made = Node(app, NodeConfig(name=name, http="off", data=str(site.folder / ".coterie")))
+        await made.start()
+        try:
+            yield made
+        finally:
+            await made.close()
 
     async with node("known") as known, node("unknown") as unknown:
         await unknown.runtime.block(MembershipBlock).membership.update(http="http://shop.invalid:80")
