@@ -15,6 +15,7 @@ spec:
       labels: {app: shop}
     spec:
       terminationGracePeriodSeconds: 30
+      serviceAccountName: shop
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
@@ -89,7 +90,7 @@ metadata:
 spec:
   selector: {app: shop}
   ports:
-    - {name: http, port: 80, targetPort: http}
+    - {name: http, port: 80, targetPort: http, appProtocol: http}
 ---
 apiVersion: v1
 kind: Service
@@ -100,7 +101,13 @@ spec:
   publishNotReadyAddresses: true
   selector: {app: shop}
   ports:
-    - {name: wire, port: 7400, targetPort: wire}
+    - {name: wire, port: 7400, targetPort: wire, appProtocol: tcp}
+---
+# It has no rights. A service mesh knows the nodes by it.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: shop
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
