@@ -108,11 +108,11 @@ def test_a_payment_takes_effect_once_if_its_node_dies(site: Site, method: str, k
     reply = front.call(method, key, cents=100)
     assert not (site.folder / "doom").exists()
     assert reply.status_code == status
-    assert (reply.json() == 100) if reply.is_success else ("retry-after" not in reply.headers)
+    assert (reply.json()["total"] == 100) if reply.is_success else ("retry-after" not in reply.headers)
     assert [front.call("total").json() for _ in range(6)] == [100] * 6  # Some of these find the dead node.
 
 
 def test_with_retries_on_5xx_it_takes_effect_twice(site: Site) -> None:
     front = three_nodes(site, {SAFE: "5xx"})
     (site.folder / "doom").touch()
-    assert front.call("pay", cents=100).json() == 200
+    assert front.call("pay", cents=100).json()["total"] == 200

@@ -1,11 +1,16 @@
-"""A shop that tells which node has answered, and whose node can die after a payment."""
+"""A shop that tells which node has answered, and whose node can die after a payment.
+
+The clients of docs/clients.md can call it too.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import signal
+from collections.abc import AsyncIterator
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 from coterie import App, idempotent
@@ -15,13 +20,19 @@ app = App("shop")
 paid = app.map("paid", int)
 
 
-async def take(cents: int) -> int:
-    """Return the new total. If the file `doom` exists, remove it and die before the answer."""
+@dataclass
+class Receipt:
+    cents: int
+    total: int
+
+
+async def take(cents: int) -> Receipt:
+    """Add to the total. If the file `doom` exists, remove it and die before the answer."""
     total = await paid.update("total", lambda before: before + cents, default=0)
     with suppress(FileNotFoundError):
         Path("doom").unlink()
         os.kill(os.getpid(), signal.SIGKILL)
-    return total
+    return Receipt(cents, total)
 
 
 @app.service
@@ -31,11 +42,15 @@ class Shop:
         return current().node
 
     @idempotent
-    async def pay(self, cents: int) -> int:
+    async def pay(self, cents: int) -> Receipt:
         return await take(cents)
 
-    async def tip(self, cents: int) -> int:
+    async def tip(self, cents: int) -> Receipt:
         return await take(cents)
 
     async def total(self) -> int:
         return await paid.get("total", 0)
+
+    async def instalments(self, cents: int, count: int = 2) -> AsyncIterator[int]:
+        for index in range(count):
+            yield (cents + index) // count
