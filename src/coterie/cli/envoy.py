@@ -31,7 +31,13 @@ _TYPE = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
 
 @command("endpoints")
 def write_endpoints(
-    program: Program, *, to: File, watch: bool = False, zone: str = "", share: dict[str, str] | None = None
+    program: Program,
+    *,
+    to: File,
+    watch: bool = False,
+    grpc: bool = False,
+    zone: str = "",
+    share: dict[str, str] | None = None,
 ) -> None:
     """Write the nodes that take requests into a file for Envoy, as the cluster with the app's name.
 
@@ -40,6 +46,7 @@ def write_endpoints(
     Options:
         --to FILE: The file that Envoy watches.
         --watch: Keep it up to date until Ctrl-C.
+        --grpc: List the ports for gRPC instead of those for HTTP.
         --zone NAME: Envoy's zone. The nodes of other zones stand by.
         --share: The percentage of the requests that goes to the nodes with this --release. Repeat it for
             each release that runs; together they make 100.
@@ -52,8 +59,8 @@ def write_endpoints(
 
     async def update(runtime: Runtime) -> list[str]:
         """Write the file, and return the hosts that are missing from it because they have no address."""
-        wanted = [each for each in _serving(runtime) if not shares or shares.get(each.release)]
-        nodes, unknown = await _resolve(wanted)
+        wanted = [each for each in _serving(runtime, grpc=grpc) if not shares or shares.get(each.release)]
+        nodes, unknown = await _resolve(wanted, grpc=grpc)
         if not nodes and not watch:
             raise Unavailable(
                 f"no node takes requests, so {to} stays as it is",
@@ -68,7 +75,7 @@ def write_endpoints(
         return unknown
 
     async def run(runtime: Runtime) -> None:
-        _check_releases(_serving(runtime), shares)
+        _check_releases(_serving(runtime, grpc=grpc), shares)
         changed = asyncio.Event()
         runtime.block(MembershipBlock).followers.append(lambda _: changed.set())
 
@@ -137,8 +144,9 @@ def assignment(
     return {"resources": [{"@type": _TYPE, "cluster_name": cluster, "endpoints": localities}]}
 
 
-def _serving(runtime: Runtime) -> list[Member]:
-    return [each for each in members_of(runtime) if each.http and each.state is MemberState.SERVING]
+def _serving(runtime: Runtime, *, grpc: bool) -> list[Member]:
+    serving = (each for each in members_of(runtime) if each.state is MemberState.SERVING)
+    return [each for each in serving if (each.grpc if grpc else each.http)]
 
 
 def _check_releases(members: Sequence[Member], shares: Mapping[str, float]) -> None:
@@ -151,11 +159,11 @@ def _check_releases(members: Sequence[Member], shares: Mapping[str, float]) -> N
             )
 
 
-async def _resolve(members: Sequence[Member]) -> tuple[dict[Address, Member], list[str]]:
+async def _resolve(members: Sequence[Member], *, grpc: bool) -> tuple[dict[Address, Member], list[str]]:
     """Return the members by address, and the hosts that have none. Envoy refuses a file with a host name."""
     nodes, unknown = {}, []
     for each in sorted(members, key=lambda each: each.started):  # A new node may have the port of a dead one.
-        url = urlsplit(each.http)
+        url = urlsplit(f"//{each.grpc}" if grpc else each.http)
         try:
             found = await asyncio.get_running_loop().getaddrinfo(url.hostname, None, type=socket.SOCK_STREAM)
         except OSError:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -47,14 +48,15 @@ class Site:
         self.nodes[name] = node
         return str(node.wait_event("ready")["http"])
 
-    def watch(self, *options: str) -> Coterie:
-        """Keep shop.json up to date."""
-        return self.start("endpoints", TILL, "--to", "shop.json", "--watch", "--json", *options)
+    def watch(self, *options: str, to: str = "shop.json") -> Coterie:
+        """Keep a file for Envoy up to date."""
+        return self.start("endpoints", TILL, "--to", to, "--watch", "--json", *options)
 
     def envoy(self, file: str = "envoy.yaml", changes: Mapping[str, str] | None = None) -> str:
         """Start Envoy with a file of deploy/, and return its address."""
         port, text = free_ports(), (ROOT / "deploy" / file).read_text()
-        for old, new in {"8080": str(port), "/var/lib/envoy": str(self.folder), **(changes or {})}.items():
+        text = re.sub(r"port_value: \d+", f"port_value: {port}", text)
+        for old, new in {"/var/lib/envoy": str(self.folder), **(changes or {})}.items():
             assert old in text
             text = text.replace(old, new)
         (self.folder / file).write_text(text)

@@ -1,13 +1,15 @@
-"""A real Envoy with deploy/envoy.yaml, which `coterie endpoints` keeps informed. Clients never retry."""
+"""A real Envoy with the files of deploy/, which `coterie endpoints` keeps informed. Clients never retry."""
 
 from __future__ import annotations
 
 import signal
 import threading
 from collections import Counter
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import grpc
 import httpx
 import pytest
 from outside_site import Site, wait_listed
@@ -15,6 +17,7 @@ from process_harness import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.integrations
 
+GRPC = ("--grpc", "127.0.0.1:0")
 SAFE = "connect-failure,refused-stream,reset-before-request,retriable-headers"
 
 
@@ -41,16 +44,16 @@ def three_nodes(site: Site, changes: dict[str, str] | None = None) -> Front:
     return Front(site, changes)
 
 
-def test_a_rolling_restart_fails_no_request(site: Site) -> None:
-    front, done = three_nodes(site), threading.Event()
-    answered: set[str] = set()
+def restart_all(site: Site, ask: Callable[[], tuple[str, bytes]], *options: str) -> set[str]:
+    """Replace each node while eight clients `ask` for a status and a node's name; return the statuses."""
+    done, answered = threading.Event(), set[bytes]()
 
-    def client() -> Counter[int]:
-        statuses: Counter[int] = Counter()
+    def client() -> Counter[str]:
+        statuses: Counter[str] = Counter()
         while not done.is_set():
-            reply = front.call("where", seconds=0.05)
-            statuses[reply.status_code] += 1
-            answered.add(reply.text.strip('"'))
+            status, name = ask()
+            statuses[status] += 1
+            answered.add(name)
         return statuses
 
     with ThreadPoolExecutor(8) as pool:
@@ -59,13 +62,40 @@ def test_a_rolling_restart_fails_no_request(site: Site) -> None:
             for old, new in zip("abc", "xyz", strict=True):
                 site.nodes[old].signal(signal.SIGTERM)
                 assert site.nodes[old].wait() == 0
-                site.node(new)  # On another port, so Envoy must have read the file again.
-                eventually(lambda new=new: new in answered, "the new node gets requests")
+                site.node(new, *options)  # On another port, so Envoy must have read the file again.
+                eventually(lambda new=new: new.encode() in answered, "the new node gets requests")
         finally:
             done.set()
-    statuses = sum((each.result() for each in clients), Counter[int]())
+    statuses = sum((each.result() for each in clients), Counter[str]())
     print(statuses)
-    assert set(statuses) == {200}
+    return set(statuses)
+
+
+def test_a_rolling_restart_fails_no_request(site: Site) -> None:
+    front = three_nodes(site)
+
+    def ask() -> tuple[str, bytes]:
+        reply = front.call("where", seconds=0.05)
+        return reply.reason_phrase, reply.content.strip(b'"')
+
+    assert restart_all(site, ask) == {"OK"}
+
+
+def test_a_rolling_restart_fails_no_call_over_grpc(site: Site) -> None:
+    for name in "abc":
+        site.node(name, *GRPC)
+    wait_listed(site.watch("--grpc", to="shop-grpc.json"), *"abc")
+    options = [("grpc.enable_retries", 0), ("grpc.enable_http_proxy", 0)]
+    channel = site.stack.enter_context(grpc.insecure_channel(site.envoy("envoy-grpc.yaml"), options))
+    where = channel.unary_unary("/shop.Shop/Where")
+
+    def ask() -> tuple[str, bytes]:
+        try:
+            return "OK", where(b"", timeout=60)[-1:]  # The name is the last byte of the message.
+        except grpc.RpcError as error:
+            return f"{error.code()}: {error.details()}", b""
+
+    assert restart_all(site, ask, *GRPC) == {"OK"}
 
 
 def test_a_canary_gets_its_share_wherever_it_stands(site: Site) -> None:

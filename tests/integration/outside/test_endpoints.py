@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from free_ports import free_ports
 from outside_site import TILL, Site, wait_listed
 from process_harness import command, eventually
 from till import app
@@ -40,6 +41,14 @@ def test_the_file_follows_the_nodes_but_keeps_the_last(site: Site) -> None:
     site.nodes["b"].signal(signal.SIGTERM)
     eventually(lambda: "stays as it is" in watcher.stderr, "it says that no node is left")
     assert urls(file) == {second}
+
+
+def test_with_grpc_it_lists_those_ports_and_only_the_nodes_that_have_one(site: Site) -> None:
+    address = f"127.0.0.1:{free_ports()}"
+    site.node("with", "--grpc", address)
+    site.node("without")
+    wait_listed(site.watch("--grpc"), "with")
+    assert urls(site.folder / "shop.json") == {f"http://{address}"}
 
 
 def test_what_cannot_be_right_is_refused_and_leaves_the_file_alone(site: Site) -> None:
