@@ -20,8 +20,8 @@ There is no single order of all commits, so that commits that share no key can r
 * A failed `Check`, `Range` or `Fence` has no effect: `Conflict` or `Fenced`, outcome `not_applied`.
 * The `outcome` of any other error says truthfully whether the call may have been applied.
 * Every call but a watch ends, with its result or with `Unavailable` after the engine's timeout.
-* When a lease ends, its entries are deleted as by a commit, or by several if there are more than 2,000. No
-  lease ends before its time.
+* When a lease ends, its entries are deleted as by a commit, or by several if there are more than
+  half of `max_commit_keys`. No lease ends before its time.
 * A watch always shows the newest state of each key in the end, and the changes of a commit together.
 """
 

@@ -1,0 +1,13 @@
+"""A Store on any server that has versioned records and a conditional transaction.
+
+The server checks versions and gives revisions. Leases, fences, ranges and watches are added here. No commit
+compares a record that commits on other keys write, so they do not take turns.
+"""
+
+from __future__ import annotations
+
+from .engine import RecordEngine
+from .server import END, KEY, Plan, Record, RecordConfig, Refused, Server
+from .store import RecordStore
+
+__all__ = ["END", "KEY", "Plan", "Record", "RecordConfig", "RecordEngine", "RecordStore", "Refused", "Server"]

@@ -1,0 +1,43 @@
+"""An `Engine` that has only a Store on records."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+
+from ....ports.usage import Usage
+from .store import RecordStore
+
+__all__ = ["RecordEngine"]
+
+
+class RecordEngine:
+    """Make it with `open`."""
+
+    log: None = None
+
+    def __init__(self, store: RecordStore) -> None:
+        self.name: str = store.guarantees.engine
+        self.store: RecordStore = store
+        self._closing: asyncio.Task[None] | None = None
+
+    @classmethod
+    async def open(cls, store: RecordStore) -> RecordEngine:
+        """Open a store, or close it if that fails."""
+        try:
+            await store.open()
+        except BaseException:
+            await store.close()
+            raise
+        return cls(store)
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues are."""
+        return self.store.requests.queues()
+
+    def statistics(self) -> dict[str, int | float | str]:
+        return {"retries": self.store.requests.retries}
+
+    async def close(self) -> None:
+        self._closing = self._closing or asyncio.create_task(self.store.close())
+        await asyncio.shield(self._closing)
