@@ -39,6 +39,8 @@ _BUILT_IN = (
     "kafka",
     "rabbitmq",
     "cassandra",
+    "zookeeper",
+    "consul",
 )
 
 

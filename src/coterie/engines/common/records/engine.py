@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 
 from ....ports.usage import Usage
 from .store import RecordStore
@@ -22,9 +22,10 @@ class RecordEngine:
         self._closing: asyncio.Task[None] | None = None
 
     @classmethod
-    async def open(cls, store: RecordStore) -> RecordEngine:
-        """Open a store, or close it if that fails."""
+    async def open(cls, store: RecordStore, prepare: Callable[[], Awaitable[None]]) -> RecordEngine:
+        """Open a store, or close it if that fails. `prepare` makes room on the server, and may be repeated."""
         try:
+            await store.requests.read(prepare)
             await store.open()
         except BaseException:
             await store.close()

@@ -37,7 +37,7 @@ class Requests:
         return await self._gets.ask(key)
 
     async def read(self, attempt: Callable[[], Awaitable[T]], *, urgent: bool = False) -> T:
-        """Return the result of a call that changes nothing."""
+        """Return the result of a call that may be repeated, and changes no entry."""
         found: T = await (self._urgent if urgent else self._jobs).ask(partial(self._try, attempt))
         return found
 
@@ -52,7 +52,7 @@ class Requests:
         """Return how full its queues are."""
         return self._gets.usage("reads"), self._jobs.usage("requests")
 
-    async def close(self) -> None:
+    async def aclose(self) -> None:
         for each in (self._gets, self._jobs, self._urgent):
             await each.close()
         await self.server.close()

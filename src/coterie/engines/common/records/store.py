@@ -62,7 +62,7 @@ class RecordStore(BaseStore):
         await self.background.stop()
         for watch in list(self._watches):
             await watch.interrupt()
-        await self.requests.close()
+        await self.requests.aclose()
 
     def start_of(self, prefix: str) -> bytes:
         """Return what the records of all keys with a prefix begin with. It is never much longer than a key."""

@@ -1,0 +1,110 @@
+"""Requests to Consul's HTTP API, at one agent until it fails."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from http import HTTPStatus
+
+import aiohttp
+
+from ...errors import InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
+from ...ports.entropy import Entropy
+from ..common.records.small import MembersConfig
+
+__all__ = ["Client", "ConsulConfig", "denied"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ConsulConfig(MembersConfig):
+    """`consul://:TOKEN@host1:8500,host2:8500?prefix=shop`."""
+
+    scheme = "consul"
+    port = 8500
+    login = ":TOKEN"
+
+    max_in_flight: int = 32  # Each takes a connection, of which an agent allows a host 100 or 200.
+
+
+def denied(config: ConsulConfig) -> PermissionDenied:
+    return PermissionDenied(
+        f"{config.server_name} does not let this client use {config.prefix}/",
+        hint=f'write consul://:TOKEN@HOST, with a token that has key_prefix "{config.prefix}/" and write',
+    )
+
+
+class Client:
+    """Each request is sent once."""
+
+    def __init__(self, config: ConsulConfig, entropy: Entropy) -> None:
+        self._config = config
+        self._member = entropy.randbelow(len(config.endpoints))
+        self._waits: set[asyncio.Timeout] = set()
+        token = config.password or config.user
+        if not (token.isascii() and token.isprintable()):
+            raise InvalidConfiguration("the token of Consul must be printable ASCII")
+        self._http = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, ssl=config.tls_context() or True),
+            headers={"x-consul-token": token} if token else None,
+            middlewares=[_once],
+            timeout=aiohttp.ClientTimeout(connect=config.attempt_timeout_s / 2),
+        )
+
+    async def ask(self, path: str, body: bytes | None = None, *, wait_s: float = 0) -> tuple[int, bytes]:
+        """GET a path, or PUT a body. Return the status, which is 200, 404 or 409, and the answer."""
+        config, member = self._config, self._member
+        url = f"{'https' if config.tls else 'http'}://{config.endpoints[member]}/v1/{path}"
+        limit = asyncio.timeout(config.attempt_timeout_s + 2 * wait_s)
+        try:
+            async with limit:
+                if wait_s:
+                    self._waits.add(limit)
+                request = self._http.request("PUT" if body else "GET", url, data=body, allow_redirects=False)
+                async with request as response:
+                    return self._checked(response.status, await response.read())
+        except (Unavailable, TimeoutError, aiohttp.ClientError) as error:
+            self._waits.discard(limit)
+            self._turn_from(member)
+            if isinstance(error, Unavailable):
+                raise
+            raise Unavailable(f"{config.endpoints[member]} has not answered") from error
+        finally:
+            self._waits.discard(limit)
+
+    async def close(self) -> None:
+        await self._http.close()
+
+    def _checked(self, status: int, answer: bytes) -> tuple[int, bytes]:
+        if status in {HTTPStatus.OK, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT}:
+            return status, answer
+        text = answer[:200].decode(errors="replace").strip()
+        if status == HTTPStatus.FORBIDDEN or "ACL not found" in text:
+            raise denied(self._config)
+        if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+            raise TooLarge(f"Consul refuses the commit: {text}")
+        if status == HTTPStatus.BAD_REQUEST:
+            raise InvalidConfiguration(f"{self._config.server_name} says: {text}", hint="does it want TLS?")
+        refused = status == HTTPStatus.TOO_MANY_REQUESTS or text.endswith("No cluster leader")
+        raise Unavailable(f"{status} {text}", outcome=Outcome.NOT_APPLIED if refused else Outcome.UNKNOWN)
+
+    def _turn_from(self, member: int) -> None:
+        """Use the next agent. Those who wait for changes at this one might otherwise hear of none."""
+        if member == self._member:
+            self._member = (member + 1) % len(self._config.endpoints)
+            while self._waits:
+                if not (limit := self._waits.pop()).expired():
+                    limit.reschedule(0)
+
+
+async def _once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    """Raise our own errors. For some of aiohttp's, it would send a PUT again, and so commit twice."""
+    agent = request.url.authority
+    try:
+        return await send(request)
+    except aiohttp.ClientConnectorCertificateError as error:
+        hint = "name the certificate of its authority with ca_file"
+        raise InvalidConfiguration(f"{agent} is not trusted: {error.certificate_error}", hint=hint) from error
+    except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+        raise Unavailable(f"{agent} cannot be reached: {error}", outcome=Outcome.NOT_APPLIED) from error
+    except aiohttp.ClientError as error:
+        raise Unavailable(f"the connection to {agent} broke: {error}") from error

@@ -1,0 +1,36 @@
+"""Opens the engine for Consul."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+
+from ...ports.clock import Clock
+from ...ports.entropy import Entropy
+from ...ports.store import StoreGuarantees
+from ..common.records import RecordEngine, RecordStore
+from ..common.records.requests import Requests
+from .client import ConsulConfig
+from .guarantees import guarantees
+from .server import Consul
+
+__all__ = ["describe", "open_engine"]
+
+
+async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> RecordEngine:
+    """Open the engine at `url`; see `ConsulConfig`.
+
+    Raises `InvalidConfiguration` for a URL or a certificate that cannot be right, `PermissionDenied` for a
+    wrong token, `CorruptData` if the prefix holds other data, and `Unavailable` if there is no leader.
+    """
+    config, (given, _) = ConsulConfig.from_url(url), await describe(url, entropy=entropy)
+    server = Consul(config, entropy)
+    return await RecordEngine.open(RecordStore(server, config, given, entropy), server.prepare)
+
+
+async def describe(url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, None]:
+    """Return what the datacenter guarantees, and create nothing."""
+    config = ConsulConfig.from_url(url)
+    server = Consul(config, entropy)
+    async with aclosing(Requests(server, config, entropy)) as requests:
+        voters, in_memory = await requests.read(server.describe)
+    return guarantees(voters, in_memory=in_memory), None

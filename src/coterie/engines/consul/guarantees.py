@@ -1,0 +1,31 @@
+"""What the store guarantees, by the number of servers that vote."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from ...ports.engine import Guarantees
+from ...ports.guarantees import Durability
+from ...ports.store import StoreGuarantees
+from ..common.records.small import small_store
+
+__all__ = ["CONFIGURATIONS", "guarantees"]
+
+
+def guarantees(voters: int, *, in_memory: bool = False) -> StoreGuarantees:
+    """Return what a datacenter guarantees. A server that was started with `-dev` keeps all `in_memory`."""
+    on_disk = Durability.MACHINE_LOSS if voters >= 3 else Durability.POWER_LOSS
+    return small_store(
+        "consul",
+        Durability.NONE if in_memory else on_disk,
+        "A commit holds about 380 KB. Only Consul 1.7.3 was tested.",
+        max_value_bytes=256 * 1024,
+        max_commit_keys=48,  # A transaction has 64 steps. Stamps, leases and fences need the others.
+        lease_s=20.0,
+    )
+
+
+CONFIGURATIONS: Mapping[str, Guarantees] = {
+    "with three servers or more": (guarantees(3),),
+    "with one server": (guarantees(1),),
+}

@@ -1,0 +1,16 @@
+"""The ZooKeeper engine: a small linearizable Store, for teams that run ZooKeeper already."""
+
+from __future__ import annotations
+
+from ...ports.engine import EngineDescriptor
+
+__all__ = ["ENGINE"]
+
+ENGINE = EngineDescriptor(
+    name="zookeeper",
+    aliases=("zookeepers",),
+    open="coterie.engines.zookeeper.engine:open_engine",
+    describe="coterie.engines.zookeeper.engine:describe",
+    guarantees="coterie.engines.zookeeper.guarantees:CONFIGURATIONS",
+    servers={"zookeeper": "coterie.testing.lab.zookeeper:ZooKeeper"},
+)

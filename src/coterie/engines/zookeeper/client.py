@@ -1,0 +1,181 @@
+"""A connection to one member of ZooKeeper at a time.
+
+Nothing depends on a session, so each connection has a new one. See docs/decisions/0080 for why this is not kazoo.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from dataclasses import dataclass
+from struct import pack, unpack_from
+
+from ...errors import InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
+from ...ports.background import cancel_and_wait
+from ...ports.entropy import Entropy
+from ..common.records.small import MembersConfig
+from ..common.shared import fail
+from .messages import Code, Op, sized
+
+__all__ = ["MAX_REQUEST_BYTES", "Client", "Connection", "ZooKeeperConfig", "denied"]
+
+MAX_REQUEST_BYTES = 1_000_000
+"""At about this size a server drops the connection without a word."""
+_MAX_ANSWER_BYTES = 512 * 1024 * 1024
+_SESSION_MS = 30_000
+"""There are no pings: the Store looks at its leases far more often."""
+_NOTIFICATION, _LOGIN = -1, -4
+
+
+@dataclass(frozen=True, kw_only=True)
+class ZooKeeperConfig(MembersConfig):
+    """`zookeeper://user:password@host1:2181,host2:2181?prefix=shop`. The login is of the scheme `digest`."""
+
+    scheme = "zookeeper"
+    port = 2181
+    login = "user:password"
+
+
+def denied(config: ZooKeeperConfig) -> PermissionDenied:
+    return PermissionDenied(
+        f"{config.server_name} does not let this client use /{config.prefix}",
+        hint="give the URL the user and the password that created it, or another prefix",
+    )
+
+
+class Connection:
+    """Answers come in the order of requests. `notify` gets the path of each change, and None at the end."""
+
+    def __init__(
+        self,
+        config: ZooKeeperConfig,
+        streams: tuple[asyncio.StreamReader, asyncio.StreamWriter],
+        notify: Callable[[str | None], None],
+    ) -> None:
+        self.is_broken: bool = False
+        self._config = config
+        self._reader, self._writer = streams
+        self._notify = notify
+        self._waiting: dict[int, asyncio.Future[tuple[int, int, bytes]]] = {}
+        self._xid = 0
+        self._listening: list[asyncio.Task[None]] = []
+
+    async def begin(self) -> None:
+        """Open the session. A member without a quorum hangs up instead."""
+        self._writer.write(sized(pack(">iqiq", 0, 0, _SESSION_MS, 0) + sized(bytes(16)) + b"\0"))
+        await self._receive()
+        if self._config.user:
+            login = sized("digest") + sized(f"{self._config.user}:{self._config.password}")
+            self._writer.write(sized(pack(">iii", _LOGIN, Op.AUTH, 0) + login))
+            if unpack_from(">iqi", await self._receive())[2]:
+                raise denied(self._config)
+        self._listening.append(asyncio.create_task(self._listen(), name="answers of ZooKeeper"))
+
+    def send(self, op: Op, body: bytes) -> asyncio.Future[tuple[int, int, bytes]]:
+        """Send a request now. Give the result to `answer`."""
+        if len(body) > MAX_REQUEST_BYTES:
+            raise TooLarge(f"a commit to ZooKeeper holds {MAX_REQUEST_BYTES:,} bytes, not {len(body):,}")
+        if self.is_broken:
+            raise Unavailable("the connection broke", outcome=Outcome.NOT_APPLIED)
+        self._xid = self._xid % 2**30 + 1
+        future = self._waiting[self._xid] = asyncio.get_running_loop().create_future()
+        self._writer.write(sized(pack(">ii", self._xid, op) + body))
+        return future
+
+    async def answer(self, sent: asyncio.Future[tuple[int, int, bytes]]) -> tuple[int, bytes]:
+        """Return the member's latest transaction, and the body of the answer."""
+        try:
+            async with asyncio.timeout(self._config.attempt_timeout_s):
+                zxid, code, body = await sent
+        except TimeoutError:
+            self.abort()
+            raise Unavailable("a member has not answered") from None
+        if body or not code:
+            return zxid, body
+        if code == Code.UNIMPLEMENTED:
+            raise InvalidConfiguration(f"{self._config.server_name} is older than 3.6", hint="upgrade it")
+        raise denied(self._config) if code == Code.NO_AUTH else Unavailable(f"ZooKeeper has the error {code}")
+
+    def abort(self) -> None:
+        if not self.is_broken:
+            self.is_broken = True
+            self._writer.transport.abort()
+            fail(self._waiting.values(), Unavailable("the connection broke"))
+            self._notify(None)
+
+    async def close(self) -> None:
+        if not self.is_broken:  # The server would otherwise keep the session and its watch for a while.
+            self._writer.write(sized(pack(">ii", 0, Op.CLOSE)))
+        self.abort()
+        await cancel_and_wait(self._listening)
+
+    async def _receive(self) -> bytes:
+        size = int.from_bytes(await self._reader.readexactly(4))
+        if not 16 <= size <= _MAX_ANSWER_BYTES:
+            raise ConnectionError("that is no answer of ZooKeeper")
+        return await self._reader.readexactly(size)
+
+    async def _listen(self) -> None:
+        try:
+            while True:
+                body = await self._receive()
+                xid, zxid, code = unpack_from(">iqi", body)
+                if xid == _NOTIFICATION:
+                    self._notify(body[28:].decode(errors="replace"))
+                elif (future := self._waiting.pop(xid, None)) is not None and not future.done():
+                    future.set_result((zxid, code, body[16:]))
+        except (OSError, EOFError):
+            pass
+        finally:
+            self.abort()
+
+
+class Client:
+    """Keeps a connection, and turns to the next member when it breaks."""
+
+    def __init__(
+        self, config: ZooKeeperConfig, entropy: Entropy, notify: Callable[[str | None], None]
+    ) -> None:
+        self._config = config
+        self._notify = notify
+        self._member = entropy.randbelow(len(config.endpoints))
+        self._connection: Connection | None = None
+        self._connecting = asyncio.Lock()
+
+    async def connection(self) -> Connection:
+        """Return the connection. If there is none, try one member, or raise `Unavailable`."""
+        async with self._connecting:
+            if self._connection is None or self._connection.is_broken:
+                await self.close()
+                self._member = (self._member + 1) % len(self._config.endpoints)
+                self._connection = await self._connect(self._config.endpoints[self._member])
+            return self._connection
+
+    async def _connect(self, member: str) -> Connection:
+        config, (host, _, port) = self._config, member.rpartition(":")
+        try:
+            async with asyncio.timeout(config.attempt_timeout_s / 2):
+                streams = await asyncio.open_connection(host.strip("[]"), port, ssl=config.tls_context())
+                made = Connection(config, streams, self._notify)
+                try:
+                    await made.begin()
+                except BaseException:
+                    made.abort()
+                    raise
+        except ssl.SSLCertVerificationError as error:
+            hint = "name the certificate of its authority with ca_file"
+            raise InvalidConfiguration(
+                f"{member} is not trusted: {error.verify_message}", hint=hint
+            ) from error
+        except EOFError:
+            why = f"{member} hangs up: it has no quorum, or wants TLS or a certificate"
+            raise Unavailable(why, outcome=Outcome.NOT_APPLIED) from None
+        except OSError as error:
+            why = f"{member} cannot be reached: {str(error) or 'no answer'}"
+            raise Unavailable(why, outcome=Outcome.NOT_APPLIED) from error
+        return made
+
+    async def close(self) -> None:
+        if self._connection is not None:
+            await self._connection.close()

@@ -1,0 +1,35 @@
+"""Opens the engine for ZooKeeper."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+
+from ...ports.clock import Clock
+from ...ports.entropy import Entropy
+from ...ports.store import StoreGuarantees
+from ..common.records import RecordEngine, RecordStore
+from ..common.records.requests import Requests
+from .client import ZooKeeperConfig
+from .guarantees import guarantees
+from .server import ZooKeeper
+
+__all__ = ["describe", "open_engine"]
+
+
+async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> RecordEngine:
+    """Open the engine at `url`; see `ZooKeeperConfig`.
+
+    Raises `InvalidConfiguration` for a URL or a certificate that cannot be right, `PermissionDenied` for a
+    wrong login, `CorruptData` if the prefix holds other data, and `Unavailable` if there is no quorum.
+    """
+    config, (given, _) = ZooKeeperConfig.from_url(url), await describe(url, entropy=entropy)
+    server = ZooKeeper(config, entropy)
+    return await RecordEngine.open(RecordStore(server, config, given, entropy), server.prepare)
+
+
+async def describe(url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, None]:
+    """Return what the ensemble guarantees, and create nothing."""
+    config = ZooKeeperConfig.from_url(url)
+    server = ZooKeeper(config, entropy)
+    async with aclosing(Requests(server, config, entropy)) as requests:
+        return guarantees(await requests.read(server.voters)), None

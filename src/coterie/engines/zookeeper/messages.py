@@ -1,0 +1,148 @@
+"""The few messages of ZooKeeper's protocol that the engine needs.
+
+Source: `zookeeper.jute` of ZooKeeper 3.9. Numbers are big-endian, and a text follows its length.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from enum import IntEnum
+from struct import Struct, pack, unpack_from
+from typing import NamedTuple
+
+__all__ = [
+    "ANY",
+    "Code",
+    "Failed",
+    "Node",
+    "Op",
+    "Step",
+    "check",
+    "children",
+    "create",
+    "delete",
+    "get",
+    "multi",
+    "put",
+    "results",
+    "sized",
+]
+
+ANY = -1
+"""In place of a znode's count of writes."""
+_ALL_PERMISSIONS = 31
+_HEAD = Struct(">i?i")
+_STAT = Struct(">8xq16xi24xq")
+
+
+class Op(IntEnum):
+    CLOSE = -11
+    ERROR = -1
+    CREATE = 1
+    DELETE = 2
+    GET = 4
+    SET = 5
+    CHILDREN = 8
+    CHECK = 13
+    MULTI = 14
+    MULTI_READ = 22
+    AUTH = 100
+    ADD_WATCH = 106
+
+
+class Code(IntEnum):
+    UNIMPLEMENTED = -6
+    NO_NODE = -101
+    NO_AUTH = -102
+    BAD_VERSION = -103
+    NODE_EXISTS = -110
+    NOT_EMPTY = -111
+    AUTH_FAILED = -115
+    QUOTA_EXCEEDED = -125
+
+
+Step = tuple[Op, bytes]
+
+
+class Node(NamedTuple):
+    data: bytes
+    mzxid: int
+    """The transaction that wrote it last."""
+    writes: int
+    """How often it was set since it was created. ZooKeeper calls this its version."""
+    pzxid: int
+    """The transaction that last created or deleted a child."""
+
+
+class Failed(NamedTuple):
+    """A step of a `multi` that failed. Those before the culprit have the code 0."""
+
+    code: int
+
+
+def sized(value: bytes | str) -> bytes:
+    data = value.encode() if isinstance(value, str) else value
+    return pack(">i", len(data)) + data
+
+
+def create(path: str, data: bytes = b"", *, private: bool) -> Step:
+    """If it is `private`, only those with the same login may use the znode."""
+    who = sized("auth") + sized("") if private else sized("world") + sized("anyone")
+    return Op.CREATE, sized(path) + sized(data) + pack(">ii", 1, _ALL_PERMISSIONS) + who + pack(">i", 0)
+
+
+def put(path: str, data: bytes, writes: int = ANY) -> Step:
+    return Op.SET, sized(path) + sized(data) + pack(">i", writes)
+
+
+def check(path: str, writes: int = ANY) -> Step:
+    return Op.CHECK, sized(path) + pack(">i", writes)
+
+
+def delete(path: str, writes: int = ANY) -> Step:
+    return Op.DELETE, sized(path) + pack(">i", writes)
+
+
+def get(path: str) -> Step:
+    return Op.GET, sized(path) + b"\0"
+
+
+def children(path: str) -> Step:
+    return Op.CHILDREN, sized(path) + b"\0"
+
+
+def multi(steps: Iterable[Step]) -> bytes:
+    return b"".join(_HEAD.pack(op, False, -1) + body for op, body in steps) + _HEAD.pack(-1, True, -1)
+
+
+def results(body: bytes) -> Iterator[Node | list[str] | Failed | None]:
+    """Yield the result of each step of a `multi`."""
+    at = 0
+
+    def number() -> int:
+        nonlocal at
+        at += 4
+        return int(unpack_from(">i", body, at - 4)[0])
+
+    def take() -> bytes:
+        nonlocal at
+        size = max(0, number())
+        at += size
+        return body[at - size : at]
+
+    while True:
+        op, done, _ = _HEAD.unpack_from(body, at)
+        if done:
+            return
+        at += _HEAD.size
+        if op in {Op.GET, Op.SET}:
+            yield Node(take() if op == Op.GET else b"", *_STAT.unpack_from(body, at))
+            at += _STAT.size
+        elif op == Op.CHILDREN:
+            yield [take().decode() for _ in range(number())]
+        elif op == Op.ERROR:
+            yield Failed(number())
+        else:
+            if op == Op.CREATE:
+                take()
+            yield None
