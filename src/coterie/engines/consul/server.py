@@ -1,8 +1,7 @@
-"""Records in Consul's key-value store: `ModifyIndex` is the version, `Flags` the lease, and a plan one `txn`."""
+"""Records in Consul: `ModifyIndex` is the version, `Flags` the lease, and a plan one `txn`."""
 
 from __future__ import annotations
 
-import os.path
 from collections.abc import AsyncGenerator, Sequence
 from http import HTTPStatus
 
@@ -11,7 +10,7 @@ import msgspec
 from ...errors import CorruptData, InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
 from ...ports.entropy import Entropy
 from ..common.records import END, KEY, Plan, Record, Refused
-from ..common.records.small import escaped, unescaped
+from ..common.records.small import escaped, shared_start, unescaped
 from .client import Client, ConsulConfig, denied
 
 __all__ = ["Consul"]
@@ -87,8 +86,7 @@ class Consul:
         return [found.get(key) for key in keys]
 
     async def scan(self, start: bytes, end: bytes, limit: int | None) -> tuple[list[Record], int]:
-        shared = os.path.commonprefix([start, end])  # Consul cannot page.
-        records, revision = await self._read([self._name(shared)[:-1]])
+        records, revision = await self._read([self._name(shared_start(start, end))[:-1]])  # It cannot page.
         return sorted(each for each in records if start <= each.key < end)[:limit], revision
 
     async def owned(self, lease: int) -> list[Record]:

@@ -1,6 +1,6 @@
 """A connection to one member of ZooKeeper at a time.
 
-Nothing depends on a session, so each connection has a new one. See docs/decisions/0080 for why this is not kazoo.
+Nothing depends on a session, so each connection has a new one. Decision 80 says why this is not kazoo.
 """
 
 from __future__ import annotations

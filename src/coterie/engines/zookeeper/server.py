@@ -16,7 +16,7 @@ from ...errors import CorruptData, CoterieError, Outcome, Unavailable
 from ...ports.entropy import Entropy
 from ..common.records import END, KEY, Plan, Record, Refused
 from ..common.records.server import KINDS
-from ..common.records.small import escaped, unescaped
+from ..common.records.small import escaped, shared_start, unescaped
 from .client import MAX_REQUEST_BYTES, Client, Connection, ZooKeeperConfig, denied
 from .messages import (
     ANY,
@@ -72,7 +72,7 @@ class ZooKeeper:
         return found.data.count(b":participant") if isinstance(found, Node) else 0
 
     async def prepare(self) -> None:
-        """Create the folders, unless they are there. Raises `CorruptData` if the place is another program's."""
+        """Create the folders if they are missing. Raises `CorruptData` if the place is another program's."""
         paths = [self._root, *(f"{self._root}/{kind.decode()}" for kind in KINDS)]
         if not isinstance((await self._read([get(self._root)], barrier=False))[0], Node):
             await self._multi([self._create(path) for path in paths])
@@ -87,10 +87,7 @@ class ZooKeeper:
     async def scan(self, start: bytes, end: bytes, limit: int | None) -> tuple[list[Record], int]:
         """Read the names and the values together, until the values are those that the names ask for."""
         kind, folder, keys = start[:1], self._path(start[:1])[:-2], self._listed.pop(start, [])
-        common = next(
-            (at for at, pair in enumerate(zip(start, end, strict=False)) if len({*pair}) > 1), len(start)
-        )
-        shared = escaped(start[1:common])
+        shared = escaped(shared_start(start, end)[1:])
         while True:
             steps = [get(folder), children(folder), *(get(self._path(key)) for key in keys)]
             parent, names, *found = await self._read(steps)

@@ -23,7 +23,7 @@ class RecordEngine:
 
     @classmethod
     async def open(cls, store: RecordStore, prepare: Callable[[], Awaitable[None]]) -> RecordEngine:
-        """Open a store, or close it if that fails. `prepare` makes room on the server, and may be repeated."""
+        """Open a store, or close it if that fails. `prepare` sets the server up, and may be repeated."""
         try:
             await store.requests.read(prepare)
             await store.open()

@@ -13,7 +13,7 @@ from ....ports.store import StoreGuarantees
 from ..urls import CERTIFICATES, as_fields, login_of, options_of, servers_of, split_url
 from .server import RecordConfig
 
-__all__ = ["MembersConfig", "escaped", "small_store", "unescaped"]
+__all__ = ["MembersConfig", "escaped", "shared_start", "small_store", "unescaped"]
 
 _SPECIAL = re.compile(rb"[^A-Za-z0-9_/-]")
 _NAME = re.compile(r"(?:[A-Za-z0-9_:-]|~[0-9a-f]{2})*")
@@ -74,6 +74,12 @@ def small_store(
         lease_s=lease_s,
         notes=("It is for members, locks, leaders, schedules and configuration: up to 10,000 keys.", *notes),
     )
+
+
+def shared_start(start: bytes, end: bytes) -> bytes:
+    """Return the prefix that all keys from `start` up to `end` have."""
+    pairs = enumerate(zip(start, end, strict=False))
+    return start[: next((at for at, (first, last) in pairs if first != last), None)]
 
 
 def escaped(key: bytes) -> str:

@@ -65,7 +65,7 @@ class RecordStore(BaseStore):
         await self.requests.aclose()
 
     def start_of(self, prefix: str) -> bytes:
-        """Return what the records of all keys with a prefix begin with. It is never much longer than a key."""
+        """Return how the records of all keys with a prefix begin. It is never much longer than a key."""
         return (KEY + prefix.encode())[: self.guarantees.max_key_bytes + 2]
 
     async def _get(self, key: str) -> Entry | None:
