@@ -208,6 +208,8 @@ class ZooKeeper:
             for each in found:
                 if isinstance(each, Failed) and each.code != Code.NO_NODE:
                     raise self._failure(each.code)
+            if barrier and found[0] is not None:  # Its keys must not pass for absent.
+                raise CorruptData(f"{self._root} is gone from {self._config.server_name}")
             if len(parts) <= 1 or found == before:
                 return found[len(waited) :]
             before = found
