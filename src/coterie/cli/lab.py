@@ -44,7 +44,7 @@ def up(
         --network: What lies between members and clients; namespaces need root.
         --user: The user that clients log in as.
         --password: The user's password.
-        --token: The token that clients show (nats).
+        --token: The token that clients show (nats, consul).
         --tls: Demand TLS, with certificates made for this cluster.
         --set NAME=VALUE: A setting of the engine's own.
         --folder: Where data and logs stay; by default nowhere.

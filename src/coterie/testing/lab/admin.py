@@ -12,7 +12,7 @@ from typing import Any
 
 from .network import Address
 
-__all__ = ["NotYet", "http_json", "kafka_brokers", "redis_command"]
+__all__ = ["NotYet", "http_json", "kafka_brokers", "redis_command", "zookeeper_command"]
 
 _TIMEOUT_S = 2.0
 
@@ -102,6 +102,17 @@ async def redis_command(
             if reply.startswith("$"):
                 reply = (await reader.readexactly(int(reply[1:]) + 2)).decode().rstrip()
         return reply
+
+
+async def zookeeper_command(address: Address, word: str, *, tls: ssl.SSLContext | None = None) -> str:
+    """Send one of ZooKeeper's commands of four letters, and return its reply.
+
+    Raises:
+        NotYet: no connection, or no reply in two seconds.
+    """
+    async with _connection(address, tls) as (reader, writer):
+        writer.write(word.encode())
+        return (await reader.read()).decode(errors="replace")
 
 
 async def kafka_brokers(address: Address) -> set[int]:

@@ -1,4 +1,4 @@
-"""Installs engines with the ordinary clients of package registries: pip, go, mvn and apt-get.
+"""Installs engines with the ordinary clients of package registries: pip, go, mvn, micromamba and apt-get.
 
 `coterie lab install` does this. What is installed already stays as it is.
 """
@@ -56,6 +56,8 @@ def install(engine: str, *, tls: bool = False, report: Callable[[str], None] = l
         _build(engine, recipe, report)
     elif recipe.jars:
         _download_jars(engine, recipe, report)
+    elif recipe.conda is not None:
+        _create_environment(engine, recipe, report)
     elif recipe.wheel is not None and (recipe.wheel_speaks_tls or not tls):
         if recipe.note:
             report(f"# {recipe.note}")
@@ -147,6 +149,18 @@ def _download_jars(engine: str, recipe: Recipe, report: Callable[[str], None]) -
     script = place / recipe.program
     script.write_text(_RUN_CLASS.format(version=recipe.version))
     script.chmod(0o755)
+
+
+def _create_environment(engine: str, recipe: Recipe, report: Callable[[str], None]) -> None:
+    """Install a package of conda-forge into an environment of its own."""
+    if shutil.which("micromamba") is None:
+        raise LabError(
+            f"{engine} comes from conda-forge, and there is no micromamba here",
+            hint=f"install it (https://mamba.readthedocs.io), or put {recipe.program} on the PATH",
+        )
+    place, package = home() / f"{engine}-{recipe.version}", f"{recipe.conda}={recipe.version}"
+    channel = ["--override-channels", "-c", "conda-forge"]
+    _run(["micromamba", "create", "-q", "-y", "-p", str(place), *channel, package], report)
 
 
 def _run(command: Sequence[str], report: Callable[[str], None], folder: str | None = None) -> None:

@@ -7,6 +7,7 @@ import shutil
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
+from urllib.parse import urlencode
 
 from .errors import LabError
 
@@ -28,6 +29,10 @@ class Certificates:
         context = ssl.create_default_context(cafile=str(self.ca))
         context.load_cert_chain(self.certificate, self.key)
         return context
+
+    def query(self) -> str:
+        """Return the parameters with which the URL of an engine names these files."""
+        return urlencode({"ca_file": self.ca, "cert_file": self.certificate, "key_file": self.key})
 
 
 async def make_certificates(folder: Path, hosts: list[str]) -> Certificates:

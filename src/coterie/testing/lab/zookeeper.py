@@ -1,0 +1,125 @@
+"""Apache ZooKeeper. It acknowledges a write when that is on the disks of a majority."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import ClassVar
+
+from .admin import NotYet, zookeeper_command
+from .binaries import Recipe
+from .driver import Driver, Member, newest_leader
+
+__all__ = ["ZooKeeper"]
+
+_VERSION = "3.9.6"
+_STATE = re.compile(r"Zxid: (\w+)\s+Mode: (\w+)")
+
+
+class ZooKeeper(Driver):
+    """`QuorumPeerMain`. Settings are those of zoo.cfg. TLS is for clients.
+
+    ZooKeeper has no list of users. With `user` it demands a login, but takes any: each znode says who may
+    use it.
+    """
+
+    name = "zookeeper"
+    recipe: ClassVar[Recipe] = Recipe(
+        program="zookeeper-run-class.sh",
+        jars=(
+            f"org.apache.zookeeper:zookeeper:{_VERSION}",
+            "io.dropwizard.metrics:metrics-core:4.1.12.1",
+            "org.xerial.snappy:snappy-java:1.1.10.5",
+            "org.slf4j:slf4j-simple:2.0.13",
+        ),
+        version=_VERSION,
+    )
+    scheme = "zookeeper"
+    fixed_ports = True
+    timeout_s: ClassVar[float] = 120.0  # Three JVMs start slowly on a busy machine.
+
+    async def prepare(self, member: Member) -> None:
+        network, folder = self.site.network, member.data.parent
+        client = network.listening(member.name, "client")
+        port = "secureClientPort" if self.site.options.tls else "clientPort"
+        settings = {
+            "dataDir": str(member.data),
+            port: str(client.port),
+            f"{port}Address": client.host,
+            "tickTime": "500",
+            "initLimit": "20",
+            "syncLimit": "6",
+            "maxSessionTimeout": "40000",  # As with the usual tick of two seconds.
+            "maxClientCnxns": "0",
+            "preAllocSize": "4096",
+            "admin.enableServer": "false",
+            **self._login_settings(member),
+        }
+        # A member tells others to call it back where it listens, which would bypass its proxy. So it has a
+        # name, which is its own address to itself, and that of its proxy to the others.
+        hosts = ["127.0.0.1 localhost"]
+        for other in self.site.members if self.size > 1 else ():
+            peer, election = [await network.peer(None, other.name, each) for each in ("peer", "election")]
+            hosts.append(f"{client.host if other is member else peer.host} {other.name}")
+            settings[f"server.{other.index + 1}"] = f"{other.name}:{peer.port}:{election.port}"
+        settings |= self.site.options.settings
+        (folder / "zoo.cfg").write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
+        (folder / "hosts").write_text("\n".join(hosts))
+        (member.data / "myid").write_text(str(member.index + 1))
+
+    def _login_settings(self, member: Member) -> dict[str, str]:
+        """Return what demands a login and a certificate from clients, if the cluster is to."""
+        found = dict[str, str]()
+        if self.site.options.user is not None:
+            found |= {"enforce.auth.enabled": "true", "enforce.auth.schemes": "digest"}
+        if (made := self.site.certificates) is not None:
+            (both := member.data.parent / "member.pem").touch(mode=0o600)
+            both.write_text(made.key.read_text() + made.certificate.read_text())
+            found |= {
+                "serverCnxnFactory": "org.apache.zookeeper.server.NettyServerCnxnFactory",
+                "ssl.keyStore.location": str(both),
+                "ssl.trustStore.location": str(made.ca),
+                "ssl.hostnameVerification": "false",  # The certificate does not name the clients' host.
+            }
+        return found
+
+    async def command(self, member: Member) -> list[str]:
+        folder = member.data.parent
+        return [
+            str(self.binary.path),
+            *("-Xms32m", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"),
+            "-Djava.net.preferIPv4Stack=true",  # The proxies look up who calls among the IPv4 sockets.
+            f"-Djdk.net.hosts.file={folder / 'hosts'}",
+            "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
+            "-Dzookeeper.jmx.log4j.disable=true",
+            "org.apache.zookeeper.server.quorum.QuorumPeerMain",
+            str(folder / "zoo.cfg"),
+        ]
+
+    async def _state(self, member: Member) -> tuple[int, bool]:
+        """Return the epoch of a member, and whether it leads. Raises `NotYet` unless it serves clients."""
+        address = await self.site.network.admin(member.name, "client")
+        said = await zookeeper_command(address, "srvr", tls=self.site.trust())
+        if (state := _STATE.search(said)) is None:
+            raise NotYet(f"{member.name}: {said.strip() or 'closed'}")
+        return int(state[1], 16) >> 32, state[2] in {"leader", "standalone"}
+
+    async def check_ready(self, member: Member) -> None:
+        await self._state(member)
+
+    async def find_leader(self, candidates: Sequence[Member], of: str | None = None) -> Member:
+        async def ask(member: Member) -> tuple[int, bool]:
+            try:
+                return await self._state(member)
+            except NotYet:
+                return 0, False
+
+        return await newest_leader(candidates, ask)
+
+    def url(self, members: Sequence[Member]) -> str:
+        url = super().url(members)
+        return url.replace("zookeeper:", "zookeepers:", 1) if self.site.options.tls else url
+
+    def engine_url(self, members: Sequence[Member]) -> str:
+        made = self.site.certificates
+        return self.url(members) + ("" if made is None else f"?{made.query()}")
