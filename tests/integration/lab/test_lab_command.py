@@ -70,7 +70,10 @@ async def test_list_and_install_name_each_program() -> None:
     code, out, _ = await run("coterie", "lab", "list", "--json")
     listed = {row["engine"]: row for row in json.loads(out)}
     assert code == 0
-    assert set(listed) == {"nats", "etcd", "postgres", "valkey", "redis", "kafka", "rabbitmq", "cassandra"}
+    assert set(listed) == {
+        *("nats", "etcd", "postgres", "valkey", "redis", "kafka", "rabbitmq", "cassandra"),
+        *("zookeeper", "consul"),
+    }
     code, out, _ = await run("coterie", "lab", "install", "nats")  # it is there, so nothing is done
     assert (code, out) == (
         0,

@@ -96,7 +96,7 @@ def test_client_libraries_are_needed_only_where_they_are_used() -> None:
     program = """
 import sys
 # As if they were not installed.
-clients = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "grpc", "nats", "redis"]
+clients = ["aiohttp", "aiormq", "asyncpg", "cassandra", "confluent_kafka", "grpc", "nats", "redis"]
 sys.modules.update(dict.fromkeys(clients))
 from coterie.engines import all_engines, engines_that_outlive, load
 from coterie.ports import Durability

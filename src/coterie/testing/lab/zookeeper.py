@@ -13,6 +13,7 @@ from .driver import Driver, Member, newest_leader
 __all__ = ["ZooKeeper"]
 
 _VERSION = "3.9.6"
+_PORTS = ("peer", "election")
 _STATE = re.compile(r"Zxid: (\w+)\s+Mode: (\w+)")
 
 
@@ -35,7 +36,6 @@ class ZooKeeper(Driver):
         version=_VERSION,
     )
     scheme = "zookeeper"
-    fixed_ports = True
     timeout_s: ClassVar[float] = 120.0  # Three JVMs start slowly on a busy machine.
 
     async def prepare(self, member: Member) -> None:
@@ -55,13 +55,18 @@ class ZooKeeper(Driver):
             "admin.enableServer": "false",
             **self._login_settings(member),
         }
-        # A member tells others to call it back where it listens, which would bypass its proxy. So it has a
-        # name, which is its own address to itself, and that of its proxy to the others.
+        # A member asks others to call it back where it listens, which would bypass their proxies. So it has a
+        # name, which means 0.0.0.0 to the others: they then use the address that their own settings have.
         hosts = ["127.0.0.1 localhost"]
         for other in self.site.members if self.size > 1 else ():
-            peer, election = [await network.peer(None, other.name, each) for each in ("peer", "election")]
-            hosts.append(f"{client.host if other is member else peer.host} {other.name}")
-            settings[f"server.{other.index + 1}"] = f"{other.name}:{peer.port}:{election.port}"
+            if other is member:
+                peer, election = (network.listening(member.name, each) for each in _PORTS)
+                host, meaning = member.name, peer.host
+            else:
+                peer, election = [await network.peer(member.name, other.name, each) for each in _PORTS]
+                host, meaning = peer.host, "0.0.0.0"  # noqa: S104 - nobody listens there
+            hosts.append(f"{meaning} {other.name}")
+            settings[f"server.{other.index + 1}"] = f"{host}:{peer.port}:{election.port}"
         settings |= self.site.options.settings
         (folder / "zoo.cfg").write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
         (folder / "hosts").write_text("\n".join(hosts))
@@ -88,7 +93,6 @@ class ZooKeeper(Driver):
         return [
             str(self.binary.path),
             *("-Xms32m", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"),
-            "-Djava.net.preferIPv4Stack=true",  # The proxies look up who calls among the IPv4 sockets.
             f"-Djdk.net.hosts.file={folder / 'hosts'}",
             "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
             "-Dzookeeper.jmx.log4j.disable=true",
