@@ -152,7 +152,15 @@ class Keeper:
         return {host: self._namespaces.address(host) for host in hosts}
 
     async def op_proxy(
-        self, *, target: str, port: int, host: str, source: str | None, via: str | None, listen: int
+        self,
+        *,
+        target: str,
+        port: int,
+        host: str,
+        source: str | None,
+        via: str | None,
+        listen: int,
+        patient: bool,
     ) -> None:
         """Start a proxy to `target:port` of `host`, at the port `listen` of the loopback interface.
 
@@ -161,7 +169,7 @@ class Keeper:
         """
         namespace = self._namespaces.of(via) if self._namespaces is not None else None
         caller = self._caller if source is None else lambda _: source
-        proxy = Proxy((target, port), host, caller, self._link, namespace)
+        proxy = Proxy((target, port), host, caller, self._link, namespace, patient=patient)
         await proxy.start(listen)
         self._proxies.append(proxy)
 

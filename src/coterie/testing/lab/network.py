@@ -128,15 +128,18 @@ class Network:
             return self.listening(host, port)
         return await self._proxy(CLIENT, host, port, via=CLIENT)
 
-    async def peer(self, source: str | None, host: str, port: str) -> Address:
+    async def peer(self, source: str | None, host: str, port: str, *, patient: bool = False) -> Address:
         """Return the address where the member on `source` reaches `port` of `host`.
 
         With None it is an address for all members, for engines that need one: then the proxy asks the kernel
         which member made a connection, which works on Linux only.
+
+        A proxy cannot refuse a connection, only accept and reset it. For members that try again only after a
+        refusal, a `patient` proxy does so in their place.
         """
         if self.kind != "proxy":
             return self.listening(host, port)
-        return await self._proxy(source, host, port, via=None)
+        return await self._proxy(source, host, port, via=None, patient=patient)
 
     async def admin(self, host: str, port: str) -> Address:
         """Return the address where the laboratory reaches `port` of `host` despite all faults."""
@@ -144,7 +147,9 @@ class Network:
             return self.listening(host, port)
         return await self._proxy(_ADMIN, host, port, via=host)
 
-    async def _proxy(self, source: str | None, host: str, port: str, *, via: str | None) -> Address:
+    async def _proxy(
+        self, source: str | None, host: str, port: str, *, via: str | None, patient: bool = False
+    ) -> Address:
         key = (source, host, port)
         if key not in self._proxied:
             target = self.listening(host, port)
@@ -159,6 +164,7 @@ class Network:
                 source=source,
                 via=via,
                 listen=listening,
+                patient=patient,
             )
             self._proxied[key] = Address("127.0.0.1", listening)
         return self._proxied[key]

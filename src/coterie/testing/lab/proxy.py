@@ -24,6 +24,7 @@ from .network import CLEAR, Conditions
 __all__ = ["Link", "Proxy"]
 
 _RETRANSMISSION_S = 0.2
+_RETRIES, _RETRY_S = 20, 0.05
 _MAX_HELD_BYTES = 256 * 1024
 
 
@@ -210,7 +211,7 @@ class Proxy:
 
     `source` returns which host made a connection, given the address of its other end. If that is None, the
     connection is reset. `links` returns the link between two hosts. Sockets to the target are made in
-    `namespace`.
+    `namespace`. If the target refuses a connection, a `patient` proxy tries again for a second.
     """
 
     def __init__(
@@ -220,9 +221,12 @@ class Proxy:
         source: Callable[[tuple[str, int]], str | None],
         links: Callable[[str, str], Link],
         namespace: int | None,
+        *,
+        patient: bool = False,
     ) -> None:
         self._target, self._host, self._source, self._links = target, host, source, links
         self._namespace = namespace
+        self._retries = _RETRIES if patient else 0
         self._chance = random.Random()  # noqa: S311 - delays are no secret
         self._listener: socket.socket | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -271,6 +275,13 @@ class Proxy:
         self._pairs = {pair: ends for pair, ends in self._pairs.items() if pair.open}
 
     async def _connect(self, loop: asyncio.AbstractEventLoop) -> socket.socket:
+        for _ in range(self._retries):
+            with suppress(ConnectionRefusedError):
+                return await self._connect_once(loop)
+            await asyncio.sleep(_RETRY_S)
+        return await self._connect_once(loop)
+
+    async def _connect_once(self, loop: asyncio.AbstractEventLoop) -> socket.socket:
         with linux.entered(self._namespace):
             upstream = socket.socket()
         try:

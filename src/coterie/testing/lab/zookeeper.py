@@ -13,7 +13,6 @@ from .driver import Driver, Member, newest_leader
 __all__ = ["ZooKeeper"]
 
 _VERSION = "3.9.6"
-_PORTS = ("peer", "election")
 _STATE = re.compile(r"Zxid: (\w+)\s+Mode: (\w+)")
 
 
@@ -47,7 +46,7 @@ class ZooKeeper(Driver):
             port: str(client.port),
             f"{port}Address": client.host,
             "tickTime": "500",
-            "initLimit": "20",
+            "initLimit": "10",
             "syncLimit": "6",
             "maxSessionTimeout": "40000",  # As with the usual tick of two seconds.
             "maxClientCnxns": "0",
@@ -60,10 +59,12 @@ class ZooKeeper(Driver):
         hosts = ["127.0.0.1 localhost"]
         for other in self.site.members if self.size > 1 else ():
             if other is member:
-                peer, election = (network.listening(member.name, each) for each in _PORTS)
+                peer, election = (network.listening(member.name, each) for each in ("peer", "election"))
                 host, meaning = member.name, peer.host
             else:
-                peer, election = [await network.peer(member.name, other.name, each) for each in _PORTS]
+                # A new leader opens its port at the moment when its followers call.
+                peer = await network.peer(member.name, other.name, "peer", patient=True)
+                election = await network.peer(member.name, other.name, "election")
                 host, meaning = peer.host, "0.0.0.0"  # noqa: S104 - nobody listens there
             hosts.append(f"{meaning} {other.name}")
             settings[f"server.{other.index + 1}"] = f"{host}:{peer.port}:{election.port}"
