@@ -50,7 +50,7 @@ $(DEV): $(RUN)
 
 $(ENGINES): $(DEV)
 	@echo "Installing real engines to test with (etcd is built, which takes a minute) ..."
-	@# Kafka and Cassandra run on Java.
+	@# Kafka, Cassandra and ZooKeeper run on Java.
 	@{ command -v java && command -v mvn; } >/dev/null || [ "$$(id -u)" != 0 ] || \
 	  { apt-get update -qq && apt-get install -qq -y default-jre-headless maven; }
 	@$(BIN)/coterie lab install

@@ -28,6 +28,7 @@ TASKS = {
         "the follower of Redis",
         "the end of leases on Redis",
     },
+    "consul": {"ending leases"},  # As on every engine that is built on records.
 }
 
 

@@ -108,7 +108,13 @@ def test_an_engine_that_there_is_not_is_told(tmp_path: Path) -> None:
 
 
 @pytest.mark.servers
-@pytest.mark.parametrize("engine", ["etcd", "nats", "etcd+nats", "postgres", "postgres+kafka", "redis"])
+@pytest.mark.parametrize(
+    "engine",
+    [
+        *("etcd", "nats", "etcd+nats", "postgres", "postgres+kafka", "redis"),
+        *(pytest.param(name, marks=pytest.mark.integrations) for name in ("zookeeper+nats", "consul")),
+    ],
+)
 def test_the_books_balance_on_an_engine_that_is_hurt_as_well(tmp_path: Path, engine: str) -> None:
     done = main_job("--engine", engine, cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -80,6 +80,8 @@ CASES: dict[str, tuple[str, Fault]] = {
     "redis-restored": ("redis", put_back),
     "redis-wiped": ("redis", wipe),
     "redis-emptied": ("redis", flush),
+    "zookeeper-restored": ("zookeeper", put_back),
+    "consul-restored": ("consul", put_back),
 }
 
 

@@ -56,6 +56,17 @@ def test_nodes_on_three_members_of_which_one_is_killed_and_started_again(start: 
     assert not Path(victim["log"]).exists()
 
 
+@pytest.mark.servers
+@pytest.mark.parametrize("name", ["zookeeper", "consul"])
+def test_nodes_on_a_small_store(start: Start, name: str) -> None:
+    up = start(*UP, "--nodes", "2", "--engine", name, "--members", "1")
+    engine, nodes = ready(up, 2)
+    assert [count(node, "k") for node in nodes] == [1, 2]
+    up.signal(signal.SIGTERM)
+    assert up.wait() == 0
+    assert not alive(engine["members"][0]["pid"])
+
+
 @pytest.mark.engines
 @pytest.mark.servers("postgres")
 def test_all_ends_when_up_is_killed(start: Start) -> None:

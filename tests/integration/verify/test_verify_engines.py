@@ -29,6 +29,10 @@ async def run(engine: str, folder: Path, *faults: str, **options: object) -> Rep
         ("etcd", 3, ("kill", "pause", "partition"), {"log"}),
         ("nats", 3, ("pause", "partition"), set()),
         ("kafka", 3, ("kill", "pause", "partition"), {"register", "set", "lock", "bank", "append"}),
+        *(
+            pytest.param(name, 3, ("kill", "pause", "partition"), {"log"}, marks=pytest.mark.integrations)
+            for name in ("zookeeper", "consul")
+        ),
     ],
 )
 async def test_an_engine_keeps_its_promises(
