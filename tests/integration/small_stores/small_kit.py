@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from contextlib import asynccontextmanager
 from typing import Any
 
 import aiohttp
@@ -25,8 +25,11 @@ LOGINS: dict[str, dict[str, Any]] = {
 
 @asynccontextmanager
 async def client(url: str) -> AsyncIterator[Store]:
-    async with aclosing(await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())) as engine:
+    engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
+    try:
         yield engine.store
+    finally:
+        await engine.close()
 
 
 async def tell_zookeeper(cluster: lab.Cluster, op: Op | int, body: bytes) -> bytes:
