@@ -95,7 +95,9 @@ class Connection:
             return zxid, body
         if code == Code.UNIMPLEMENTED:
             raise InvalidConfiguration(f"{self._config.server_name} is older than 3.6", hint="upgrade it")
-        raise denied(self._config) if code == Code.NO_AUTH else Unavailable(f"ZooKeeper has the error {code}")
+        if code in {Code.NO_AUTH, Code.LOGIN_REQUIRED}:
+            raise denied(self._config)
+        raise Unavailable(f"ZooKeeper has the error {code}")
 
     def abort(self) -> None:
         if not self.is_broken:

@@ -58,6 +58,7 @@ class Code(IntEnum):
     NODE_EXISTS = -110
     NOT_EMPTY = -111
     AUTH_FAILED = -115
+    LOGIN_REQUIRED = -124
     QUOTA_EXCEEDED = -125
 
 
