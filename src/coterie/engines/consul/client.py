@@ -14,6 +14,9 @@ from ..common.records.small import MembersConfig
 
 __all__ = ["Client", "ConsulConfig", "denied"]
 
+_MAX_REQUEST_BYTES = 512 * 1024
+"""An agent hangs up in the middle of a much larger one, and the outcome would seem unknown."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class ConsulConfig(MembersConfig):
@@ -52,6 +55,10 @@ class Client:
 
     async def ask(self, path: str, body: bytes | None = None, *, wait_s: float = 0) -> tuple[int, bytes]:
         """GET a path, or PUT a body. Return the status, which is 200, 404 or 409, and the answer."""
+        if body and len(body) > _MAX_REQUEST_BYTES:
+            raise TooLarge(
+                f"a commit to Consul holds {_MAX_REQUEST_BYTES:,} bytes of JSON, not {len(body):,}"
+            )
         config, member = self._config, self._member
         url = f"{'https' if config.tls else 'http'}://{config.endpoints[member]}/v1/{path}"
         limit = asyncio.timeout(config.attempt_timeout_s + 2 * wait_s)
