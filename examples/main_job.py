@@ -3,7 +3,7 @@
     make run                    all of it; exits with 0 only if each order was sold and shipped once
     make run ARGS=--serve       the same; then the shop reopens with steady traffic, to watch in the console
     make run ENGINE=etcd        on three members of etcd, whose leader is killed as well; or ENGINE=nats
-    make run ENGINE=etcd+nats   state on etcd, events on NATS; or postgres+kafka
+    make run ENGINE=etcd+nats   state on etcd, events on NATS; or postgres+kafka, zookeeper+nats, consul+nats
     make run ENGINE=postgres    on a PostgreSQL server that is killed and started again; or ENGINE=redis
 
 Real processes, real HTTP, a real SIGKILL. Buyers repeat an order, with the same id and at another
