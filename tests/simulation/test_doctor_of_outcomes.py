@@ -8,13 +8,17 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
+from stores import WrappedStore
 from virtual import FaultyCluster, deploy, virtual
 
 from coterie import App, CoterieError, Retry, Unavailable, deadline, step
 from coterie.gateway.admin.diagnosis import Finding
 from coterie.gateway.admin.doctor import doctor
 from coterie.gateway.admin.logs import errors
+from coterie.ports import Store
 from coterie.testing import Cluster
+from coterie.testing.conformance.store.fixture import contents, put_all
 
 
 class SoldOut(Exception):
@@ -186,3 +190,30 @@ async def test_a_fault_elsewhere_does_not_hide_a_bug() -> None:
         now = await found(cluster)
         assert now.keys() == {"errors", "node_silent"}
         assert [each.check for each in now["node_silent"].symptoms] == ["calls_failing"]
+
+
+class Small(WrappedStore):
+    def __init__(self, inner: Store, max_keys: int) -> None:
+        super().__init__(inner)
+        self.guarantees = replace(inner.guarantees, max_keys=max_keys)
+
+
+@pytest.mark.parametrize("max_keys", [10_000, 10_050])
+@virtual
+async def test_a_small_store_that_has_too_many_keys_of_whichever_app(max_keys: int) -> None:
+    async with (
+        FaultyCluster(App("a")) as cluster,
+        cluster.caller(store=Small(cluster.store, max_keys)) as caller,
+    ):
+
+        async def summaries() -> list[str]:
+            findings = (await doctor(caller.runtime)).findings
+            return [each.summary for each in findings if each.check == "store_outgrown"]
+
+        await put_all(cluster.store, map(str, range(max_keys - len(await contents(cluster.store)))))
+        assert await summaries() == []
+        await put_all(cluster.store, ["one more"])
+        assert await summaries() == [
+            f"The engine memory has more than the {max_keys:,} keys that it carries well."
+        ]
+        assert await found(cluster) == {}  # Its own nodes know of no limit.

@@ -185,6 +185,8 @@ class StoreGuarantees(msgspec.Struct, frozen=True, kw_only=True):
     min_lease_s: float = 1.0
     lease_s: float = 3.0
     """The default lease of nodes. It is longer than a failover of the engine."""
+    max_keys: int = 0
+    """How many keys the engine carries well; 0 for no such limit. `coterie doctor` warns of more."""
     notes: tuple[str, ...] = ()
     """What else users should know, one sentence each."""
 

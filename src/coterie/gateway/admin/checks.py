@@ -252,6 +252,11 @@ CHECKS: Mapping[str, Check] = {
         "Acknowledged writes may vanish, and effects may then happen twice. docs/engines.md names the "
         "setting that turns syncing on.",
     ),
+    "store_outgrown": Check(
+        "warning", "engine", "coterie data export TARGET app.data",
+        "Scans, watches and the ends of leases get slower with each key. Move to PostgreSQL: stop the nodes, "
+        "export the data, and load it there with `coterie data import`.",
+    ),
     "mixed_versions": Check(
         "warning", "nodes", "coterie status TARGET --json",
         "An upgrade seems to be stuck. Finish it or roll it back before you begin the next one.",

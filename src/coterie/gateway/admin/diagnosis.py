@@ -21,7 +21,7 @@ from ...kernel.members import MemberState
 from ...kernel.membership import Member
 from ...kernel.telemetry.failures import RECENT_S, Failing
 from ...kernel.telemetry.logs import ErrorGroup, redact
-from ...ports import Durability
+from ...ports import Durability, StoreGuarantees
 from ...state.coordination.inspection import Queue, deadlocks
 from ...state.strong.two_phase import GlobalTransaction
 from ...work.actors.records import UNFINISHED
@@ -98,6 +98,8 @@ class Facts:
     """Why the doctor itself cannot connect to the engine."""
     unwritable: str = ""
     """Why it cannot write there."""
+    outgrown: StoreGuarantees | None = None
+    """Those of the Store, if it has more keys than it carries well."""
     nodes: dict[Member, NodeFacts] = field(default_factory=dict)
     silent: dict[Member, str] = field(default_factory=dict)
     health: dict[Member, Health] = field(default_factory=dict)
@@ -275,6 +277,9 @@ def _engine(facts: Facts) -> Iterator[Finding]:
         yield finding(
             "unchecked", f"The doctor could not read {listed(facts.unread)}: {min(facts.unread.values())}"
         )
+    if (small := facts.outgrown) is not None:
+        summary = f"The engine {small.engine} has more than the {small.max_keys:,} keys that it carries well"
+        yield finding("store_outgrown", summary, small.engine)
     for engine, durability in facts.engines.items():
         if durability < Durability.POWER_LOSS:
             loses = "a crash" if durability is Durability.NONE else "a power loss"

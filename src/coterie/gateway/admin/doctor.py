@@ -91,6 +91,7 @@ async def gather(runtime: Runtime) -> Facts:
         nodes_and_reminders(),
         _try_to_write(runtime, facts),
         _replicas(runtime, facts),
+        read("the size of the Store", _size(runtime, facts)),
         read("locks and jobs", _coordination(runtime, facts)),
         read("workflows", _workflows(runtime, facts)),
         *(read(f"the outbox of {each.source}", _outbox(runtime, facts, each)) for each in databases),
@@ -124,6 +125,19 @@ async def _try_to_write(runtime: Runtime, facts: Facts) -> None:
         facts.unwritable = getattr(error, "message", "it did not answer in time")
     except CoterieError:  # An operator's login may be allowed to read only.
         pass
+
+
+async def _size(runtime: Runtime, facts: Facts) -> None:
+    """Count the keys of all apps, as far as the engine's limit."""
+    store = runtime.ports.store
+    left, after = store.guarantees.max_keys, ""
+    while left > 0:
+        page = await store.scan("", after=after, limit=min(left, 10_000))
+        if not page.more:
+            return
+        left, after = left - len(page.entries), page.entries[-1].key
+    if after:
+        facts.outgrown = store.guarantees
 
 
 async def _nodes(runtime: Runtime, facts: Facts) -> None:
