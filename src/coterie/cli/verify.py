@@ -21,11 +21,13 @@ from ..gateway.admin.registry import Cli
 from ..testing.verify import Report, Run, VerifyConfig, verify
 from ..testing.verify.page import render
 from ..testing.verify.plan import DEFAULT_CLASSES
+from ..testing.verify.suites import Places
 from ..testing.verify.workloads import DEFAULT_WORKLOADS
 from . import generator
 from .generator import File, Length, Terminal, comma_separated
 from .lab import engine_settings
 from .options import as_json, run_async
+from .output import note
 from .verify_report import JsonReport, TextReport, VerifyReport
 
 __all__ = ["command"]
@@ -49,6 +51,8 @@ def command(
     strict: bool = False,
     page: Annotated[File | None, Cli("--report")] = None,
     history: File | None = None,
+    conformance: bool = False,
+    only: str = "",
 ) -> None:
     """Put ENGINE under load and faults, and hold what clients saw against what is promised.
 
@@ -71,6 +75,8 @@ def command(
         --strict: Fail for what is violated though it is not promised, too.
         --report: Write a page with timelines and witnesses.
         --history: Where the history is kept; of several workloads, with the name of each before the suffix.
+        --conformance: Instead of all that, run the conformance suites at the URL, each check in a new place.
+        --only TEXT: With --conformance, only the checks that have this in their names.
 
     Examples:
         coterie verify sqlite --time 20s
@@ -79,7 +85,12 @@ def command(
         coterie verify nats://127.0.0.1:4222 --workload log
         coterie verify postgres --workload workflows
         coterie verify postgres+kafka --workload topics             # state on one, events on the other
+        coterie verify postgresql://me@host/test --conformance
     """
+    if conformance:
+        sys.exit(run_async(_conform(terminal, Places(engine), only)))
+    if only:
+        raise InvalidArgument("--only chooses among the checks of --conformance", hint="add that")
     chosen = random.SystemRandom().randrange(1_000_000) if seed is None else seed
     config = VerifyConfig(
         engine=engine,
@@ -104,6 +115,29 @@ def command(
         page.write_text(render(report, command=teller.command))
         teller.wrote(page)
     sys.exit(report.exit_code(strict=strict))
+
+
+async def _conform(terminal: Terminal, places: Places, only: str) -> int:
+    """Run the conformance suites, and return the exit code."""
+    names = f"{places.option}={places.stem}*"
+    if not terminal.json:  # First, since the run may be interrupted.
+        note(
+            f"Each check has a new place, {names}, whose entries and topics are deleted afterwards. What the "
+            "engine has made for itself there stays, such as tables or streams: remove that by hand."
+        )
+    reports = [report async for report in places.run_suites(re.escape(only))]
+    if not any(each.passed or each.failed for each in reports):
+        raise InvalidArgument(f"no check of this engine has {only!r} in its name")
+    ports = {
+        each.port: {
+            "kept": each.passed,
+            "broken": {failed.name: repr(failed.error) for failed in each.failed},
+            "not_promised": each.not_promised,
+        }
+        for each in reports
+    }
+    terminal.report("\n".join(map(str, reports)), left_behind=names, **ports)
+    return 0 if all(each.ok for each in reports) else 1
 
 
 def _kept(config: VerifyConfig, history: Path | None) -> Callable[[str], Path]:

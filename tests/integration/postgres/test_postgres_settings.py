@@ -44,6 +44,24 @@ async def test_a_wrong_login_database_or_port_is_told_apart_at_once() -> None:
             )
 
 
+async def test_servers_that_only_speak_the_protocol_are_refused_before_anything_is_made() -> None:
+    versions = {
+        "CockroachDB": "CockroachDB CCL v24.3.1 (x86_64-pc-linux-gnu, built 2024/12/09, go1.22.8)",
+        "YugabyteDB": "PostgreSQL 15.2-YB-2.25.0.0-b0 on x86_64-pc-linux-gnu, compiled by clang, 64-bit",
+    }
+    async with lab.start("postgres") as cluster:
+        admin = await asyncpg.connect(cluster.url)
+        try:
+            for name, version in versions.items():
+                await admin.execute(
+                    f"CREATE OR REPLACE FUNCTION pg_catalog.version() RETURNS text RETURN '{version}'"
+                )
+                await refused(cluster.url, InvalidConfiguration, f"is {name}.*advisory locks")
+            assert await admin.fetchval("SELECT to_regnamespace('coterie')") is None
+        finally:
+            await admin.close()
+
+
 async def test_several_who_start_at_once_make_one_schema_and_a_newer_one_is_left_alone() -> None:
     async with lab.start("postgres", settings={"fsync": "off"}) as cluster:
 

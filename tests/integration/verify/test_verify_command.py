@@ -66,6 +66,9 @@ def test_machines_are_told_in_one_object(tmp_path: Path) -> None:
         (["sqlite", "--time", "soon"], "'soon' is no time"),
         (["sqlite", "--set", "nonsense"], "NAME=VALUE"),
         (["sqlite", "--report", "no/such/folder.html"], "no folder"),
+        (["postgres", "--conformance"], "need the URL of a server"),
+        (["sqlite:///shop.db", "--conformance"], "need the URL of a server"),
+        (["sqlite", "--only", "lease"], "checks of --conformance"),
         (["nosuch://host"], "no engine is called 'nosuch'"),
     ],
 )

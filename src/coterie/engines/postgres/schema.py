@@ -32,6 +32,8 @@ END $make$;
 COMMIT;
 """
 _OLDEST = 140_000
+_LOOKALIKES = {"CockroachDB": "CockroachDB", "-YB-": "YugabyteDB"}
+"""Servers that speak the protocol and claim a version of PostgreSQL, by what `version()` says of them."""
 
 
 async def inspect(database: Database, deadline: float) -> Settings:
@@ -41,6 +43,14 @@ async def inspect(database: Database, deadline: float) -> Settings:
     """
     config = database.config
     await database.pool.connect(deadline)  # Only once, as the error of the first attempt is the most precise.
+    [[version]] = await database.query("SELECT version()")  # By itself: they may lack some of the settings.
+    for mark, name in _LOOKALIKES.items():
+        if mark in version:
+            raise InvalidConfiguration(
+                f"{config.server_name} is {name}. The engine needs PostgreSQL's own transaction ids and "
+                "snapshots, advisory locks, and sequences that rise in order, or it may lose updates",
+                hint="use PostgreSQL itself, or another engine of docs/engines.md",
+            )
     [row] = await database.query(_SETTINGS)
     if row["version"] < _OLDEST:
         raise InvalidConfiguration(f"{config.server_name} is older than 14", hint="upgrade it")
