@@ -1,24 +1,30 @@
-"""Every block works on an engine whose commits take only 48 keys. All times are virtual."""
+"""Every block works on a small Store, such as Consul. All times are virtual.
+
+Its commits take 48 keys and 380 KB, its values have up to 256 KiB, and its watches may yield only snapshots.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import operator
+import random
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 from safeguards.wrapping import await_nothing
 from unit.topics.test_moved_topics import node
 from virtual import FaultyCluster, deploy, entries, until, virtual
 
-from coterie import Actor, App, EncryptionKeys, idempotent, step
+from coterie import Actor, App, EncryptionKeys, Register, Retry, Sliding, idempotent, step
 from coterie.engines.memory import store as memory
 from coterie.engines.memory.engine import MemoryEngine
-from coterie.errors import TooLarge
+from coterie.engines.memory.watches import MemoryWatch
+from coterie.errors import Overloaded, TooLarge
 from coterie.gateway.admin.indexes import drop_index, indexes
 from coterie.kernel.settings.config import MIN_AUDIT_S
 from coterie.node import NodeConfig, opening
@@ -26,10 +32,12 @@ from coterie.node.data import EngineData, export_data, import_data
 from coterie.node.data_file import DataFile
 from coterie.ports.log import Record
 from coterie.ports.queue import Message
+from coterie.ports.store import Batch, Commit, Put, StoreGuarantees, validate_commit
 from coterie.ports.system import SystemClock
 from coterie.security.audit import AuditLog
 from coterie.security.rekey import rekey
 from coterie.state.coordination.inspection import force_release
+from coterie.testing.verify.target import Target
 from coterie.work.workflows.history import fork
 from coterie.work.workflows.runs import Runs
 from simulation.topics.numbers_topic import collect, values
@@ -38,10 +46,38 @@ MANY = 130
 NUMBERS = list(range(MANY))
 
 
-@pytest.fixture(autouse=True)
-def small_commits(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Iterator[None]:
-    """Lower the limit. Nothing may fail in the background because of it, not even once."""
-    monkeypatch.setattr(memory, "STORE", replace(memory.STORE, max_commit_keys=48))
+class Snapshots(MemoryWatch):
+    """Reads everything after a change, and takes a while to deliver it."""
+
+    _read: Batch | None = None
+
+    def offer(self, batch: Batch) -> None:
+        self._needs_snapshot = True
+        self.wake()
+
+    async def __anext__(self) -> Batch:
+        self._read = self._read or await super().__anext__()
+        await asyncio.sleep(0.02)
+        batch, self._read = self._read, None
+        return batch
+
+
+def validate_small_commit(commit: Commit, guarantees: StoreGuarantees) -> None:
+    validate_commit(commit, guarantees)
+    if (size := sum(len(put.value) for put in commit.puts)) > 380_000:
+        raise TooLarge(f"a commit has {size} bytes; the limit is 380,000")
+
+
+@pytest.fixture(autouse=True, params=[MemoryWatch, Snapshots], ids=["changes", "snapshots"])
+def small_commits(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> Iterator[None]:
+    """Lower the limits. Nothing may fail in the background because of them, not even once."""
+    monkeypatch.setattr(
+        memory, "STORE", replace(memory.STORE, max_commit_keys=48, max_value_bytes=256 * 1024)
+    )
+    monkeypatch.setattr(memory, "validate_commit", validate_small_commit)
+    monkeypatch.setattr(memory, "MemoryWatch", request.param)
     yield
     assert [
         each.getMessage() for each in caplog.get_records("call") if "the limit is" in each.getMessage()
@@ -260,3 +296,141 @@ async def test_restoring_a_file_over_other_data(tmp_path: Path) -> None:
     await import_data(DataFile(tmp_path / "backup", "small"), target, replace=True)
     async with node(engines[1], app):
         assert {item.key async for item in marks.scan()} == {f"0 {n}" for n in NUMBERS}
+
+
+def noise(size: int) -> bytes:
+    """Return bytes that cannot be compressed."""
+    return random.Random(size).randbytes(size)
+
+
+@virtual
+async def test_a_call_that_reads_much_and_a_move_of_large_values() -> None:
+    app = App("small")
+    files = app.map("files", bytes)
+
+    @app.service
+    class Desk:
+        @idempotent
+        async def measure(self) -> int:
+            size = sum([len(each.value) async for each in files.scan()])
+            await files.put("index", noise(200_000))
+            return size
+
+    async with FaultyCluster(app) as old:
+        for name in "abcd":
+            await files.put(name, noise(250_000))
+        assert await app.client(Desk).measure() == 1_000_000
+        await old.stop(0)
+        await asyncio.sleep(5)
+        new = MemoryEngine(clock=SystemClock())
+        await import_data(*(EngineData("small", NodeConfig(), each.store, each.log) for each in (old, new)))
+    async with node(new, app):
+        assert await files.get("d") == noise(250_000)
+
+
+@virtual
+async def test_dead_letters_of_large_events_and_batches() -> None:
+    app = App("small")
+    marks, handled = app.map("marks", int), list[int]()
+    single, many = (app.topic(name, bytes, partitions=1) for name in ("single", "many"))
+
+    @single.subscribe(group="all", retry=Retry(attempts=1))
+    async def handle(event: bytes) -> None:
+        handled.append(len(event))
+        if event:
+            raise ValueError("too much")
+
+    @many.subscribe_many(group="all", most=10, within_s=0.1, retry=Retry(attempts=1))
+    async def handle_all(events: Sequence[bytes]) -> None:
+        if any(events):
+            await marks.put("half done", 1)
+            raise ValueError("too much")
+        handled.append(-1)
+
+    async with FaultyCluster(app):
+        await single.publish_many([noise(400_000), b""])
+        await many.publish_many([noise(100_000)] * 4)
+        await asyncio.sleep(10)
+        await many.publish(b"")
+        await until(lambda: sorted(handled) == [-1, 0, 400_000], 10)
+
+
+@virtual
+async def test_a_join_of_a_backlog_of_large_events() -> None:
+    app, pairs = App("small"), list[int]()
+    left, right = (app.topic(name, bytes, key=lambda _: "one", partitions=1) for name in ("left", "right"))
+    app.join("pairs", left, right, window=Sliding(1), then=lambda _txn, a, b: pairs.append(a[0] - b[0]))
+    async with FaultyCluster(app) as cluster, cluster.caller(store=cluster.store):
+        await cluster.stop(0)
+        for number in range(20):
+            for topic in (left, right):
+                await topic.publish(bytes([number]) * 20_000)
+            await asyncio.sleep(2)
+        await cluster.add()
+        await until(lambda: len(pairs) >= 20, 60)
+    assert set(pairs) == {0}
+
+
+@virtual
+async def test_batches_large_payloads_and_a_full_mailbox() -> None:
+    app = App("small")
+    letter = app.signal("letter", bytes)
+
+    @app.task
+    async def echo(data: bytes) -> bytes:
+        return data
+
+    @app.workflow
+    async def idle() -> None:
+        pass
+
+    async with FaultyCluster(app):
+        assert await echo(noise(900_000)) == noise(900_000)
+        for inputs in ([b"%d" % number for number in NUMBERS], [noise(30_000)] * 30):
+            assert [each async for each in (await echo.map(inputs)).results()] == inputs
+        run = await idle.start(after_s=600)
+        for _ in range(8):
+            await run.signal(letter, noise(30_000))
+        with pytest.raises(Overloaded):
+            await run.signal(letter, noise(30_000))
+
+
+@virtual
+async def test_the_snapshot_of_a_merged_map() -> None:
+    app = App("small")
+    files = app.map("files", Register[bytes], consistency="eventual")
+    async with FaultyCluster(app) as cluster:
+        for number in range(15):
+            await files.put(str(number), noise(100_000), durable=True)
+
+        async def is_saved() -> bool:
+            return any(each.key.endswith("/snapshot") for each in await entries(cluster.store, app))
+
+        await until(is_saved)
+        await deploy(cluster, app)
+        assert await files.get("7", fresh=True) == noise(100_000)
+
+
+class Limits(msgspec.Struct):
+    most: int = 0
+
+
+@virtual
+async def test_a_configuration_does_not_go_back_on_the_node_that_set_it() -> None:
+    app = App("small")
+    limits = app.config(Limits)
+    async with FaultyCluster(app):
+        for most in range(1, 20):
+            await limits.set(Limits(most))
+            for _ in range(5):
+                await asyncio.sleep(0.001)
+                assert limits.current.most == most
+
+
+@virtual
+async def test_verify_leaves_nothing() -> None:
+    store = MemoryEngine(clock=SystemClock()).store
+    for number in NUMBERS:
+        await store.commit(Commit((Put(f"run/{number}", b""),)))
+    await Target(store, None, "run").clear()
+    assert (await store.scan("")).entries == ()

@@ -170,9 +170,9 @@ class Handler:
         assert subscription.dead_letter is not None  # noqa: S101 - the consumer has looked
         place = subscription.topic.name, subscription.group, partition, event.offset
         further = {} if journal is None else {JOURNAL: str(journal)}
-        publisher = subscription.dead_letter.binding()
+        publisher, store = subscription.dead_letter.binding(), self._runtime.ports.store
         put, target = await publisher.stage(
-            letter_of(event.record, time_of(event), place, attempt, error, **further)
+            letter_of(event.record, time_of(event), place, attempt, error, store=store, **further)
         )
         delivery = Delivery(subscription, partition, (event,), attempt, self._runtime.id)
         with self._runtime.operations.begin("dead_letter", subscription.name, delivery):

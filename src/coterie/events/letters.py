@@ -6,6 +6,7 @@ import traceback
 
 from ..kernel.telemetry.logs import redact
 from ..ports.log import Record
+from ..ports.store import Store
 from .events import OMITTED, PARTITION, RESERVED, TIME, encode
 
 __all__ = ["CALL", "FAILURE", "letter_of"]
@@ -16,6 +17,8 @@ FAILURE = ("topic", "group", "partition", "offset", "attempts", "error", "trace"
 """The headers that follow the event's own, which may have the same names. A replay drops them."""
 
 _MAX_BYTES = 960_000
+_OUTBOX_BYTES = 1024
+"""Room for the headers that the outbox adds."""
 _MAX_ERROR = 2000
 """How many characters of an error, and of its traceback, a letter keeps."""
 
@@ -26,6 +29,8 @@ def letter_of(
     place: tuple[str, str, int, int],
     attempts: int,
     error: BaseException,
+    *,
+    store: Store,
     **further: str,
 ) -> Record:
     """Return the letter for a record. `place` is its topic, the group that gives up, partition and offset."""
@@ -34,6 +39,7 @@ def letter_of(
     facts = (*zip(FAILURE, map(str, (*place, attempts, summary, trace)), strict=True), *further.items())
     kept = [each for each in record.headers if each[0] not in {*RESERVED, PARTITION, TIME}]
     letter = Record(record.value, record.key, (*kept, (TIME, str(round(published * 1e6))), *facts))
-    if (size := len(encode(letter))) > _MAX_BYTES:  # Only other programs write such events.
+    # A letter passes through the Store. An event need not, so it may be larger.
+    if (size := len(encode(letter))) > min(_MAX_BYTES, store.guarantees.max_value_bytes - _OUTBOX_BYTES):
         return Record(b"", "", (*facts, (OMITTED, f"{size} bytes")))
     return letter

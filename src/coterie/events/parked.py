@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ..kernel import Journal, StepRecord, read_all
+from ..kernel.commits import piece_bytes
 from ..kernel.partitions.groups import Ownership
 from ..ports.codec import record_decoder
 from ..ports.log import Stored
@@ -22,7 +23,6 @@ __all__ = ["BATCH", "PARKED", "REPLAY", "ParkedJournal"]
 
 PARKED, REPLAY, BATCH = "parked", "replay.", "batch."
 
-_PART_BYTES = 256 * 1024
 _read_batch = record_decoder(list[Stored], "the events of a batch")
 
 
@@ -43,9 +43,9 @@ class ParkedJournal:
     async def keep_batch(self, events: Sequence[Stored]) -> None:
         """Store the events of a batch before the first is given up. The Log may not have them later."""
         if await self._journal.store.get(self.prefix + PARKED) is None:
-            body = encode(events)
-            for part, at in enumerate(range(0, len(body), _PART_BYTES)):
-                record = StepRecord(BATCH, body[at : at + _PART_BYTES])
+            body, size = encode(events), piece_bytes(self._journal.store)
+            for part, at in enumerate(range(0, len(body), size)):
+                record = StepRecord(BATCH, body[at : at + size])
                 await self._owner.commit(
                     Commit((await self._journal.put(f"{self.prefix}{BATCH}{part:04}", record),))
                 )

@@ -223,7 +223,9 @@ class Relay:
         letters = self._runtime.bindings[Publisher, self._topic.dead_letters]
         place = self._topic.name.removesuffix(SENDING), RELAY, self._owner.partition, number_of(record)
         put, outbox = await letters.stage(
-            letter_of(record, time_of(Stored(0, record, self._clock.time())), place, 1, error)
+            letter_of(
+                record, time_of(Stored(0, record, self._clock.time())), place, 1, error, store=self._store
+            )
         )
         await self._owner.commit(Commit((put,), (key,)))
         letters.wake(outbox)

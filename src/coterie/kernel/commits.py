@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from ..ports.store import Check, Commit, Store
 
-__all__ = ["EXECUTION_KEYS", "erase", "fitting", "in_parts", "joined", "size_of"]
+__all__ = ["EXECUTION_KEYS", "erase", "fitting", "in_parts", "joined", "piece_bytes", "size_of"]
 
 EXECUTION_KEYS = 8
 """How many keys an execution may add to the commit of an effect. Every effect leaves room for them."""
@@ -25,6 +25,11 @@ def fitting(store: Store, *, each: int = 1, reserve: int = 0) -> int:
     """Return how many items of `each` keys fit into a commit beside `reserve` other keys; at least one."""
     limits = store.guarantees
     return max(1, (limits.max_commit_keys - reserve) // each) if limits.multi_key_commit else 1
+
+
+def piece_bytes(store: Store) -> int:
+    """Return the size of the pieces in which to keep what is large. Each leaves room for an envelope."""
+    return min(256 * 1024, store.guarantees.max_value_bytes // 2)
 
 
 def joined(*commits: Commit) -> Commit:

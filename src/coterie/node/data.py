@@ -19,7 +19,7 @@ from typing import Protocol
 
 from ..errors import AlreadyExists, Conflict, NotFound, Unsupported
 from ..kernel import NodeConfig, Retention
-from ..kernel.commits import fitting
+from ..kernel.commits import fitting, piece_bytes
 from ..ports import Log, Store, mask_url
 from ..ports.log import Stored
 from ..ports.store import Commit, Entry, Put
@@ -35,7 +35,7 @@ __all__ = ["Difference", "EngineData", "compare", "export_data", "import_data", 
 
 _PAGE_BYTES = 8 * 1024 * 1024
 _APPEND_RECORDS = 100
-_COMMIT_BYTES = 512 * 1024
+_APPEND_BYTES = 512 * 1024
 _LEASE_KEYS = 1000
 """How many entries share a lease. Some engines keep the names of all in one record."""
 _NOT_COPIED = -(2**53)
@@ -349,7 +349,7 @@ class _Round:
                 self._deletes.append(there.key)
             if (
                 len(self._puts) + len(self._deletes) >= fitting(self._target.store)
-                or self._bytes > _COMMIT_BYTES
+                or self._bytes > piece_bytes(self._target.store) // 2  # The last value may be a whole one.
             ):
                 await self._commit()
         await self._commit()
@@ -411,7 +411,7 @@ class _Round:
                 await self._trim(place)
                 there = _nothing()
             self._found.missing += 1
-            if len(self._records) >= _APPEND_RECORDS or self._bytes + len(line.record.value) > _COMMIT_BYTES:
+            if len(self._records) >= _APPEND_RECORDS or self._bytes + len(line.record.value) > _APPEND_BYTES:
                 await self._append(place)
             self._records.append(line)
             self._bytes += len(line.record.value)

@@ -26,9 +26,6 @@ __all__ = ["Call", "Cell", "Input", "Join", "Operator", "SlidingJoin", "Source",
 
 Then: TypeAlias = Callable[..., Awaitable[None] | None]
 
-_MAX_BYTES = 256 * 1024
-"""An input waits when a buffer is so large. That leaves room for the others in one value of the Store."""
-
 
 class Source(NamedTuple):
     """A topic that a view reads, and how to find the key and the time of an event, if not the topic's own."""
@@ -141,7 +138,7 @@ class Operator(abc.ABC):
     def run(self, txn: Transaction, call: Call) -> Awaitable[None] | None:
         """Make a call."""
 
-    def is_ahead(self, cell: Cell, event: Input, stop: float = math.inf) -> bool:
+    def is_ahead(self, cell: Cell, event: Input, max_value_bytes: int, stop: float = math.inf) -> bool:
         """Return whether the buffer is full, and will have room when the watermark gets to an event.
 
         So a backlog fills a buffer no more than its events would have done as they came. Timers from the
@@ -152,7 +149,8 @@ class Operator(abc.ABC):
         oldest = next((each for each in cell.events if each.source == event.source), None)
         if oldest is None or not self._has_ended(oldest, event, stop):
             return False
-        is_large = sum([len(each.value) for each in cell.events]) > _MAX_BYTES
+        # A quarter leaves room for the other inputs in one value of the Store.
+        is_large = sum([len(each.value) for each in cell.events]) > max_value_bytes // 4
         return is_large or len(cell.events) >= self.window.most <= len(self._held(cell, event))
 
     def buffered(self, event: Input) -> Buffered:

@@ -209,13 +209,17 @@ class View:
         cells = await self.load(txn, (part.key for part in parts))
         # After the cells: whoever queues a call changes its cell, so the commit fails if this misses one.
         has_queues = live and operator.reacts_at_once and await self._count_queues(1) > 0
-        stop = math.inf
+        stop, max_bytes = math.inf, txn.draft.store.guarantees.max_value_bytes
         if not live and isinstance(operator, Join):  # A standby fires no timer whose calls are still to come.
             stop = due_of(await tables.fired.get(CONTROL, "")) + operator.delay_s
         for done, (key, time, added, timers) in enumerate(parts):
             cell = cells[key]
-            if operator.is_ahead(cell, added[0], stop):  # Only buffers fill, and they get single events.
-                raise Shorter(done) if done else await self._wait_for_room(partition, key, stretch, added[0])
+            if operator.is_ahead(cell, added[0], max_bytes, stop):  # Only buffers fill, by single events.
+                raise (
+                    Shorter(done)
+                    if done
+                    else await self._wait_for_room(partition, key, stretch, added[0], max_bytes)
+                )
             if isinstance(operator.window, Buffering) or not cell.result:
                 for name in timers:
                     txn.put(tables.timers, self.own(name), Timer(key))
@@ -291,7 +295,9 @@ class View:
             )
         return has_room
 
-    async def _wait_for_room(self, partition: str, key: str, stretch: Stretch, event: Input) -> Exception:
+    async def _wait_for_room(
+        self, partition: str, key: str, stretch: Stretch, event: Input, max_bytes: int
+    ) -> Exception:
         """Wait for the other inputs, or for the timers, to catch up with an event. Return what to raise."""
         tables, window = self.tables, self.operator.window
         assert window is not None  # noqa: S101 - it has a buffer
@@ -305,7 +311,8 @@ class View:
             )
             for _ in range(_POLLS):
                 await asyncio.sleep(_POLL_S)
-                if not self.operator.is_ahead(read_cell(await tables.cells.get(self.own(key))), event):
+                cell = read_cell(await tables.cells.get(self.own(key)))
+                if not self.operator.is_ahead(cell, event, max_bytes):
                     return Shorter(len(stretch.events))
         return Unavailable(
             f"{self!r} is ahead in {partition}, and waits for its other inputs", outcome=Outcome.NOT_APPLIED

@@ -20,7 +20,7 @@ import msgspec
 from ...ports.codec import record_decoder
 from ...ports.context import Caller, load_session, save_session
 from ...ports.store import ABSENT, Check, Commit, Entry, Put, version_of
-from ..commits import erase, joined
+from ..commits import erase, joined, piece_bytes
 from ..reading import read_all
 from ..versions import move_key
 from .journal import Journal, StepRecord, read_record
@@ -34,8 +34,6 @@ Send: TypeAlias = Callable[[Commit], Awaitable[int]]
 TRIES = "tries"
 EFFECT = "effect"
 """The name of an entry that shows the caller that its call has changed something."""
-
-_PART_BYTES = 256 * 1024
 
 
 class Tries(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
@@ -155,7 +153,8 @@ class Pages:
         records = [*self.records[self._stored :], *added]
         key, body = self._key(self._number + 1), _encode((records, save_session()))
         conditions = self.next_conditions()
-        *parts, last = (body[at : at + _PART_BYTES] for at in range(0, len(body), _PART_BYTES))
+        size = piece_bytes(self.journal.store)
+        *parts, last = (body[at : at + size] for at in range(0, len(body), size))
         for number, part in enumerate(parts):
             put = await self._put(f"{key}.{number}", StepRecord("part", part))
             await self.journal.store.commit(joined(Commit((put,)), conditions))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 from functools import partial
 from typing import Generic, TypeVar
 
@@ -16,15 +17,17 @@ from ...errors import (
     InvalidArgument,
     InvalidConfiguration,
     NotFound,
+    Outcome,
+    Unavailable,
 )
-from ...kernel import Attempts, follow
+from ...kernel import Attempts
 from ...kernel.executions import RecordedStep, begin_step, recorded
 from ...kernel.names import quoted
 from ...kernel.synchronous import Synchronous
 from ...ports.codec import Codec, UnknownFields, codec_for, type_name
 from ...ports.context import acting, current
 from ...ports.ranges import Range
-from ...ports.store import Batch, Check, Commit, Entry, Page, Put, Store, version_of
+from ...ports.store import Check, Commit, Entry, Page, Put, Store, version_of
 from .coordination import Coordination, bound
 from .names import checked_name
 
@@ -69,6 +72,8 @@ class SettingsFeed(Generic[M]):
         self.newest: SettingsVersion[M] = SettingsVersion(0, settings.default)
         self.rejected: str = ""
         """Why the newest version in the Store is not valid here; empty when it is."""
+        self.is_set_here: bool = False
+        """Whether this node has ever set a version, and so may know more than its watch."""
         self._settings = settings
         self._store = store
         self._key = key
@@ -96,16 +101,23 @@ class SettingsFeed(Generic[M]):
 
     async def follow(self, ready: Callable[[], None]) -> None:
         """Keep up to date, and call `ready` when the present version is known."""
+        async with aclosing(self._store.watch(self._key)) as batches:
+            async for batch in batches:
+                if batch.snapshot and self.is_set_here:
+                    await self._read_again()  # The snapshot may be from before that.
+                elif batch.snapshot:
+                    # It holds, whatever this node knows: the Store may have been restored from a backup.
+                    self.accept(batch.changes[-1].value if batch.changes else None, even_older=True)
+                else:
+                    for change in batch.changes:
+                        self.accept(change.value)
+                ready()
+        raise Unavailable(f"the engine has ended the watch of {self._key!r}", outcome=Outcome.NOT_APPLIED)
 
-        def apply(batch: Batch) -> None:
-            # A snapshot holds, whatever this node knows: the Store may have been restored from a backup.
-            if batch.snapshot and not batch.changes:
-                self.accept(None)
-            for change in batch.changes:
-                self.accept(change.value, even_older=batch.snapshot)
-            ready()
-
-        await follow(self._store, self._key, apply)
+    async def _read_again(self) -> None:
+        known, entry = self.newest, await self._store.get(self._key)
+        if self.newest is known:  # Else this node has set a newer one meanwhile, which the watch will bring.
+            self.accept(None if entry is None else entry.value, even_older=True)
 
 
 class Settings(Synchronous, Generic[M]):
@@ -270,6 +282,7 @@ class Settings(Synchronous, Generic[M]):
             except Conflict:
                 continue
             version = SettingsVersion(record.number, value, record.node, record.at, note)
+            self._feed().is_set_here = True
             self._feed().accept(data)  # `current` has it at once on the node that set it.
             return version
         raise Conflict(f"{self.name} changed during each of {Attempts.MAX} attempts to set it")

@@ -13,6 +13,7 @@ from contextlib import suppress
 import msgspec
 
 from ...errors import Conflict, CorruptData
+from ...kernel.commits import piece_bytes
 from ...ports import Entropy, Store
 from ...ports.codec import ENCODER, record_decoder
 from ...ports.codec.encryption import key_id
@@ -22,7 +23,6 @@ from .table import load_rows
 
 __all__ = ["Manifest", "Snapshots"]
 
-_PIECE_BYTES = 256 * 1024
 _AT_ONCE = 8
 _LENGTH = struct.Struct("<I")
 
@@ -79,7 +79,7 @@ class Snapshots:
         """Save a state, unless the manifest `last` has been replaced meanwhile."""
         head, parts = msgspec.structs.replace(logged.head), logged.parts()
         name, pieces, size, used = f"{last.number + 1:012}.{self._entropy.identifier()}", 0, 0, list[bytes]()
-        for piece in _cut(parts):
+        for piece in _cut(parts, piece_bytes(self._store)):
             place = f"{name}/{pieces:08}"
             put = Put(self._pieces + place, self._seal.close(piece, place))
             await self._store.commit(Commit((put,)))
@@ -102,13 +102,13 @@ class Snapshots:
             after = f"{own}~" if after.startswith(own) else after
 
 
-def _cut(parts: Iterable[bytes]) -> Iterator[bytes]:
+def _cut(parts: Iterable[bytes], size: int) -> Iterator[bytes]:
     stream = bytearray()
     for part in parts:
         stream += _LENGTH.pack(len(part)) + part
-        while len(stream) > _PIECE_BYTES:
-            yield bytes(stream[:_PIECE_BYTES])
-            del stream[:_PIECE_BYTES]
+        while len(stream) > size:
+            yield bytes(stream[:size])
+            del stream[:size]
     yield bytes(stream)
 
 

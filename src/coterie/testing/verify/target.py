@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from ...errors import Conflict, CoterieError, Outcome, Unavailable
+from ...kernel.commits import erase
 from ...kernel.executions import PLAIN
 from ...ports import Log, Store
 from ...ports.log import Record
@@ -93,7 +94,7 @@ class Target:
         while self.keeps_state and (
             entries := (await self.store.scan(f"{self._prefix}/", limit=_DELETED_AT_ONCE)).entries
         ):
-            await self.store.commit(Commit(deletes=tuple(entry.key for entry in entries)))
+            await erase(self.store, [entry.key for entry in entries])
         if self.log is not None:
             await self.log.delete(self._topic)
 

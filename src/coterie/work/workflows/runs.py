@@ -92,6 +92,8 @@ _MAX_WATCHES = 20
 """How many callers may wait for a run with a watch. Any others poll."""
 _MAX_POLLS_PER_S = 1000
 _MAILBOX_BYTES = 512 * 1024
+_ENVELOPE_BYTES = 16 * 1024
+"""Room in a mailbox for the name of the last signal, and for what its sender has seen."""
 _MAX_SIGNALS = 100
 """How many signals of one kind wait for a run."""
 
@@ -314,7 +316,8 @@ class Runs:
             raise Conflict(f"the run {path} has ended, so it takes no signals: it is {head.status}")
         mail, sealed = await draft.read(mailbox) or b"", self.payloads(path).seal(message.value)
         pending = read_signals(mail) if mail else []
-        if sum(kind == name for kind, _ in pending) >= _MAX_SIGNALS or len(mail + sealed) > _MAILBOX_BYTES:
+        room = min(_MAILBOX_BYTES, self.store.guarantees.max_value_bytes - _ENVELOPE_BYTES)
+        if sum(kind == name for kind, _ in pending) >= _MAX_SIGNALS or len(mail + sealed) > room:
             raise Overloaded(
                 f"the run {path} has yet to take {len(pending)} signals", hint=f"send {name!r} again later"
             )
