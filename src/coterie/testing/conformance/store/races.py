@@ -96,7 +96,11 @@ async def one_client_fills_an_empty_range(fixture: StoreFixture) -> None:
         expect_equal(len(await contents(store, prefix)), 1, "the number of keys in the range")
 
 
-@check(when=lambda fixture: checks_ranges(fixture) and multi_key(fixture))
+def _ranges_and_several_keys(fixture: StoreFixture) -> bool:
+    return checks_ranges(fixture) and multi_key(fixture)
+
+
+@check(when=_ranges_and_several_keys)
 async def a_range_sees_puts_that_check_nothing(fixture: StoreFixture) -> None:
     """A commit that needs an empty range never follows a put into it, also of a key that was there before."""
     store, other = fixture.store, await fixture.connect()
