@@ -398,17 +398,18 @@ async def test_batches_large_payloads_and_a_full_mailbox() -> None:
 @virtual
 async def test_the_snapshot_of_a_merged_map() -> None:
     app = App("small")
-    files = app.map("files", Register[bytes], consistency="eventual")
+    files = app.map("files", Register[bytes], consistency="eventual", encrypt=EncryptionKeys("k" * 32))
     async with FaultyCluster(app) as cluster:
         for number in range(15):
-            await files.put(str(number), noise(100_000), durable=True)
+            await files.put(str(number), noise(100_000 + number), durable=True)
 
         async def is_saved() -> bool:
-            return any(each.key.endswith("/snapshot") for each in await entries(cluster.store, app))
+            pieces = [each.value for each in await entries(cluster.store, app) if "/piece/" in each.key]
+            return sum(map(len, pieces)) > 1_000_000
 
         await until(is_saved)
         await deploy(cluster, app)
-        assert await files.get("7", fresh=True) == noise(100_000)
+        assert await files.get("7", fresh=True) == noise(100_007)
 
 
 class Limits(msgspec.Struct):
