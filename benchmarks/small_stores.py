@@ -83,7 +83,8 @@ SENDERS: dict[str, tuple[type, str]] = {"zookeeper": (Connection, "send"), "cons
 
 def through(engine: Engine) -> Swap:
     """Return the same by way of the Store."""
-    assert (store := engine.store) is not None
+    store = engine.store
+    assert store is not None
     return lambda key, version: store.commit(Commit((Put(key, VALUE),), (), (Check(key, version or 0),)))
 
 
@@ -127,7 +128,9 @@ def measure(runner: asyncio.Runner, name: str, stack: AsyncExitStack, *, quick: 
     rounds, seconds = (3, 0.7) if quick else (7, 1.5)
     cluster = runner.run(stack.enter_async_context(lab.start(name, members=3)))
     idle = runner.run(idle_rate(name, f"{cluster.url}?prefix=idle", 20 if quick else 60))
-    rows = compare(f"{name}: requests of an idle node", {"coterie": [idle]}, goals=[Goal("coterie", at_most=2)])
+    rows = compare(
+        f"{name}: requests of an idle node", {"coterie": [idle]}, goals=[Goal("coterie", at_most=2)]
+    )
     plain, engines = runner.run(connect(name, cluster, stack))
     acts = {"raw": runner.run(writers(plain)), "coterie": runner.run(writers(list(map(through, engines))))}
     for clients in CLIENTS:

@@ -136,7 +136,10 @@ async def test_an_address_where_nobody_listens_is_named(name: str) -> None:
 @pytest.mark.parametrize("name", SERVERS)
 async def test_only_the_right_login_opens_the_place(name: str) -> None:
     """Without TLS, since ZooKeeper takes a client's certificate for a second login."""
-    async with lab.start(name, **LOGINS[name]) as cluster, client(url := f"{cluster.url}?prefix=shop") as store:
+    async with (
+        lab.start(name, **LOGINS[name]) as cluster,
+        client(url := f"{cluster.url}?prefix=shop") as store,
+    ):
         await store.commit(Commit((Put("a", b"1"),)))
         await refused(url.replace(SECRET, WRONG), PermissionDenied, "shop")
         await refused(url.replace(cluster.driver.login(), ""), PermissionDenied, "shop")

@@ -26,8 +26,8 @@ __all__ = ["Driver", "Member", "Options", "Site", "newest_leader"]
 class Options:
     """How a cluster is set up.
 
-    Clients log in with `user` and `password`, or with a `token` (NATS and Consul). With `tls`, clients and members
-    use TLS, with certificates made for the cluster. `settings` are settings of the engine, by its own names.
+    Clients log in with `user` and `password`, or with a `token` (NATS, Consul). With `tls`, clients and
+    members use TLS, with certificates made for the cluster. `settings` are the engine's, by its own names.
     They override those of the laboratory, which keep every acknowledged write.
     """
 
