@@ -72,6 +72,7 @@ def small_store(
         max_value_bytes=max_value_bytes,
         max_commit_keys=max_commit_keys,
         lease_s=lease_s,
+        max_keys=10_000,
         notes=("It is for members, locks, leaders, schedules and configuration: up to 10,000 keys.", *notes),
     )
 
