@@ -54,7 +54,7 @@ async def test_idle_nodes_keep_their_leases_while_another_client_writes(name: st
         assert [each.lease for each in members] == leases
         async with client(cluster.url) as store:
             for lease in leases:
-                await store.renew(lease)
+                await store.renew(lease.id)
 
 
 if __name__ == "__main__":

@@ -50,11 +50,15 @@ def test_the_engines_that_keep_a_promise_are_named_with_the_configuration_that_i
         "etcd",
         "postgres",
         synced,
+        "zookeeper",
+        "consul",
     ]
     assert engines_that_outlive(Durability.MACHINE_LOSS) == [
         "nats with three replicas that sync always",
         "etcd with three members or more",
         "postgres with a majority of synchronous standbys",
+        "zookeeper with three members or more",
+        "consul with three servers or more",
     ]
 
 
