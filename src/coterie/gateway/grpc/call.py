@@ -53,7 +53,9 @@ _UNSENDABLE = msgspec.structs.replace(
 class GrpcCall:
     """One call. It reads its request only when the gateway asks for that, after authentication."""
 
-    def __init__(self, gateway: Gateway, config: GatewayConfig, context: grpc.aio.ServicerContext) -> None:
+    def __init__(
+        self, gateway: Gateway, config: GatewayConfig, context: grpc.aio.ServicerContext[bytes, bytes]
+    ) -> None:
         self._gateway = gateway
         self._config = config
         self._context = context

@@ -34,7 +34,7 @@ def server_credentials(config: GatewayConfig) -> grpc.ServerCredentials:
     return grpc.dynamic_ssl_server_credentials(changed(), changed, bool(config.client_ca))
 
 
-def peer_of(context: grpc.aio.ServicerContext) -> dict[str, object] | None:
+def peer_of(context: grpc.aio.ServicerContext[bytes, bytes]) -> dict[str, object] | None:
     """Return the verified certificate of a caller, as `ssl.SSLSocket.getpeercert` would."""
     found = context.auth_context().get("x509_pem_cert")
     return _parsed(found[0]) if found else None
