@@ -65,9 +65,3 @@ def share_every_answer(patch: pytest.MonkeyPatch) -> None:
 def let_a_get_write(patch: pytest.MonkeyPatch) -> None:
     """A GET may have effects, as a POST may."""
     patch.setattr(app, "Caller", lambda: None)
-
-
-@safeguard("the gateway ends gRPC calls")
-def let_grpcio_end_calls(patch: pytest.MonkeyPatch) -> None:
-    """The calls that a closing node cuts off are left to grpcio."""
-    patch.setattr(app.Gateway, "cancel_all", lambda _: None)

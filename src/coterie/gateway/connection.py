@@ -13,54 +13,25 @@ import msgspec
 from aiohttp import web
 
 from ..errors import Overloaded
-from ..ports.forks import own_descriptor, return_to_children
-from ..ports.repeats import Repeats
+from .accepted import Accepted, Connections, too_many_connections
 from .access import OPEN_PATHS
 from .asgi import HttpCall
-from .config import GatewayConfig
 from .exchange import PEER, ResponseHeaders
-from .floods import SilentConnections, host_of
 from .handler import SENT, Handler, head_too_large, invalid
 from .problems import PROBLEM_HEADERS, HttpError, coterie_problem, http_problem
-from .request import ASGIApp
 from .websocket import WebSocketCall, wants_websocket
 
-__all__ = ["Connections", "HttpConnection"]
+__all__ = ["HttpConnection"]
 
 _log = logging.getLogger("coterie.gateway")
-_READ_BYTES = 16 * 1024
-"""How much is read at once. asyncio would read 256 KiB, which in tiny chunks would hold up the event loop."""
 
 
-class Connections:
-    """What all connections of a server share: limits, counters, and the app."""
-
-    def __init__(self, config: GatewayConfig, app: ASGIApp) -> None:
-        self.config = config
-        self.app = app
-        self.open: set[HttpConnection] = set()
-        self.silent: SilentConnections[HttpConnection] = SilentConnections()
-        self.excess: dict[HttpConnection, None] = {}
-        """Those that came when there were too many, the oldest first. They get only a health check."""
-        self.repeats: Repeats = Repeats()
-        self.tasks: set[asyncio.Task[object]] = set()
-        self.changed: asyncio.Event = asyncio.Event()
-        """Set when a connection is lost."""
-        self.draining = False
-        self.malformed = 0
-        self.refused = 0
-        self.overdue = 0
-
-
-class HttpConnection(asyncio.BufferedProtocol):
+class HttpConnection(Accepted):
     """One connection. Its time limits are checked by `sweep`, about once a second."""
 
-    transport: asyncio.Transport
-
     def __init__(self, shared: Connections) -> None:
-        self.shared = shared
+        super().__init__(shared)
         self._handler = Handler(self._answer, self._refuse, shared.config.max_head_bytes)
-        self._read = memoryview(bytearray(_READ_BYTES))  # asyncio's TLS writes to slices of it.
         self._call: HttpCall | None = None
         """The request that is being answered, or whose body is still arriving."""
         self._answered = 0
@@ -68,40 +39,15 @@ class HttpConnection(asyncio.BufferedProtocol):
         self._ahead = 0
         """How many bytes have arrived since a request began or its body went on. aiohttp holds them, and
         limits only each line of a head or a trailer."""
-        self._writable = asyncio.Event()
-        """Not left to aiohttp, whose writers would all be cancelled if one is while it waits."""
-        self._writable.set()
         self._phase: tuple[str, int] | None = None
         self._phase_since = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast("asyncio.Transport", transport)
         self._handler.connection_made(transport)
-        self._peer = transport.get_extra_info("peercert")
-        self._descriptor = own_descriptor(transport)
-        shared, most = self.shared, self.shared.config.max_connections
-        shared.open.add(self)
-        host = host_of(transport)
-        if len(shared.open) > most:
-            shared.refused += 1
-            if shared.repeats.admit("full", asyncio.get_running_loop().time()):
-                _log.warning("the gateway refuses connections: %s exceeded max_connections (%d)", host, most)
-            if (silent := shared.silent.evict(for_host=host)) is not None:
-                silent.transport.abort()
-            else:
-                shared.excess[self] = None
-            if len(shared.excess) > most:
-                oldest = next(iter(shared.excess))
-                del shared.excess[oldest]
-                oldest.transport.abort()
-        shared.silent.add(self, host)
+        super().connection_made(transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        return_to_children(self._descriptor)
-        self.shared.open.discard(self)
-        self.shared.excess.pop(self, None)
-        self.shared.silent.discard(self)
-        self.shared.changed.set()
+        super().connection_lost(exc)
         self._end()
         self._handler.connection_lost(exc)
 
@@ -109,15 +55,6 @@ class HttpConnection(asyncio.BufferedProtocol):
         """Keep the connection for a request that is about to begin. Probes close their side that early."""
         self._has_left = True
         return self._call is None and self._busy and self.transport.can_write_eof()  # TLS cannot.
-
-    def pause_writing(self) -> None:
-        self._writable.clear()
-
-    def resume_writing(self) -> None:
-        self._writable.set()
-
-    def get_buffer(self, sizehint: int) -> memoryview:
-        return self._read
 
     def buffer_updated(self, nbytes: int) -> None:
         handler = self._handler
@@ -168,15 +105,14 @@ class HttpConnection(asyncio.BufferedProtocol):
             return None
         kind = WebSocketCall if wants_websocket(request) else HttpCall
         try:
-            call = kind(request, self._writable, self._must_close)
+            call = kind(request, self.writable, self._must_close)
         except HttpError as error:
             self._refuse(error)
             return None
         if self in self.shared.excess and call.scope["path"] not in OPEN_PATHS:
-            hint = "try again later, or keep fewer connections open"
-            self._refuse(Overloaded("there are too many connections", hint=hint))
+            self._refuse(too_many_connections())
             return None
-        call.scope[PEER] = self._peer
+        call.scope[PEER] = self.peer
         self._call = call
         return call
 
@@ -212,7 +148,7 @@ class HttpConnection(asyncio.BufferedProtocol):
     def _end(self) -> None:
         """Read and answer nothing more, and tell the app so."""
         self._handler.detach()
-        self._writable.set()
+        self.writable.set()
         if self._call is not None:
             self._call.finished.set()
 
@@ -234,12 +170,10 @@ class HttpConnection(asyncio.BufferedProtocol):
                 self.transport.write_eof()
 
     def close_idle(self) -> None:
-        """Close the connection unless a request is being answered."""
         if not self._busy:
             self.hang_up()
 
     def sweep(self, now: float) -> None:
-        """Close a connection that makes no progress. Called about once a second."""
         phase = self._waits_for()
         if phase != self._phase:
             self._phase, self._phase_since = phase, now

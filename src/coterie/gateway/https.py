@@ -6,7 +6,7 @@ import asyncio
 import logging
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import cast
@@ -28,7 +28,10 @@ _MAX_HANDSHAKES = 256
 class Https(asyncio.Protocol):
     """The protocol of all new connections. After its handshake, each gets one from `connection`."""
 
-    def __init__(self, config: GatewayConfig, connection: Callable[[], asyncio.BaseProtocol]) -> None:
+    def __init__(
+        self, config: GatewayConfig, connection: Callable[[], asyncio.BaseProtocol], alpn: Sequence[str] = ()
+    ) -> None:
+        self._alpn = alpn
         self._config = config
         self._connection = connection
         self._repeats = Repeats()
@@ -53,6 +56,8 @@ class Https(asyncio.Protocol):
 
     def _load(self) -> ssl.SSLContext:
         config, context = self._config, strict(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        if self._alpn:
+            context.set_alpn_protocols(self._alpn)
         try:
             context.load_cert_chain(config.certificate, config.private_key or None, password="")
             if config.client_ca:

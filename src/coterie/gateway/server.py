@@ -10,11 +10,12 @@ import selectors
 import socket
 import struct
 import sys
+from abc import ABC, abstractmethod
 from array import array
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import ClassVar
 
 from ..errors import InvalidConfiguration
 from ..kernel import Runtime
@@ -23,15 +24,13 @@ from ..kernel.telemetry import Family, counters, gauge
 from ..ports import Clock
 from ..ports.forks import keep_from_children, return_to_children
 from ..ports.usage import Usage
+from .accepted import Accepted, Connections
 from .app import Gateway
 from .backend import Backend
 from .config import GatewayConfig
 from .https import Https
 
-if TYPE_CHECKING:
-    from .connection import HttpConnection
-
-__all__ = ["HttpServer"]
+__all__ = ["HttpServer", "Listener"]
 
 _TICK_S = 1.0
 _SO_ATTACH_FILTER = 26
@@ -42,19 +41,20 @@ _BACKLOG_ROUNDS = 100
 _QUIET_ROUNDS = 5
 
 
-class HttpServer:
-    """Serves a backend over HTTP/1.1 on one address.
+class Listener(ABC):
+    """A port of the gateway, at the address of `config`.
 
     `start` it once, then `drain` and `close` it. `close` alone cuts off the requests under way.
     """
 
-    def __init__(
-        self, backend: Backend, config: GatewayConfig, *, clock: Clock, runtime: Runtime | None = None
-    ) -> None:
+    protocol: ClassVar[str]
+    alpn: ClassVar[tuple[str, ...]] = ()
+
+    def __init__(self, gateway: Gateway, config: GatewayConfig) -> None:
+        self.gateway: Gateway = gateway
         self._config = config
+        self._shared = Connections(config, gateway)
         self._bound: tuple[str, int] | None = None
-        self.gateway: Gateway = Gateway(backend, config, clock, runtime)
-        self.gateway.sources.append(self._collect)
         self._server: asyncio.Server | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._https: Https | None = None
@@ -75,12 +75,9 @@ class HttpServer:
         Raises `InvalidConfiguration` when the address cannot be bound, or when other machines can reach it
         and there is no token.
         """
-        from .connection import Connections, HttpConnection  # aiohttp takes long to load.
-
-        self._shared = Connections(self._config, self.gateway)
-        connection = partial(HttpConnection, self._shared)
+        connection = self._connection_maker()
         if self._config.certificate:
-            self._https = Https(self._config, connection)
+            self._https = Https(self._config, connection, self.alpn)
         listening = await self._bind()
         self._tick()
         self._descriptor = listening.fileno()
@@ -88,6 +85,9 @@ class HttpServer:
         self._server = await asyncio.get_running_loop().create_server(
             lambda: self._https or connection(), sock=listening, backlog=_BACKLOG
         )
+
+    @abstractmethod
+    def _connection_maker(self) -> Callable[[], Accepted]: ...
 
     @property
     def load_balanced(self) -> bool:
@@ -119,6 +119,8 @@ class HttpServer:
         await self._accept_backlog()
         return_to_children(self._descriptor)
         self._server.close()
+        for connection in self._connections():
+            connection.retire()
         await self._wait_no_connections(min(deadline, loop.time() + self._config.linger_s))
         for connection in self._connections():
             connection.close_idle()
@@ -151,7 +153,7 @@ class HttpServer:
             connection.transport.abort()
         await self._wait_no_connections(math.inf)
 
-    def _connections(self) -> list[HttpConnection]:
+    def _connections(self) -> list[Accepted]:
         return list(self._shared.open)
 
     async def _wait_no_connections(self, deadline: float) -> None:
@@ -194,6 +196,53 @@ class HttpServer:
             connection.sweep(now)
         self._timer = loop.call_later(_TICK_S, self._tick)
 
+    async def _bind(self) -> socket.socket:
+        host, port = self._config.host_and_port()
+        address = self._config.address
+        loop = asyncio.get_running_loop()
+        try:
+            found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        except OSError as error:
+            raise InvalidConfiguration(
+                f"the {self.protocol} address {address}: there is no host {host!r}: {error}"
+            ) from error
+        family, kind, protocol, _, target = min(found, key=lambda entry: entry[0] != socket.AF_INET)
+        if not self._config.secured and not ipaddress.ip_address(target[0]).is_loopback:
+            raise InvalidConfiguration(
+                f"listening for {self.protocol} on {address}, beyond this machine, needs a token",
+                hint="set COTERIE_HTTP_TOKEN to a secret, or listen on 127.0.0.1",
+            )
+        listening = socket.socket(family, kind, protocol)
+        try:
+            listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listening.setblocking(False)
+            listening.bind(target)
+            # Listening now shows at once if another process has bound the same port.
+            listening.listen(_BACKLOG)
+        except OSError as error:
+            listening.close()
+            raise _bind_error(self.protocol, address, error) from error
+        name = listening.getsockname()
+        self._bound = (name[0], name[1])
+        return listening
+
+
+class HttpServer(Listener):
+    """Serves a backend over HTTP/1.1."""
+
+    protocol: ClassVar[str] = "HTTP"
+
+    def __init__(
+        self, backend: Backend, config: GatewayConfig, *, clock: Clock, runtime: Runtime | None = None
+    ) -> None:
+        super().__init__(Gateway(backend, config, clock, runtime), config)
+        self.gateway.sources.append(self._collect)
+
+    def _connection_maker(self) -> Callable[[], Accepted]:
+        from .connection import HttpConnection  # aiohttp takes long to load.
+
+        return partial(HttpConnection, self._shared)
+
     def queues(self) -> Iterable[Usage]:
         """Return how full its queues and pools are."""
         if self._server is not None:
@@ -214,48 +263,22 @@ class HttpServer:
             ),
         ]
 
-    async def _bind(self) -> socket.socket:
-        host, port = self._config.host_and_port()
-        address = self._config.address
-        loop = asyncio.get_running_loop()
-        try:
-            found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        except OSError as error:
-            raise InvalidConfiguration(
-                f"the HTTP address {address}: there is no host {host!r}: {error}"
-            ) from error
-        family, kind, protocol, _, target = min(found, key=lambda entry: entry[0] != socket.AF_INET)
-        if not self._config.secured and not ipaddress.ip_address(target[0]).is_loopback:
-            raise InvalidConfiguration(
-                f"listening for HTTP on {address}, beyond this machine, needs a token",
-                hint="set COTERIE_HTTP_TOKEN to a secret, or listen on 127.0.0.1",
-            )
-        listening = socket.socket(family, kind, protocol)
-        try:
-            listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            listening.setblocking(False)
-            listening.bind(target)
-            # Listening now shows at once if another process has bound the same port.
-            listening.listen(_BACKLOG)
-        except OSError as error:
-            listening.close()
-            raise _bind_error(address, error) from error
-        name = listening.getsockname()
-        self._bound = (name[0], name[1])
-        return listening
 
-
-def _bind_error(address: str, error: OSError) -> InvalidConfiguration:
-    any_port = "try --http 127.0.0.1:0 for any free port, or --http off"
+def _bind_error(protocol: str, address: str, error: OSError) -> InvalidConfiguration:
+    any_port = f"try --{protocol.lower()} 127.0.0.1:0 for any free port, or --{protocol.lower()} off"
     if error.errno == errno.EADDRINUSE:
-        return InvalidConfiguration(f"the HTTP address {address} is in use", hint=any_port)
+        return InvalidConfiguration(f"the {protocol} address {address} is in use", hint=any_port)
     if error.errno == errno.EACCES:
-        return InvalidConfiguration(f"this user may not listen on the HTTP address {address}", hint=any_port)
+        return InvalidConfiguration(
+            f"this user may not listen on the {protocol} address {address}", hint=any_port
+        )
     if error.errno == errno.EADDRNOTAVAIL:
         return InvalidConfiguration(
-            f"the HTTP address {address} is not one of this machine's", hint="try 127.0.0.1"
+            f"the {protocol} address {address} is not one of this machine's", hint="try 127.0.0.1"
         )
-    return InvalidConfiguration(f"cannot listen on the HTTP address {address}: {error.strerror or error}")
+    return InvalidConfiguration(
+        f"cannot listen on the {protocol} address {address}: {error.strerror or error}"
+    )
 
 
 def _ignore_new_connections(listening: socket.socket) -> None:

@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
-from ..errors import AlreadyExists, Conflict, NotFound, Unsupported
+from ..errors import AlreadyExists, Conflict, InvalidConfiguration, NotFound, Unsupported
 from ..kernel import NodeConfig, Retention
 from ..kernel.commits import fitting
 from ..ports import Log, Store, mask_url
@@ -288,12 +288,19 @@ async def _topics_stay(source: Source, target: EngineData) -> Ends | None:
 
 
 async def _check_region(source: Source, target: EngineData) -> None:
+    is_marked = False
     if isinstance(source, EngineData):
-        await check_store(source.store, target.app, target.region)
-        return
-    async for item in source.entries():
-        if item.key == region_key(target.app):
-            check_region(item.value, target.region, "the source")
+        is_marked = await check_store(source.store, target.app, target.region)
+    else:
+        async for item in source.entries():
+            if item.key == region_key(target.app):
+                check_region(item.value, target.region, "the source")
+                is_marked = True
+    if target.region and not is_marked:
+        raise InvalidConfiguration(
+            f"the source has no region, so it may hold tenants whose home is not {target.region!r}",
+            hint="if all its data belongs there, first start a node on it with that region",
+        )
 
 
 async def _check_unused(data: Source, name: str) -> None:

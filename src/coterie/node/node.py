@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from ..calls.services import (
     Dispatcher,
@@ -25,9 +25,10 @@ from ..events.topic import Subscription, Topic
 from ..gateway import GatewayConfig, HttpServer
 from ..gateway.admin.facts import FACTS, NodeFacts
 from ..gateway.grpc import needs_extra
+from ..gateway.server import Listener
 from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
 from ..kernel.sessions.session import Session
-from ..kernel.settings.addresses import advertised_http, is_loopback
+from ..kernel.settings.addresses import advertised_http
 from ..kernel.telemetry import Family
 from ..ports import Clock, Entropy, Scope, Store
 from ..ports.context import CURRENT, Call, Metadata
@@ -35,9 +36,6 @@ from ..version import __version__
 from .contacts import leave_contacts, tell_members
 from .metrics import NodeMetrics
 from .opening import open_runtime
-
-if TYPE_CHECKING:
-    from ..gateway.grpc.server import GrpcServer
 
 __all__ = ["Node"]
 
@@ -81,7 +79,7 @@ class Node:
         self._observers = tuple(observers)
         self._stack = AsyncExitStack()
         self._http: HttpServer | None = None
-        self._grpc: GrpcServer | None = None
+        self._listeners: list[Listener] = []
         self._started = False
         self._draining = False
         self._closed = False
@@ -143,17 +141,19 @@ class Node:
         )
         self._http = HttpServer(self, config, clock=self.clock, runtime=self.runtime)
         self.metrics.include(self._http.gateway, self._http)
-        await self._http.start()
-        self._stack.push_async_callback(self._http.close)
-        address = advertised_http(self._http.address, self.config.advertise)
+        address = await self._listen(self._http)
         self.runtime.http_address = f"{'https' if config.certificate else 'http'}://{address}"
         if self.config.grpc != "off":
             with needs_extra():
                 from ..gateway.grpc.server import GrpcServer
-            self._grpc = GrpcServer(self.app.name, self._http.gateway, config, self.config.grpc)
-            self._stack.push_async_callback(self._grpc.close)
-            await self._grpc.start()
-            self.runtime.grpc_address = advertised_http(self._grpc.address, self.config.advertise)
+            server = GrpcServer(self.app.name, self._http.gateway, config, self.config.grpc)
+            self.runtime.grpc_address = await self._listen(server)
+
+    async def _listen(self, listener: Listener) -> str:
+        await listener.start()
+        self._listeners.append(listener)
+        self._stack.push_async_callback(listener.close)
+        return advertised_http(listener.address, self.config.advertise)
 
     async def drain(self, timeout_s: float | None = None) -> int:
         """Finish what was accepted, and return how many calls were not finished in time.
@@ -170,19 +170,21 @@ class Node:
         def left_s() -> float:
             return max(0.0, deadline - self.clock.monotonic())
 
-        if self._http is not None:
-            self._http.end_keep_alive()
+        if listeners := self._listeners:
+            for each in listeners:
+                each.end_keep_alive()
             delay_s = self.config.shutdown_delay_s
             if delay_s is None:
-                balanced = self._http.load_balanced or (self._grpc and not is_loopback(self._grpc.address))
-                delay_s = min(_SHUTDOWN_DELAY_S, timeout_s / 2) if balanced else 0.0
+                is_balanced = any(each.load_balanced for each in listeners)
+                delay_s = min(_SHUTDOWN_DELAY_S, timeout_s / 2) if is_balanced else 0.0
             await asyncio.sleep(min(delay_s, timeout_s))
         await self.runtime.retire(left_s())
-        if self._http is None:
-            await self.runtime.drain(left_s())
+        if listeners:
+            finishing = (each.finish_requests(left_s()) for each in listeners)
+            await asyncio.gather(self.runtime.drain(left_s()), *finishing)
+            await asyncio.gather(*(each.drain(left_s()) for each in listeners))
         else:
-            await asyncio.gather(self.runtime.drain(left_s()), self._http.finish_requests(left_s()))
-            await asyncio.gather(*(each.drain(left_s()) for each in (self._http, self._grpc) if each))
+            await self.runtime.drain(left_s())
         return self.pending
 
     async def wait_failed(self) -> NoReturn:

@@ -13,7 +13,6 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from grpc_site import BEARER, TOKEN, Client, refusal, serving
-from safeguards import fails_without
 
 from coterie import ANYONE, App, idempotent, wait_for
 from coterie.calls.resilience import remaining_s
@@ -219,11 +218,6 @@ async def test_a_call_that_is_cut_off_does_not_invite_a_retry(client: Client, se
     await client.node.drain(0.1)
     await client.node.close()
     assert (await refusal(call))[:2] == ("UNKNOWN", "unknown")
-
-
-async def test_it_would_if_grpcio_cut_it_off(client: Client, seen: Seen) -> None:
-    with fails_without("the gateway ends gRPC calls"):
-        await test_a_call_that_is_cut_off_does_not_invite_a_retry(client, seen)
 
 
 async def test_a_port_that_is_taken_or_open_to_all_is_refused(client: Client, tmp_path: Path) -> None:

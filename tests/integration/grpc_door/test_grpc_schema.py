@@ -41,6 +41,7 @@ class Dog(msgspec.Struct, tag=True):
 
 class Note(TypedDict, total=False):
     text: str
+    tags: list[str]
 
 
 class Invoice(pydantic.BaseModel):
@@ -74,6 +75,18 @@ class Invoices:
     each: list[Invoice]
 
 
+@dataclass
+class TagsEntry: ...
+
+
+@dataclass
+class Address:
+    tags: dict[str, str]
+    entry: TagsEntry
+    名前: str  # noqa: PLC2401
+    住所: str  # noqa: PLC2401
+
+
 NUMBERS = st.integers(-(2**63), 2**63 - 1)
 TEXT = st.text(max_size=5)
 CATS = st.builds(Cat, NUMBERS)
@@ -104,6 +117,8 @@ VALUES: dict[Any, st.SearchStrategy[Any]] = {
     tuple[int, str]: st.tuples(NUMBERS, TEXT),
     frozenset[Size]: st.frozensets(st.sampled_from(Size)),
     Cat | Dog | None: st.none() | CATS | st.builds(Dog, TEXT),
+    Literal[1, None]: st.sampled_from([1, None]),
+    Address: st.builds(Address, st.dictionaries(TEXT, TEXT), st.builds(TagsEntry), TEXT, TEXT),
     Tree: TREES,
     Order: ORDERS,
     Invoices: st.builds(Invoices, st.lists(INVOICES)),
@@ -126,7 +141,7 @@ def test_a_value_comes_back_as_it_was_and_protoc_reads_the_same_schema(kind: Any
     def survives(value: Any) -> None:
         # The response has the same field as the request.
         sent = rpc.response(rpc.method.result.encode_json(value))
-        assert rpc.method.arguments_json.decode_json(rpc.arguments(sent)).value == value
+        assert rpc.method.arguments_json.decode_json(rpc.arguments(sent, 10**9)).value == value
 
     survives()
     theirs = compiled(proto_text(schema), tmp_path)
@@ -167,6 +182,11 @@ class Shop:
     async def weigh(self, grams: list[float], size: Size = Size.SMALL, pet: Cat | Dog | None = None) -> None:
         raise AssertionError("no bad request may get here")
 
+    async def patch(self, invoice: Invoice, note: Note) -> str:
+        return f"{invoice.total} {note}"
+
+    async def count(self, orders: list[Order]) -> None: ...
+
     async def huge(self) -> int:
         return 2**63
 
@@ -175,6 +195,18 @@ async def test_zero_and_an_empty_list_are_not_taken_for_the_default(tmp_path: Pa
     async with serving(app, tmp_path) as client:
         assert await client.value("Shop/Show") == "0 10 ['small']"
         assert await client.value("Shop/Show", {"most": 0, "sizes": {}}) == "0 0 []"
+        exact = {"invoice": {"total": "12345678901234567.80"}, "note": {"tags": {}}}
+        assert await client.value("Shop/Patch", exact) == "12345678901234567.80 {'tags': []}"
+
+
+async def test_absent_fields_count_towards_the_size_of_a_request(tmp_path: Path) -> None:
+    async with serving(app, tmp_path) as client:
+        told = await refusal(client.begin("Shop/Count", {"orders": [{}] * 50_000}))
+        assert told == (
+            "RESOURCE_EXHAUSTED",
+            "not_applied",
+            "as JSON, the request would be larger than max_body_bytes",
+        )
 
 
 async def test_a_bad_request_is_refused_with_what_is_wrong(tmp_path: Path) -> None:

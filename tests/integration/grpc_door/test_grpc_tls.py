@@ -49,11 +49,14 @@ async def test_a_certificate_names_the_caller_and_is_rotated(
         assert (await refusal(client.begin("Shop/Who")))[0] == "UNAVAILABLE", "without TLS"
         assert await ask("Shop/Who", *old) == "cert:localhost"
         assert (await ask("Safe/Open", *old)).startswith("PERMISSION_DENIED")
-        assert (await ask("Shop/Who", old[0])).startswith("UNAVAILABLE"), "without a certificate"
+        assert (await ask("Shop/Who", old[0])).startswith("UNAUTHENTICATED"), "without a certificate"
         assert (await ask("Shop/Who", old[0], *new[1:])).startswith("UNAVAILABLE"), "with a foreign one"
         shutil.copy(theirs.key, ours.key)  # Half of a rotation changes nothing.
+        reload = client.node._listeners[1]._https.reload
+        reload()
         assert await ask("Shop/Who", *old) == "cert:localhost"
         shutil.copytree(tmp_path / "theirs", tmp_path / "ours", dirs_exist_ok=True)
+        reload()
         assert await ask("Shop/Who", *new) == "cert:localhost"
         monkeypatch.setattr(type(client.node.clock), "time", lambda _: time.time() + 8 * 86400)
         assert "expired" in await ask("Shop/Who", *new)

@@ -187,8 +187,10 @@ async def test_imported_data_has_the_region(exported_in: str, tmp_path: Path) ->
     await put_tea(config(exported_in))
     target = config("eu", "sqlite:///two.db")
     if not exported_in:
-        await run_node(target)
-    await copy(config(exported_in), target, tmp_path / "file")
+        assert "has no region" in await refusal(copy(config(""), target, tmp_path / "unmarked"))
+        assert await entries(target) == []
+        await run_node(config("eu"))
+    await copy(config("eu"), target, tmp_path / "file")
     assert "of the region 'eu'" in await refusal(run_node(config("us", target.engine)))
     async with app.connect(config=target):
         assert await stock.get("tea") == 1

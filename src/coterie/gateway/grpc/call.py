@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from contextlib import suppress
-from typing import NoReturn
 from urllib.parse import quote
 
-import grpc
 import msgspec
 from grpc import StatusCode
 
 from ...errors import DeadlineExceeded, InvalidArgument
-from ..app import Gateway
-from ..config import GatewayConfig
-from ..exchange import PEER
-from ..problems import Problem, internal_problem
+from ..exchange import PEER, ResponseHeaders
+from ..problems import HttpError, Problem, coterie_problem, internal_problem
 from ..request import Disconnected, Message
+from .connection import Stream
 from .schema import Rpc
-from .tls import peer_of
 
 __all__ = ["GrpcCall"]
 
@@ -37,10 +34,12 @@ _CODES = {
     503: StatusCode.UNAVAILABLE,  # Meshes repeat this code. The gateway has 503 only for `not_applied`.
     504: StatusCode.DEADLINE_EXCEEDED,
 }
-_HEADERS = {"authorization", "idempotency-key", "coterie-seen", "coterie-stale"}
-_HEADERS |= {"traceparent", "tracestate", "baggage", "x-request-id"}
+_HEADERS = {b"authorization", b"idempotency-key", b"coterie-seen", b"coterie-stale"}
+_HEADERS |= {b"traceparent", b"tracestate", b"baggage", b"x-request-id"}
 """The metadata that the gateway gets to see."""
 _TRAILERS = {b"coterie-seen", b"retry-after", b"x-request-id"}
+_TIMEOUT = re.compile(rb"([0-9]{1,8})([HMSmun])")
+_UNITS_S = {b"H": 3600, b"M": 60, b"S": 1, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 # Streams are asked for as server-sent events: unlike lines of JSON, they never mistake an item for an error.
 _ITEM, _ERROR = b"data: ", b"event: error\ndata: "
 _MAX_DETAIL_BYTES = 2000
@@ -53,99 +52,80 @@ _UNSENDABLE = msgspec.structs.replace(
 class GrpcCall:
     """One call. It reads its request only when the gateway asks for that, after authentication."""
 
-    def __init__(
-        self, gateway: Gateway, config: GatewayConfig, context: grpc.aio.ServicerContext[bytes, bytes]
-    ) -> None:
-        self._gateway = gateway
-        self._config = config
-        self._context = context
+    def __init__(self, stream: Stream) -> None:
+        self.stream: Stream = stream
+        self.problem: Problem | None = None
+        """What the call will end with; None for success."""
+        self._shared = stream.connection.shared
         self._rpc: Rpc | None = None
         self._was_read = False
-        self._has_written = False
         self._status = 0
-        self._trailers: list[tuple[str, str]] = []
-        self._body = b""
-        self._response: bytes | None = None
+        self._trailers: ResponseHeaders = []
 
-    async def answer(self, rpc: Rpc) -> bytes | None:
-        """Call a method, and return its response or send its stream. Ends the call if it fails."""
-        self._rpc, method, config = rpc, rpc.method, self._config
+    async def answer(self, rpc: Rpc, timeout: bytes | None) -> None:
+        """Call a method, and send its response or its stream. `timeout` is the header `grpc-timeout`."""
+        self._rpc, method, config = rpc, rpc.method, self._shared.config
         headers = [(b"content-type", b"application/json"), (b"accept", b"text/event-stream")]
-        if (left_s := self._context.time_remaining()) is not None:
+        if timeout is not None:
+            if (given := _TIMEOUT.fullmatch(timeout)) is None:
+                raise HttpError(400, "grpc-timeout must be a number with a unit, such as 500m")
             most_s = config.stream_timeout_s if method.streaming else config.max_timeout_s
-            headers.append((b"coterie-timeout", b"%.9f" % min(max(left_s, 1e-6), most_s)))
+            timeout_s = min(max(int(given[1]) * _UNITS_S[given[2]], 1e-6), most_s)
+            headers.append((b"coterie-timeout", b"%.9f" % timeout_s))
         await self.request("POST", f"/{method.service}/{method.name}", *headers)
-        if self._body:
-            await self.fail()
-        if self._response is None and not method.streaming:
-            await self.fail(_UNSENDABLE)
-        if self._trailers:
-            self._context.set_trailing_metadata(self._trailers)
-        return self._response
 
     async def request(self, method: str, path: str, *more: tuple[bytes, bytes]) -> int:
         """Send the gateway a request with the caller's credentials, and return the status of its answer."""
-        config, given = self._config, self._context.invocation_metadata()
-        headers = [(name.encode(), value.encode()) for name, value in given if name in _HEADERS]
+        headers = [each for each in self.stream.headers if each[0] in _HEADERS]
         # The check of the host is against web pages, which cannot speak gRPC.
-        headers += [(b"host", (config.trusted_hosts or ["localhost"])[0].encode()), *more]
+        headers += [(b"host", (self._shared.config.trusted_hosts or ["localhost"])[0].encode()), *more]
         scope = {"type": "http", "method": method, "path": path, "query_string": b"", "headers": headers}
-        peer = peer_of(self._context) if config.client_ca else None
-        await self._gateway({**scope, PEER: peer}, self._receive, self._send)
-        if not self._status:
-            raise asyncio.CancelledError  # The client has left. grpcio would log anything else.
+        await self._shared.app({**scope, PEER: self.stream.connection.peer}, self._receive, self._send)
         return self._status
 
-    async def fail(self, problem: Problem | None = None) -> NoReturn:
-        """End the call with a problem; by default, with that of the gateway."""
-        problem = problem or msgspec.json.decode(self._body, type=Problem)
+    def end(self) -> None:
+        """Send the status."""
+        if (problem := self.problem) is None:
+            self.stream.end([(b"grpc-status", b"0"), *self._trailers])
+            return
         other = StatusCode.FAILED_PRECONDITION if problem.status < 500 else StatusCode.INTERNAL
         detail = f"{problem.detail} ({problem.hint})" if problem.hint else problem.detail
-        trailers = (
-            *self._trailers,
-            ("coterie-code", quote(problem.code)),
-            ("coterie-outcome", problem.outcome),
-        )
-        shortened = detail.encode()[:_MAX_DETAIL_BYTES].decode(errors="ignore")
-        with suppress(grpc.aio.InternalError):
-            await self._context.abort(_CODES.get(problem.status, other), shortened, trailers)
-        raise asyncio.CancelledError  # The client has left.
+        texts = {
+            b"grpc-status": str(_CODES.get(problem.status, other).value[0]),
+            b"grpc-message": detail.encode()[:_MAX_DETAIL_BYTES].decode(errors="ignore"),
+            b"coterie-code": problem.code,
+            b"coterie-outcome": problem.outcome,
+            b"coterie-home": problem.home,
+        }
+        own = [(name, quote(text, safe="/:[]").encode()) for name, text in texts.items() if text]
+        self.stream.end(own + self._trailers)
 
     async def _receive(self) -> Message:
         if self._was_read or self._rpc is None:
-            await asyncio.Event().wait()  # grpcio cancels the call when its client leaves.
+            await asyncio.Event().wait()  # The call is cancelled when its client leaves.
         self._was_read = True
-        request = await self._context.read()
-        if request is grpc.aio.EOF or self._rpc is None:
+        self._shared.silent.discard(self.stream.connection)  # Until now, it would make way for another.
+        if (request := await self.stream.read()) is None or self._rpc is None:
             raise InvalidArgument("the call has no request")
-        return {"type": "http.request", "body": self._rpc.arguments(request)}
+        return {
+            "type": "http.request",
+            "body": self._rpc.arguments(request, self._shared.config.max_body_bytes),
+        }
 
     async def _send(self, message: Message) -> None:
         if message["type"] == "http.response.start":
             self._status = message["status"]
-            self._trailers = [(a.decode(), b.decode()) for a, b in message["headers"] if a in _TRAILERS]
+            self._trailers = [each for each in message["headers"] if each[0] in _TRAILERS]
             return
         body: bytes = message["body"]
-        if self._status != 200 or self._rpc is None:
-            self._body = body
-        elif not self._rpc.method.streaming:
-            self._response = self._rpc.response(body)
-        elif body.startswith(_ERROR):
-            self._body = body.removeprefix(_ERROR)
-        elif body.startswith(_ITEM):
-            await self._write(self._rpc.response(body.removeprefix(_ITEM)))
-
-    async def _write(self, response: bytes) -> None:
-        try:
-            async with asyncio.timeout(self._config.stall_timeout_s):
-                if not self._has_written:  # Otherwise grpcio sends no status if the first write is given up.
-                    self._has_written = True
-                    await self._context.send_initial_metadata(())
-                await self._context.write(response)  # It waits for a slow reader.
-        except TimeoutError:
-            raise DeadlineExceeded(
-                f"the client read nothing for {self._config.stall_timeout_s:g} s"
-            ) from None
-        except grpc.aio.BaseError:
-            self._status = 0
-            raise Disconnected from None
+        if self._status != 200 or body.startswith(_ERROR):
+            with suppress(msgspec.ValidationError):  # `/readyz` has a body of its own.
+                self.problem = msgspec.json.decode(body.removeprefix(_ERROR), type=Problem)
+        elif self._rpc is not None and (body.startswith(_ITEM) or not self._rpc.method.streaming):
+            self.problem = _UNSENDABLE  # The gateway logs why, if the next line raises.
+            response, self.problem = self._rpc.response(body.removeprefix(_ITEM)), None
+            try:
+                await self.stream.write(response)
+            except DeadlineExceeded as error:
+                self.problem = coterie_problem(error, 504)[0]
+                raise Disconnected from None

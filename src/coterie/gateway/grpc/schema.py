@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from ...calls.services.spec import MethodSpec, ServiceSpec
-from ...errors import InvalidArgument, InvalidConfiguration
+from ...errors import InvalidArgument, InvalidConfiguration, TooLarge
 from ...ports.codec.schemas import Schema
 from ..openapi import MethodSchemas
 
@@ -42,7 +42,8 @@ class Rpc(NamedTuple):
     """A method, with functions from its request to JSON, and from the JSON of a result to its response."""
 
     method: MethodSpec
-    arguments: Callable[[bytes], bytes]
+    arguments: Callable[[bytes, int], bytes]
+    """It also takes the limit for the JSON, in bytes. Raises `InvalidArgument` or `TooLarge`."""
     response: Callable[[bytes], bytes]
 
 
@@ -98,6 +99,8 @@ class ProtoSchema:
         self._schemas = MethodSchemas([each for service in services for each in service.methods.values()])
         self._types: dict[object, _Type] = {}
         self._classes: dict[str, type[Message]] = {}
+        self._room = 0
+        """How much longer the JSON of the present request may get. Absent fields take room there."""
         for service in services:
             self._add_service(service)
         self.pool: descriptor_pool.DescriptorPool = descriptor_pool.DescriptorPool()
@@ -126,11 +129,14 @@ class ProtoSchema:
             )
 
     def _rpc(self, method: MethodSpec, request: _Type, response: _Type) -> Rpc:
-        def arguments(data: bytes) -> bytes:
+        def arguments(data: bytes, max_bytes: int) -> bytes:
+            self._room = max_bytes
             try:
                 return msgspec.json.encode(request.read(self._classes[request.name].FromString(data)))
             except DecodeError:
                 raise InvalidArgument(f"the request is no {request.name}") from None
+            except TooLarge:
+                raise
             except (ValueError, RecursionError) as error:
                 raise InvalidArgument(f"{method.target}: {error}") from None
 
@@ -151,11 +157,16 @@ class ProtoSchema:
         def read(message: Message) -> dict[str, object]:
             if len(unknown := UnknownFieldSet(message)):  # The method might store its argument without it.
                 raise ValueError(f"{name} has no field {unknown[0].field_number} of that type here")
+            self._room -= least_bytes
+            if self._room < 0:
+                raise TooLarge("as JSON, the request would be larger than max_body_bytes")
             found = absent.copy()
             for field, value in message.ListFields():
                 json_name, kind = by_number[field.number]
                 try:
                     found[json_name] = kind.read(value)
+                except TooLarge:
+                    raise
                 except ValueError as error:
                     raise ValueError(f"{json_name}: {error}") from None
             return found
@@ -182,6 +193,7 @@ class ProtoSchema:
             by_number[number], by_name[json_name] = (json_name, kind), (field.name, kind)
             if required and kind.zero is not ...:
                 absent[json_name] = kind.zero
+        least_bytes = 2 + sum(len(each) + 4 for each in absent)
         return made
 
     def _field(self, message: DescriptorProto, field: Field, schema: Schema, *, required: bool) -> _Type:
@@ -189,7 +201,7 @@ class ProtoSchema:
         plain, nullable = self._without_null(schema)
         items = _items(plain)
         # protobuf does not tell an empty list from none. Where that matters, the list stands in a message.
-        if items is None or nullable or schema.get("default"):
+        if items is None or nullable or not (required or schema.get("default") in ([], {})):
             kind = self._single(plain)
             if nullable or not required:  # Otherwise 0 would be taken for None, or for the default.
                 field.proto3_optional, field.oneof_index = True, len(message.oneof_decl)
@@ -244,6 +256,8 @@ class ProtoSchema:
             named = self._schemas.components[str(plain["$ref"]).rpartition("/")[2]]
             is_record = "properties" in named or "enum" in named  # An alias of a list may hold itself.
             return ({**named, "$ref": plain["$ref"]} if is_record else _UNION), nullable
+        if None in (choices := plain.get("enum", ())):
+            return {"enum": [each for each in choices if each is not None]}, True
         is_any = not plain.keys() & {"type", "enum", "const", "anyOf", "oneOf"}
         return (_UNION, True) if is_any else (plain, nullable)
 
@@ -271,9 +285,6 @@ def _scalar(schema: Schema) -> _Type:
         kinds = {{str: "string", int: "integer"}.get(type(each), "") for each in choices}
         kind = _SCALARS.get(kinds.pop(), _JSON) if len(kinds) == 1 else _JSON
         return kind._replace(zero=choices[0]) if len(choices) == 1 and kind is not _JSON else kind
-    if [each.get("type") for each in schema.get("anyOf", ())] == ["number", "string"]:
-        # So pydantic describes a Decimal. msgspec does not give `float | str` a pattern.
-        return _SCALARS["string"] if "pattern" in schema["anyOf"][1] else _JSON
     return _SCALARS.get(str(schema.get("contentEncoding") or schema.get("type")), _JSON)
 
 
@@ -303,7 +314,8 @@ def _remark(schema: Schema, kind: _Type) -> str:
 
 
 def _identifier(name: str) -> str:
-    return re.sub(r"^(?=\d)|\W", "_", name, flags=re.ASCII)
+    spelled = "".join(each if each.isascii() else f"u{ord(each):04x}" for each in name)
+    return re.sub(r"^(?=\d)|\W", "_", spelled)
 
 
 def _camel(name: str) -> str:

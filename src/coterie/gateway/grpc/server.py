@@ -1,149 +1,107 @@
-"""Serves the gateway's methods, health checks and reflection on a port of grpcio."""
+"""Serves the gateway's methods, health checks and reflection to clients of gRPC."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import logging
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
+from typing import ClassVar
 
-import grpc
-from grpc.aio import ServicerContext
+import msgspec
+from google.protobuf.message import DecodeError
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
+from h2.exceptions import ProtocolError
 
-from ...errors import InvalidConfiguration
-from ...kernel.settings.addresses import is_loopback
-from ...ports.ranges import DAY_S
+from ...errors import CoterieError
+from ..accepted import Accepted, too_many_connections
 from ..app import Gateway
 from ..config import GatewayConfig
-from ..problems import HttpError, http_problem
+from ..problems import STATUSES, HttpError, coterie_problem, http_problem, internal_problem
+from ..server import Listener
 from .call import GrpcCall
-from .schema import ProtoSchema, Rpc
-from .tls import server_credentials
+from .connection import GrpcConnection, Stream
+from .schema import ProtoSchema
 
 __all__ = ["GrpcServer"]
 
+_log = logging.getLogger("coterie.gateway")
 _HEALTH = "grpc.health.v1.Health"
-_MAX_STREAMS = 100
-"""How many calls one connection carries at the same time. A client lets further ones wait."""
-_CLOSE_S = 1.0
+_REFLECTION = {f"/grpc.reflection.{each}.ServerReflection/ServerReflectionInfo" for each in ("v1", "v1alpha")}
+"""The messages of both versions are the same."""
 
 
-class GrpcServer:
-    """`start` it once, then `drain` and `close` it. It has the limits and the certificates of the gateway."""
+class GrpcServer(Listener):
+    """A second port of a gateway, with the same limits and certificates."""
+
+    protocol: ClassVar[str] = "gRPC"
+    alpn: ClassVar[tuple[str, ...]] = ("h2",)
 
     def __init__(self, app: str, gateway: Gateway, config: GatewayConfig, address: str) -> None:
-        if not config.secured and not is_loopback(address):
-            raise InvalidConfiguration(
-                f"listening for gRPC on {address}, beyond this machine, needs a token",
-                hint="set COTERIE_HTTP_TOKEN to a secret, or listen on 127.0.0.1",
-            )
-        self.address: str = address
-        """`host:port`; after `start`, with the port that was bound."""
-        self._gateway = gateway
-        self._config = config
-        self._call = partial(GrpcCall, gateway, config)
+        super().__init__(gateway, msgspec.structs.replace(config, address=address))
         schema = ProtoSchema(app, gateway.services.values())
         schema.pool.AddSerializedFile(health_pb2.DESCRIPTOR.serialized_pb)
         services = [f"{schema.file.package}.{each.name}" for each in schema.file.service]
+        self._rpcs = schema.rpcs
         self._reflection = reflection.aio.ReflectionServicer([*services, _HEALTH], schema.pool)
-        self._server = grpc.aio.server(handlers=[self._routes(schema)], options=_options(config))
-        self._stopping: asyncio.Task[None] | None = None
 
-    async def start(self) -> None:
-        """Bind the address and serve. Raises `InvalidConfiguration` if it cannot be bound."""
+    def _connection_maker(self) -> Callable[[], Accepted]:
+        return partial(GrpcConnection, self._shared, self._serve)
+
+    async def _serve(self, stream: Stream) -> None:
+        call = GrpcCall(stream)
         try:
-            if self._config.certificate:
-                port = self._server.add_secure_port(self.address, server_credentials(self._config))
-            else:
-                port = self._server.add_insecure_port(self.address)
-        except RuntimeError as error:
-            raise InvalidConfiguration(
-                f"the gRPC address {self.address} is in use, or not one of this machine's",
-                hint="try --grpc 127.0.0.1:0 for any free port",
-            ) from error
-        self.address = f"{self.address.rpartition(':')[0]}:{port}"
-        await self._server.start()
+            await self._route(call)
+        except HttpError as error:
+            call.problem = http_problem(error)
+        except CoterieError as error:
+            call.problem = coterie_problem(error, STATUSES.get(type(error), 500))[0]
+        except ProtocolError:  # The client has left.
+            return
+        except Exception:  # noqa: BLE001 - the gateway answers errors itself, so this is a bug
+            _log.exception("the gateway failed while it answered a call of gRPC")
+            call.problem = internal_problem("gRPC")
+        with suppress(ProtocolError):
+            call.end()
 
-    async def drain(self, timeout_s: float) -> None:
-        """Take no new call, and wait for those under way."""
-        # If grpcio cut calls off itself, it would say UNAVAILABLE, which invites a proxy to repeat them.
-        self._stopping = asyncio.create_task(self._server.stop(DAY_S))
-        await asyncio.wait([self._stopping], timeout=timeout_s)
+    async def _route(self, call: GrpcCall) -> None:
+        headers, connection = dict(call.stream.headers), call.stream.connection
+        path = headers.get(b":path", b"").decode("latin-1")
+        # A web page of another site cannot send these types.
+        if headers.get(b"content-type") not in {b"application/grpc", b"application/grpc+proto"}:
+            raise HttpError(501, "this port takes only gRPC, with protobuf")
+        if path.startswith(f"/{_HEALTH}/"):
+            await self._check_health(call, path)
+        elif connection in self._shared.excess:
+            connection.retire()
+            raise too_many_connections()
+        elif (rpc := self._rpcs.get(path)) is not None:
+            await call.answer(rpc, headers.get(b"grpc-timeout"))
+        elif path in _REFLECTION:
+            if await call.request("GET", "/openapi.json") == 200:  # It has the same secrets.
+                await self._reflect(call.stream)
+        elif (
+            await call.request("GET", "/grpc") == 404
+        ):  # Strangers hear the same as for a method that exists.
+            raise HttpError(501, "there is no such method", hint="see `coterie proto`")
 
-    async def close(self) -> None:
-        """Stop at once: cancel the calls under way, and answer them with UNKNOWN."""
-        self._gateway.cancel_all()
-        await self._server.stop(_CLOSE_S)
-        if self._stopping is not None:
-            await self._stopping
-
-    def _routes(self, schema: ProtoSchema) -> _Routes:
-        # Each handler takes a stream: grpcio would wait for ever for a single request, even a stranger's.
-        single, stream = grpc.stream_unary_rpc_method_handler, grpc.stream_stream_rpc_method_handler
-        handlers = {
-            path: (stream if rpc.method.streaming else single)(partial(self._answer, rpc))
-            for path, rpc in schema.rpcs.items()
-        }
-        handlers[f"/{_HEALTH}/Check"] = single(self._check_health)
-        handlers[f"/{_HEALTH}/Watch"] = None  # UNIMPLEMENTED without a token, so that clients do without.
-        for version in ("v1", "v1alpha"):  # Their messages are the same.
-            handlers[f"/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo"] = stream(
-                self._reflect, reflection_pb2.ServerReflectionRequest.FromString
-            )
-        return _Routes(handlers, stream(self._refuse))
-
-    async def _answer(self, rpc: Rpc, _requests: object, context: ServicerContext) -> bytes | None:
-        return await self._call(context).answer(rpc)
-
-    async def _check_health(self, _requests: object, context: ServicerContext) -> bytes:
+    async def _check_health(self, call: GrpcCall, path: str) -> None:
         """Answer alike for any service, so that strangers learn no names."""
-        ready = await self._call(context).request("GET", "/readyz") == 200
+        if not path.endswith("/Check"):
+            raise HttpError(501, "there is only Check")
+        ready = await call.request("GET", "/readyz") == 200
         response = health_pb2.HealthCheckResponse(status="SERVING" if ready else "NOT_SERVING")
-        return bytes(response.SerializeToString())
+        await call.stream.write(response.SerializeToString(), 1.0)  # Strangers must not keep many waiting.
 
-    async def _reflect(self, requests: AsyncIterator[object], context: ServicerContext) -> None:
-        """Tell the schema to those who may read it as OpenAPI."""
-        call = self._call(context)
-        if await call.request("GET", "/openapi.json") != 200:
-            await call.fail()
-        with suppress(TimeoutError, grpc.aio.InternalError):  # The client is silent, or has left.
-            async with asyncio.timeout(self._config.stall_timeout_s):
-                await context.send_initial_metadata(())
-                async for response in self._reflection.ServerReflectionInfo(requests, context):
-                    await context.write(response.SerializeToString())
+    async def _reflect(self, stream: Stream) -> None:
+        async def requests() -> AsyncIterator[object]:
+            with suppress(DecodeError, TimeoutError):
+                while (
+                    data := await asyncio.wait_for(stream.read(), self._config.body_timeout_s)
+                ) is not None:
+                    yield reflection_pb2.ServerReflectionRequest.FromString(data)
 
-    async def _refuse(self, _requests: object, context: ServicerContext) -> None:
-        """Answer for a method that does not exist. Strangers are told the same as for one that does."""
-        call = self._call(context)
-        if await call.request("GET", "/grpc") != 404:
-            await call.fail()
-        await call.fail(http_problem(HttpError(501, "there is no such method", hint="see `coterie proto`")))
-
-
-class _Routes(grpc.GenericRpcHandler):  # type: ignore[misc]
-    def __init__(self, handlers: dict[str, grpc.RpcMethodHandler], other: grpc.RpcMethodHandler) -> None:
-        self._handlers = handlers
-        self._other = other
-
-    def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler:
-        return self._handlers.get(details.method, self._other)
-
-
-def _options(config: GatewayConfig) -> list[tuple[str, int]]:
-    options = {
-        "so_reuseport": 0,  # Otherwise two nodes could share a port unnoticed.
-        "max_allowed_incoming_connections": config.max_connections,
-        "max_concurrent_streams": _MAX_STREAMS,
-        "max_receive_message_length": config.max_body_bytes,
-        "max_metadata_size": config.max_head_bytes,
-        "absolute_max_metadata_size": config.max_head_bytes,
-        "compression_enabled_algorithms_bitset": 1,  # None, as for HTTP: a small request could be a huge one.
-        "server_handshake_timeout_ms": 1000 * config.head_timeout_s,
-        "max_connection_idle_ms": 1000 * config.keep_alive_s,
-        # Clients then find new nodes, and what a client never reads is not kept for ever.
-        "max_connection_age_ms": 1000 * config.max_timeout_s,
-        "max_connection_age_grace_ms": 1000 * max(config.stream_timeout_s, config.max_timeout_s),
-    }
-    return [(f"grpc.{name}", int(value)) for name, value in options.items()]
+        async for response in self._reflection.ServerReflectionInfo(requests(), None):
+            await stream.write(response.SerializeToString())

@@ -48,6 +48,8 @@ def _declaration(message: DescriptorProto, field: Field) -> str:
 
 
 def _type(field: Field) -> str:
+    if field.type_name.endswith("Entry"):  # The hidden message of a map may have the same short name.
+        return field.type_name
     return _short(field.type_name) or Field.Type.Name(field.type).removeprefix("TYPE_").lower()
 
 

@@ -58,9 +58,13 @@ def _lift_models(models: Mapping[str, Any], components: dict[str, Schema]) -> di
     if not models:
         return {}
     modes: list[Any] = [(cls, "validation") for cls in models.values()]
-    from pydantic.json_schema import models_json_schema
+    from pydantic.json_schema import GenerateJsonSchema, models_json_schema
 
-    mapping, definitions = models_json_schema(modes, ref_template="#/$defs/{model}")
+    class Exact(GenerateJsonSchema):
+        def decimal_schema(self, schema: object) -> Schema:
+            return {"type": "string", "format": "decimal"}  # pydantic also offers a number, which is rounded.
+
+    mapping, definitions = models_json_schema(modes, ref_template="#/$defs/{model}", schema_generator=Exact)
     names = {}
     for name in definitions.get("$defs", {}):
         valid = re.sub(r"[^A-Za-z0-9._-]", "_", name)

@@ -21,6 +21,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from ....gateway import GatewayConfig
+from ....gateway.accepted import Connections
 from ....gateway.request import Message, Receive, Scope, Send
 from ....kernel.synchronous import as_async
 from ....ports.background import backoff_s
@@ -105,7 +106,7 @@ class _System:
             await asyncio.Event().wait()
 
     def _connection(self) -> asyncio.BaseProtocol:
-        from ....gateway.connection import Connections, HttpConnection  # aiohttp takes long to load.
+        from ....gateway.connection import HttpConnection  # aiohttp takes long to load.
 
         async def serve(scope: Scope, receive: Receive, send: Send) -> None:
             # The next request waits until this returns, but must not wait for what follows the answer.

@@ -1,0 +1,111 @@
+"""What the connections of HTTP and of gRPC have in common: their number is limited, and they are watched."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from abc import abstractmethod
+from typing import cast
+
+from ..errors import Overloaded
+from ..ports.forks import own_descriptor, return_to_children
+from ..ports.repeats import Repeats
+from .config import GatewayConfig
+from .floods import SilentConnections, host_of
+from .request import ASGIApp
+
+__all__ = ["Accepted", "Connections", "too_many_connections"]
+
+_log = logging.getLogger("coterie.gateway")
+_READ_BYTES = 16 * 1024
+"""How much is read at once. asyncio would read 256 KiB, which in tiny chunks would hold up the event loop."""
+
+
+def too_many_connections() -> Overloaded:
+    """Return the error for a request on a connection that is in excess."""
+    return Overloaded(
+        "there are too many connections", hint="try again later, or keep fewer connections open"
+    )
+
+
+class Connections:
+    """What all connections of a server share: limits, counters, and the app."""
+
+    def __init__(self, config: GatewayConfig, app: ASGIApp) -> None:
+        self.config: GatewayConfig = config
+        self.app: ASGIApp = app
+        self.open: set[Accepted] = set()
+        self.silent: SilentConnections[Accepted] = SilentConnections()
+        self.excess: dict[Accepted, None] = {}
+        """Those that came when there were too many, the oldest first. They get only a health check."""
+        self.repeats: Repeats = Repeats()
+        self.tasks: set[asyncio.Task[object]] = set()
+        self.changed: asyncio.Event = asyncio.Event()
+        """Set when a connection is lost."""
+        self.draining: bool = False
+        self.malformed: int = 0
+        self.refused: int = 0
+        self.overdue: int = 0
+
+
+class Accepted(asyncio.BufferedProtocol):
+    """One connection. What has arrived is in `_read`."""
+
+    transport: asyncio.Transport
+
+    def __init__(self, shared: Connections) -> None:
+        self.shared: Connections = shared
+        self.peer: object = None
+        """The verified certificate of the client, if it has shown one."""
+        self.writable: asyncio.Event = asyncio.Event()
+        """Set while the client keeps up with reading."""
+        self.writable.set()
+        self._read = memoryview(bytearray(_READ_BYTES))  # asyncio's TLS writes to slices of it.
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.Transport", transport)
+        self.peer = transport.get_extra_info("peercert")
+        self._descriptor = own_descriptor(transport)
+        shared, most = self.shared, self.shared.config.max_connections
+        shared.open.add(self)
+        host = host_of(transport)
+        if len(shared.open) > most:
+            shared.refused += 1
+            if shared.repeats.admit("full", asyncio.get_running_loop().time()):
+                _log.warning("the gateway refuses connections: %s exceeded max_connections (%d)", host, most)
+            if (silent := shared.silent.evict(for_host=host)) is not None:
+                silent.transport.abort()
+            else:
+                shared.excess[self] = None
+            if len(shared.excess) > most:
+                oldest = next(iter(shared.excess))
+                del shared.excess[oldest]
+                oldest.transport.abort()
+        shared.silent.add(self, host)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        return_to_children(self._descriptor)
+        self.shared.open.discard(self)
+        self.shared.excess.pop(self, None)
+        self.shared.silent.discard(self)
+        self.shared.changed.set()
+
+    def pause_writing(self) -> None:
+        self.writable.clear()
+
+    def resume_writing(self) -> None:
+        self.writable.set()
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._read
+
+    def retire(self) -> None:
+        """Tell the client that the connection is about to end, if the protocol has a way."""
+
+    @abstractmethod
+    def close_idle(self) -> None:
+        """Close the connection as soon as no request is being answered."""
+
+    @abstractmethod
+    def sweep(self, now: float) -> None:
+        """Close the connection if it makes no progress. Called about once a second."""
