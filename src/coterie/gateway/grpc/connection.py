@@ -114,8 +114,10 @@ class GrpcConnection(Accepted):
         self, shared: Connections, serve: Callable[[Stream], Coroutine[object, object, None]]
     ) -> None:
         super().__init__(shared)
-        outbound = {"validate_outbound_headers": False, "normalize_outbound_headers": False}
-        self.h2: H2Connection = H2Connection(H2Configuration(client_side=False, **outbound))
+        trusting = H2Configuration(
+            client_side=False, validate_outbound_headers=False, normalize_outbound_headers=False
+        )
+        self.h2: H2Connection = H2Connection(trusting)
         self._serve = serve
         self._calls: dict[int, tuple[Stream, asyncio.Task[None]]] = {}
         self._loop = asyncio.get_running_loop()
