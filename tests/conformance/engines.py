@@ -228,6 +228,8 @@ NOT_PROMISED: Mapping[str, frozenset[str]] = {
             "several_keys_are_refused",
             "a_range_is_checked_against_new_entries",
             "the_first_of_a_queue_is_taken_once",
+            "one_client_fills_an_empty_range",
+            "a_range_sees_puts_that_check_nothing",
         }
     ),
     "memory-store": frozenset(

@@ -10,7 +10,19 @@ from msgspec.structs import replace
 
 from coterie.engines.memory.watches import MemoryWatch
 from coterie.errors import Conflict, CoterieError, LeaseLost
-from coterie.ports.store import Batch, Change, Commit, Entry, Page, Put, StoreGuarantees, Watch
+from coterie.ports.store import (
+    ABSENT,
+    Batch,
+    Change,
+    Check,
+    Commit,
+    Entry,
+    Page,
+    Put,
+    StoreGuarantees,
+    Watch,
+    version_of,
+)
 
 from ..standin import DiskStore
 
@@ -493,6 +505,191 @@ class IgnoresRanges(Mutant):
 
     async def commit(self, commit: Commit) -> int:
         return await super().commit(replace_commit(commit, ranges=()))
+
+
+async def round_trip() -> None:
+    """Let others come between two requests of one call."""
+    for _ in range(2):
+        await asyncio.sleep(0)
+
+
+class OneRevisionATurn(Mutant):
+    """Commits that are written together share a revision, even those of one key."""
+
+    caught_by = "concurrent_commits_have_their_own_revisions"
+
+    def _write(self, commit: Commit) -> int:
+        if self.disk.objects.get("writing"):
+            self._revision -= 1
+        self.disk.objects["writing"] = True
+        asyncio.get_running_loop().call_soon(self.disk.objects.pop, "writing", None)
+        return super()._write(commit)
+
+
+class ComparesCounts(Mutant):
+    """The server compares how often a key was written since it was created, as ZooKeeper does."""
+
+    caught_by = "a_check_sees_that_another_client_remade_the_key"
+
+    def _place(self, entry: Entry) -> None:
+        counts, known = self.disk.objects.setdefault("counts", {}), self._entries.get(entry.key)
+        counts[entry.version] = counts[known.version] + 1 if known else 1
+        super()._place(entry)
+
+    def _check(self, commit: Commit) -> None:
+        counts = self.disk.objects.setdefault("counts", {})
+        for check in commit.checks:
+            if counts.get(check.version) != counts.get(version_of(self._entries.get(check.key))):
+                raise Conflict("another count")
+
+
+class DeletesWhatIsGone(Mutant):
+    """A delete with a check succeeds if the key is absent, as in Consul."""
+
+    caught_by = "one_client_deletes_a_version"
+
+    def _check(self, commit: Commit) -> None:
+        gone = set(commit.deletes) - set(self._entries)
+        super()._check(replace(commit, checks=tuple(each for each in commit.checks if each.key not in gone)))
+
+
+class CreatesOrUpdates(Mutant):
+    """A put looks whether to create or to update, and fails if that has changed since."""
+
+    caught_by = "commits_without_checks_never_conflict"
+
+    async def commit(self, commit: Commit) -> int:
+        new = tuple(Check(put.key, ABSENT) for put in commit.puts if put.key not in self._entries)
+        return await super().commit(replace(commit, checks=commit.checks + new))
+
+
+class LooksForAbsentKeysFirst(Mutant):
+    """That a key which is not written is absent, is read before the commit."""
+
+    caught_by = "an_absent_key_stays_so_until_the_write"
+
+    async def commit(self, commit: Commit) -> int:
+        written = {put.key for put in commit.puts}
+        early = tuple(each for each in commit.checks if each.version == ABSENT and each.key not in written)
+        self._check(Commit(checks=early))
+        late = tuple(each for each in commit.checks if each not in early)
+        return await super().commit(replace(commit, checks=late))
+
+
+class CountsRangesFirst(Mutant):
+    """A range is counted before the commit."""
+
+    caught_by = "one_client_fills_an_empty_range"
+
+    async def commit(self, commit: Commit) -> int:
+        self._check(Commit(ranges=commit.ranges))
+        return await super().commit(replace(commit, ranges=()))
+
+
+class StampsOnlyWithRanges(Mutant):
+    """A range is counted first, and then guarded by a stamp, which only commits with a range change."""
+
+    caught_by = "a_range_sees_puts_that_check_nothing"
+
+    def stamps(self, commit: Commit) -> bool:
+        return bool(commit.ranges)
+
+    async def commit(self, commit: Commit) -> int:
+        stamp = self.disk.objects.get("stamp")
+        if commit.ranges:
+            self._check(commit)
+            await round_trip()
+        await asyncio.sleep(0)
+        self.refresh()
+        if commit.ranges and self.disk.objects.get("stamp") is not stamp:
+            return await self.commit(commit)
+        self._check(replace(commit, ranges=()))
+        if self.stamps(commit):
+            self.disk.objects["stamp"] = object()
+        self._tokens.update((fence.name, fence.token) for fence in commit.fences)
+        return self._write(commit)
+
+
+class RemembersThatKeysExist(StampsOnlyWithRanges, Mutant):
+    """A put leaves the stamp if this client has put the key before, though it may be deleted since."""
+
+    def stamps(self, commit: Commit) -> bool:
+        known = self.__dict__.setdefault("known", set())
+        new = {put.key for put in commit.puts} - known
+        known |= new
+        return bool(new)
+
+
+class RemembersItsToken(Mutant):
+    """A client does not ask again about a token that was good."""
+
+    caught_by = "a_fence_refuses_the_client_that_held_it"
+
+    async def commit(self, commit: Commit) -> int:
+        good = self.__dict__.setdefault("good", {})
+        fences = tuple(fence for fence in commit.fences if good.get(fence.name) != fence.token)
+        revision = await super().commit(replace(commit, fences=fences))
+        good.update((fence.name, fence.token) for fence in fences)
+        return revision
+
+
+class GuardsOnlyNewTokens(Mutant):
+    """A fence is read first, and is part of the commit only if its token must be written."""
+
+    caught_by = "the_greater_token_wins_a_race"
+
+    async def commit(self, commit: Commit) -> int:
+        fences = tuple(fence for fence in commit.fences if self._tokens.get(fence.name) != fence.token)
+        await round_trip()
+        return await super().commit(replace(commit, fences=fences))
+
+
+class LooksAtTheLeaseFirst(Mutant):
+    """That the lease of a put is alive, is read before the commit."""
+
+    caught_by = "no_put_outlives_its_lease"
+
+    async def commit(self, commit: Commit) -> int:
+        self._check(Commit(commit.puts))
+        await round_trip()
+        if all(not put.lease or put.lease in self._leases for put in commit.puts):
+            return await super().commit(commit)
+        return await super().commit(replace(commit, puts=tuple(Put(p.key, p.value) for p in commit.puts)))
+
+
+class DeletesWhatItListed(Mutant):
+    """The end of a lease lists its keys, and deletes them without a check."""
+
+    caught_by = "an_ending_lease_spares_a_rewritten_key"
+
+    async def revoke(self, lease: int) -> None:
+        keys = tuple(entry.key for entry in self._entries.values() if entry.lease == lease)
+        await self.commit(Commit((), keys))
+        await super().revoke(lease)
+
+
+class RenewsByRewriting(Mutant):
+    """A renewal reads the record of the lease, and writes it again without a check."""
+
+    caught_by = "a_renewal_revives_no_lease"
+
+    async def renew(self, lease: int) -> None:
+        await super().renew(lease)
+        record = self._leases._leases[lease]
+        await round_trip()
+        self._leases._leases[lease] = record
+
+
+class EndsWhatWasDue(Mutant):
+    """A lease that was found to be due is ended a little later, even if it was renewed in between."""
+
+    caught_by = "a_late_renewal_counts_or_is_refused"
+
+    def refresh(self) -> None:
+        for lease in list(self._leases.due(self._clock.monotonic())):
+            self._leases.renew(lease, self._clock.monotonic())
+            asyncio.get_running_loop().call_later(0.05, self._end, lease)
+        super().refresh()
 
 
 class LostBatches(MemoryWatch):

@@ -6,7 +6,7 @@ from types import ModuleType
 from typing import ClassVar
 
 from ..suite import Suite
-from . import commits, concurrency, leases, lifecycle, scans, watches
+from . import commits, concurrency, leases, lifecycle, races, scans, watches
 from .fixture import StoreFixture
 
 __all__ = ["StoreFixture", "StoreSuite"]
@@ -16,4 +16,12 @@ class StoreSuite(Suite[StoreFixture]):
     """Every promise of `coterie.ports.store`."""
 
     port = "store"
-    modules: ClassVar[tuple[ModuleType, ...]] = (commits, scans, concurrency, leases, watches, lifecycle)
+    modules: ClassVar[tuple[ModuleType, ...]] = (
+        commits,
+        scans,
+        concurrency,
+        leases,
+        races,
+        watches,
+        lifecycle,
+    )

@@ -41,12 +41,14 @@ async def readers_never_see_half_a_commit(fixture: StoreFixture) -> None:
 
 @check
 async def concurrent_commits_have_their_own_revisions(fixture: StoreFixture) -> None:
-    """Each of many concurrent commits gets its own revision, which is the version of its entry."""
+    """A commit's revision is the version of its entry. Only commits of different keys may share one."""
     clients = [fixture.store, await fixture.connect()]
     keys = [f"key-{i}" for i in range(100)]
     revisions = await asyncio.gather(*(put(clients[i % 2], key) for i, key in enumerate(keys)))
-    expect_equal(len(set(revisions)), len(revisions), "the number of distinct revisions")
     expect_equal(await versions(fixture.store, *keys), list(revisions), "the versions")
+    revisions = await asyncio.gather(*(put(client, "shared") for client in clients * 10))
+    expect_equal(len(set(revisions)), len(revisions), "the number of distinct revisions of one key")
+    expect_equal(await versions(fixture.store, "shared"), [max(revisions)], "the last version")
 
 
 @check

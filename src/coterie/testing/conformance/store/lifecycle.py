@@ -87,11 +87,11 @@ async def closing_one_client_leaves_the_others(fixture: StoreFixture) -> None:
         revision = await put(other, "key", b"1")
         await other.close()
         batch = await asyncio.wait_for(anext(watch), HANG_S)
-        expect_equal(batch.revision, revision, "the watch's revision")
+        expect(batch.revision >= revision, f"the watch is at revision {batch.revision}, before {revision}")
         expect_equal(await contents(store), {"key": b"1"}, "what a scan finds")
         revision = await put(store, "key", b"2", expect=revision)
         batch = await asyncio.wait_for(anext(watch), HANG_S)
-        expect_equal(batch.revision, revision, "the watch's revision")
+        expect(batch.revision >= revision, f"the watch is at revision {batch.revision}, before {revision}")
         await store.revoke(await store.grant(60))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ....errors import InvalidArgument
-from ....ports.store import Commit
+from ....ports.store import Commit, Store
 from ..suite import background, check, expect, expect_equal, raises
 from .fixture import StoreFixture, contents, put, put_all
 
@@ -169,22 +169,31 @@ async def a_scan_shows_whole_entries(fixture: StoreFixture) -> None:
 
 @check
 async def a_page_is_no_older_than_its_revision(fixture: StoreFixture) -> None:
-    """Every commit up to a page's `revision` is in the page, even while others write."""
+    """A page shows every commit that was acknowledged before one with the page's `revision` began."""
     store, other = fixture.store, await fixture.connect()
-    await put(store, "key")
+    acknowledged = [await put(store, "key")]
+    before: dict[int, int] = {}  # for each commit, the newest that was acknowledged when it began
 
-    async def write() -> None:
+    async def write(client: Store) -> None:
+        newest = max(acknowledged)
+        acknowledged.append(await put(client, "key"))
+        before[acknowledged[-1]] = newest
+
+    async def keep_writing() -> None:
         while True:
-            await put(other, "key")
+            await write(other)
 
-    async with background(write()) as writer:
+    pages = []
+    async with background(keep_writing()) as writer:
         for _ in range(50):
-            page = await store.scan("")
-            # Every commit of this store writes the key, so its version is the newest that the page shows.
-            shown = page.entries[0].version
-            expect(shown >= page.revision, f"a page of revision {page.revision} shows the state of {shown}")
-            await put(store, "key")
+            pages.append(await store.scan(""))
+            await write(store)
         expect(not writer.done(), "the writer failed")
+    for page in pages:
+        # The page's revision need not be that of a commit: it may be the time of the read.
+        due = max((newest for revision, newest in before.items() if revision <= page.revision), default=0)
+        shown = page.entries[0].version
+        expect(shown >= due, f"a page of revision {page.revision} shows version {shown}, and not yet {due}")
 
 
 @check
