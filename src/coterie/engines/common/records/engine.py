@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
 from ....ports.usage import Usage
-from .store import RecordStore
+from .store import BaseRecordStore
 
 __all__ = ["RecordEngine"]
 
@@ -16,13 +16,13 @@ class RecordEngine:
 
     log: None = None
 
-    def __init__(self, store: RecordStore) -> None:
+    def __init__(self, store: BaseRecordStore) -> None:
         self.name: str = store.guarantees.engine
-        self.store: RecordStore = store
+        self.store: BaseRecordStore = store
         self._closing: asyncio.Task[None] | None = None
 
     @classmethod
-    async def open(cls, store: RecordStore, prepare: Callable[[], Awaitable[None]]) -> RecordEngine:
+    async def open(cls, store: BaseRecordStore, prepare: Callable[[], Awaitable[None]]) -> RecordEngine:
         """Open a store, or close it if that fails. `prepare` sets the server up, and may be repeated."""
         try:
             await store.requests.read(prepare)

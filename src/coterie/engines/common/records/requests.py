@@ -12,7 +12,7 @@ from ....ports.background import backoff_s
 from ....ports.entropy import Entropy
 from ....ports.usage import Usage
 from ..batching import Batcher
-from .server import Plan, Record, RecordConfig, Server
+from .server import BaseServer, Plan, Record, RecordConfig
 
 __all__ = ["Requests"]
 
@@ -23,8 +23,8 @@ _Job = Callable[[float], Awaitable[Any]]
 class Requests:
     """Each runs in a task of its own, so that a caller who is cancelled leaves no locks on the server."""
 
-    def __init__(self, server: Server, config: RecordConfig, entropy: Entropy) -> None:
-        self.server: Server = server
+    def __init__(self, server: BaseServer, config: RecordConfig, entropy: Entropy) -> None:
+        self.server: BaseServer = server
         self.retries: int = 0
         self._name = config.server_name
         self._random = entropy.random

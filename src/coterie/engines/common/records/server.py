@@ -19,6 +19,7 @@ __all__ = [
     "LONG",
     "SHORT",
     "STAMP",
+    "BaseServer",
     "Plan",
     "Record",
     "RecordConfig",
@@ -79,7 +80,7 @@ class Refused(Exception):
         self.key: bytes = key
 
 
-class Server(Protocol):
+class BaseServer(Protocol):
     """Each method makes one attempt, and is linearizable.
 
     It raises `Unavailable` if another attempt may succeed, with the outcome `not_applied` only if that is
@@ -107,8 +108,12 @@ class Server(Protocol):
         """Apply all of a plan and return its revision, or raise `Refused`."""
         ...
 
+    async def close(self) -> None: ...
+
+
+class Server(BaseServer, Protocol):
+    """A server whose watches scan again after each change."""
+
     def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[Record], int], None]:
         """Yield a scan of all records with a prefix: now, and whenever they may have changed."""
         ...
-
-    async def close(self) -> None: ...

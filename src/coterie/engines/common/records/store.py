@@ -18,10 +18,23 @@ from ..commits import lease_lost
 from ..store import BaseStore
 from .leases import Leases, alive_key
 from .requests import Requests
-from .server import ALIVE, END, FENCE, FORMAT, KEY, STAMP, Plan, Record, RecordConfig, Refused, Server
+from .server import (
+    ALIVE,
+    END,
+    FENCE,
+    FORMAT,
+    KEY,
+    STAMP,
+    BaseServer,
+    Plan,
+    Record,
+    RecordConfig,
+    Refused,
+    Server,
+)
 from .watch import RescanWatch
 
-__all__ = ["RecordStore"]
+__all__ = ["BaseRecordStore", "RecordStore"]
 
 _FORMAT = b"1"
 _STAMPS = 8
@@ -29,11 +42,11 @@ _MAX_TRIES = 64
 _MAX_REMEMBERED = 10_000
 
 
-class RecordStore(BaseStore):
-    """`open` it before its first use. It closes the server."""
+class BaseRecordStore(BaseStore):
+    """All but watches. `open` it before its first use. It closes the server."""
 
     def __init__(
-        self, server: Server, config: RecordConfig, guarantees: StoreGuarantees, entropy: Entropy
+        self, server: BaseServer, config: RecordConfig, guarantees: StoreGuarantees, entropy: Entropy
     ) -> None:
         super().__init__(guarantees)
         self.requests: Requests = Requests(server, config, entropy)
@@ -41,7 +54,6 @@ class RecordStore(BaseStore):
         self._server = server
         self._place = f"{config.prefix} in {config.server_name}"
         self._leases = Leases(self.requests, entropy, guarantees.max_commit_keys // 2)
-        self._watches: dict[RescanWatch, None] = {}
         self._fences: dict[bytes, Record] = {}
         """Guesses that save a read. The server checks each."""
 
@@ -60,8 +72,6 @@ class RecordStore(BaseStore):
     async def close(self) -> None:
         self._closed = True
         await self.background.stop()
-        for watch in list(self._watches):
-            await watch.interrupt()
         await self.requests.aclose()
 
     def start_of(self, prefix: str) -> bytes:
@@ -154,8 +164,25 @@ class RecordStore(BaseStore):
     async def _revoke(self, lease: int) -> None:
         await self._leases.revoke(lease)
 
+
+class RecordStore(BaseRecordStore):
+    """Its watches scan again after each change."""
+
+    def __init__(
+        self, server: Server, config: RecordConfig, guarantees: StoreGuarantees, entropy: Entropy
+    ) -> None:
+        super().__init__(server, config, guarantees, entropy)
+        self._states = server.states
+        self._watches: dict[RescanWatch, None] = {}
+
+    async def close(self) -> None:
+        self._closed = True
+        for watch in list(self._watches):
+            await watch.interrupt()
+        await super().close()
+
     def _watch(self, prefix: str) -> Watch:
-        return RescanWatch(partial(self._server.states, self.start_of(prefix)), self.check, self._watches)
+        return RescanWatch(partial(self._states, self.start_of(prefix)), self.check, self._watches)
 
 
 def _stamp(key: bytes) -> bytes:
