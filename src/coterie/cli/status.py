@@ -60,7 +60,11 @@ def _row(status: NodeStatus, statuses: Sequence[NodeStatus]) -> Row:
 
 
 def block_lines(statuses: Sequence[NodeStatus]) -> Iterator[str]:
-    """Yield a line for each block and node that says something which the table does not show."""
+    """Yield a line for each engine, block and node that says something which the table does not show."""
+    engines = {name: facts for each in statuses if each.facts for name, facts in each.facts.engines.items()}
+    yield from (
+        f"warning: {name}: {facts['warning']}" for name, facts in engines.items() if "warning" in facts
+    )
     for status in statuses:
         if (member := status.member).unreachable:
             yield f"other nodes cannot reach {member.name} at {member.address}: {member.unreachable}"

@@ -41,6 +41,7 @@ _BUILT_IN = (
     "cassandra",
     "zookeeper",
     "consul",
+    "spanner",
 )
 
 

@@ -1,0 +1,17 @@
+"""The Spanner engine: a linearizable Store. It is experimental, and has run only on Google's emulator."""
+
+from __future__ import annotations
+
+from ...ports.engine import EngineDescriptor
+
+__all__ = ["ENGINE"]
+
+ENGINE = EngineDescriptor(
+    name="spanner",
+    aliases=("spanner-emulator",),
+    open="coterie.engines.spanner.engine:open_engine",
+    describe="coterie.engines.spanner.engine:describe",
+    guarantees="coterie.engines.spanner.guarantees:CONFIGURATIONS",
+    requirement="coterie[spanner]",
+    servers={"spanner": "coterie.testing.lab.spanner:Spanner"},
+)

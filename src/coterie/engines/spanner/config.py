@@ -1,0 +1,59 @@
+"""Which database to use, from a URL."""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass
+from typing import Self
+
+from ...errors import InvalidConfiguration
+from ...ports.engine import mask_url
+from ..common.records import RecordConfig
+from ..common.urls import as_fields, options_of, servers_of, split_url
+
+__all__ = ["SpannerConfig"]
+
+_DATABASE = re.compile(r"projects/[\w.:-]+/instances/[\w-]+/databases/[\w-]+", re.ASCII)
+_PATH = "projects/P/instances/I/databases/D"
+_ON_THE_EMULATOR = f"spanner-emulator://HOST:9010/{_PATH}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class SpannerConfig(RecordConfig):
+    """`spanner://projects/P/instances/I/databases/D?prefix=shop`, or `spanner-emulator://HOST:PORT/projects/...`."""
+
+    database: str
+    """The database's full name, from `projects/` on."""
+    emulator: str = ""
+    """`host:port` of an emulator, which gets neither TLS nor credentials. Empty for Spanner itself."""
+
+    @classmethod
+    def from_url(cls, url: str) -> Self:
+        """Return the configuration for a URL. Raises `InvalidConfiguration`."""
+        parts = split_url(url)
+        if "@" in parts.netloc:
+            raise InvalidConfiguration(
+                "a URL of Spanner has no login", hint="the engine uses Application Default Credentials"
+            )
+        is_emulated = parts.scheme == "spanner-emulator"
+        database = parts.path[1:] if is_emulated else parts.netloc + parts.path
+        if not _DATABASE.fullmatch(database) or parts.fragment or "," in parts.netloc:
+            raise InvalidConfiguration(
+                f"{mask_url(url)!r} names no database of Spanner",
+                hint=f"write spanner://{_PATH}?prefix=shop, or {_ON_THE_EMULATOR}",
+            )
+        if not is_emulated and os.environ.get("SPANNER_EMULATOR_HOST"):
+            # Whoever has set it believes that no program reaches the real database.
+            raise InvalidConfiguration(
+                "SPANNER_EMULATOR_HOST is set, but the URL names Spanner itself",
+                hint=f"write {_ON_THE_EMULATOR}, or unset the variable",
+            )
+        emulator = servers_of(parts, 9010)[0] if is_emulated else ""
+        return cls(
+            url=url,
+            database=database,
+            emulator=emulator,
+            server_name=f"Spanner's emulator at {emulator}" if emulator else f"Spanner's {database}",
+            **as_fields(cls, options_of(parts, ("prefix", "timeout_s"))),
+        )

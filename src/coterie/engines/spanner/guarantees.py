@@ -1,0 +1,33 @@
+"""What the store guarantees on Spanner, and on its emulator."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from ...ports.engine import Guarantees
+from ...ports.guarantees import Consistency, Durability, Scope
+from ...ports.store import StoreGuarantees
+
+__all__ = ["CONFIGURATIONS", "EXPERIMENTAL", "MAX_COMMIT_BYTES", "guarantees"]
+
+EXPERIMENTAL = "Experimental: passes the suite on Google's emulator; never run on Spanner itself."
+MAX_COMMIT_BYTES = 32 * 2**20
+"""Spanner takes 100 MiB. Each value is sent twice, for watches, and in Base64."""
+
+
+def guarantees(*, emulator: bool) -> StoreGuarantees:
+    """Return what Spanner guarantees according to its documentation, or what the emulator does."""
+    return StoreGuarantees(
+        engine="spanner",
+        consistency=Consistency.LINEARIZABLE,
+        durability=Durability.NONE if emulator else Durability.MACHINE_LOSS,
+        scope=Scope.NETWORK,
+        lease_s=10.0,
+        notes=(EXPERIMENTAL, f"A commit holds {MAX_COMMIT_BYTES >> 20} MiB."),
+    )
+
+
+CONFIGURATIONS: Mapping[str, Guarantees] = {
+    "": (guarantees(emulator=False),),
+    "on the emulator": (guarantees(emulator=True),),
+}

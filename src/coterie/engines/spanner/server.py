@@ -1,0 +1,184 @@
+"""Records as rows. A commit reads what it checks, under locks, and its timestamp in µs is its revision."""
+
+from __future__ import annotations
+
+import asyncio
+from base64 import b64decode, b64encode
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import nullcontext
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from google.cloud.spanner_v1 import types
+from google.protobuf.struct_pb2 import NULL_VALUE, ListValue, Value
+
+from ...errors import TooLarge
+from ...ports.entropy import Entropy
+from ...ports.store import Change
+from ..common.records import KEY, Plan, Record, Refused
+from ..common.records.server import FORMAT
+from .client import Client, MissingTable, Row
+from .config import SpannerConfig
+from .guarantees import MAX_COMMIT_BYTES
+from .schema import BY_LEASE, CHANGES, RECORDS, SHARDS
+
+__all__ = ["Spanner"]
+
+_Cell = bytes | str | int | None
+_NOW = "spanner.commit_timestamp()"
+_STRONG = {"single_use": {"read_only": {"strong": True, "return_read_timestamp": True}}}
+_LOCKING: dict[str, Any] = {"begin": {"read_write": {}}}
+_COLUMNS = ("Name", "Value", "Version", "Lease")
+_CHANGE_COLUMNS = ("Shard", "Version", "Name", "Value")
+_EPOCH, _MICROSECOND = datetime.fromtimestamp(0, UTC), timedelta(microseconds=1)
+
+
+class Spanner:
+    """The rows of one prefix; see `BaseServer`."""
+
+    checks_ranges = True
+
+    def __init__(self, client: Client, config: SpannerConfig, entropy: Entropy) -> None:
+        self.client: Client = client
+        self.wrote: asyncio.Event = asyncio.Event()
+        """Set whenever this client has changed an entry."""
+        self._prefix = config.prefix
+        self._entropy = entropy
+        # The emulator runs one transaction at a time, and aborts the others.
+        self._turn = asyncio.Lock() if config.emulator else nullcontext()
+
+    async def has_tables(self) -> bool:
+        """Return whether the database has Coterie's tables."""
+        try:
+            await self._read(CHANGES, _CHANGE_COLUMNS, key_set={"ranges": [self._range(-1, 0)]})
+        except MissingTable:
+            return False
+        return True
+
+    async def get(self, keys: Sequence[bytes]) -> list[Record | None]:
+        rows, _ = await self._read(RECORDS, _COLUMNS, key_set={"keys": [self._row(key) for key in keys]})
+        found = {record.key: record for record in map(_record, rows)}
+        return [found.get(key) for key in keys]
+
+    async def scan(self, start: bytes, end: bytes, limit: int | None) -> tuple[list[Record], int]:
+        key_set = {"ranges": [self._range(start, end)]}
+        rows, now = await self._read(RECORDS, _COLUMNS, key_set=key_set, limit=limit)
+        return list(map(_record, rows)), now
+
+    async def owned(self, lease: int) -> list[Record]:
+        key_set = {"ranges": [self._range(lease, lease + 1)]}
+        rows, _ = await self._read(RECORDS, ("Name", "Version"), index=BY_LEASE, key_set=key_set)
+        return [Record(_bytes(name), b"", _revision(version), lease) for name, version in rows]
+
+    async def changes(self, after: int, limit: int) -> tuple[list[Change], int]:
+        """Return up to `limit` changes after a revision, in no order, and the revision of the read.
+
+        The read is strong, so all later commits get greater ones.
+        """
+        moment = (_EPOCH + after * _MICROSECOND).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+        ranges = [{"start_open": self._row(n, moment), "end_closed": self._row(n)} for n in range(SHARDS)]
+        rows, now = await self._read(CHANGES, _CHANGE_COLUMNS[1:], key_set={"ranges": ranges}, limit=limit)
+        return [
+            Change(_bytes(name)[1:].decode(), None if value is None else _bytes(value), _revision(version))
+            for version, name, value in rows
+        ], now
+
+    async def apply(self, plan: Plan) -> int:
+        if (size := sum(len(write[0]) for write in plan.writes.values() if write)) > MAX_COMMIT_BYTES:
+            raise TooLarge(f"the values of a commit have {size} bytes; the limit is {MAX_COMMIT_BYTES}")
+        async with self._turn if plan.writes else nullcontext(), self.client.session() as session:
+            found, transaction = await self._check(session, plan)
+            if not plan.writes:
+                return int(transaction.read_timestamp.ToMicroseconds())
+            writes = {key: write for key, write in plan.writes.items() if write or key in found}
+            request = types.CommitRequest.pb()(
+                session=session, transaction_id=transaction.id, mutations=self._mutations(writes)
+            )
+            answer = types.CommitResponse.pb().FromString(await self.client.call("Commit", request))
+        if any(key.startswith(KEY) for key in writes):
+            self.wrote.set()
+        return int(answer.commit_timestamp.ToMicroseconds())
+
+    async def close(self) -> None:
+        await self.client.close()
+
+    async def _check(self, session: str, plan: Plan) -> tuple[dict[bytes, int], Any]:
+        """Begin a transaction, and return it with the versions that it has read. Raises `Refused`."""
+        deleted = (key for key, write in plan.writes.items() if write is None)
+        # Even with nothing to check it begins so: Spanner may apply a single-use transaction twice.
+        keys = {*plan.guards, *plan.present, *deleted} or {FORMAT}
+        too_many = len(keys) + sum(count for _, _, count in plan.ranges) + 1
+        rows, transaction = await self.client.read(
+            session=session,
+            transaction=_LOCKING if plan.writes else _STRONG,
+            table=RECORDS,
+            columns=("Name", "Version"),
+            key_set={
+                "keys": [self._row(key) for key in keys],
+                "ranges": [self._range(start, end) for start, end, _ in plan.ranges],
+            },
+            limit=too_many,
+        )
+        found = {_bytes(name): _revision(version) for name, version in rows}
+        failed = KEY if len(rows) == too_many else next(_failures(plan, found), None)
+        if failed is None:
+            return found, transaction
+        if plan.writes:
+            request = types.RollbackRequest.pb()(session=session, transaction_id=transaction.id)
+            await self.client.call("Rollback", request)
+        raise Refused(failed)
+
+    def _mutations(self, writes: Mapping[bytes, tuple[bytes, int] | None]) -> list[dict[str, Any]]:
+        shard = self._entropy.randbelow(SHARDS)
+        mutations: list[dict[str, Any]] = []
+        for key, write in writes.items():
+            if write is None:
+                mutations.append({"delete": {"table": RECORDS, "key_set": {"keys": [self._row(key)]}}})
+            else:
+                mutations.append(self._put(RECORDS, _COLUMNS, key, write[0], _NOW, write[1] or None))
+            if key.startswith(KEY):
+                mutations.append(self._put(CHANGES, _CHANGE_COLUMNS, shard, _NOW, key, write and write[0]))
+        return mutations
+
+    async def _read(self, table: str, columns: Sequence[str], **fields: Any) -> tuple[list[Row], int]:
+        async with self.client.session() as session:
+            rows, transaction = await self.client.read(
+                session=session, transaction=_STRONG, table=table, columns=columns, **fields
+            )
+        return rows, transaction.read_timestamp.ToMicroseconds()
+
+    def _put(self, table: str, columns: Sequence[str], *cells: _Cell) -> dict[str, Any]:
+        write = {"table": table, "columns": ("Prefix", *columns), "values": [self._row(*cells)]}
+        return {"insert_or_update": write}
+
+    def _range(self, start: _Cell, end: _Cell) -> dict[str, ListValue]:
+        return {"start_closed": self._row(start), "end_open": self._row(end)}
+
+    def _row(self, *cells: _Cell) -> ListValue:
+        """Return a row or a key. Each begins with the prefix."""
+        return ListValue(values=map(_value, (self._prefix, *cells)))
+
+
+def _failures(plan: Plan, found: Mapping[bytes, int]) -> Iterator[bytes]:
+    yield from (key for key, version in plan.guards.items() if found.get(key, 0) != version)
+    yield from (key for key in plan.present if key not in found)
+    yield from (KEY for start, end, count in plan.ranges if sum(start <= key < end for key in found) != count)
+
+
+def _value(cell: _Cell) -> Value:
+    if cell is None:
+        return Value(null_value=NULL_VALUE)
+    return Value(string_value=b64encode(cell).decode() if isinstance(cell, bytes) else str(cell))
+
+
+def _record(row: Row) -> Record:
+    name, value, version, lease = row
+    return Record(_bytes(name), _bytes(value), _revision(version), int(lease or 0))
+
+
+def _bytes(cell: str | None) -> bytes:
+    return b64decode(cell or "")
+
+
+def _revision(cell: str | None) -> int:
+    return (datetime.fromisoformat(cell or "") - _EPOCH) // _MICROSECOND
