@@ -133,6 +133,11 @@ class Engines:
     async def kill(self, answered: int) -> None:
         """Kill the member of each that leads. One that is alone is started again at once."""
         for cluster in self.clusters:
+            if cluster.driver.emulates:
+                console.print(
+                    f"  [yellow]spared[/] {cluster.members[0].name}: an emulator keeps nothing on disk"
+                )
+                continue
             index = await cluster.leader()
             member = cluster.members[index]
             pid = member.pid

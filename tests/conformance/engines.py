@@ -232,6 +232,14 @@ NOT_PROMISED: Mapping[str, frozenset[str]] = {
             "a_range_sees_puts_that_check_nothing",
         }
     ),
+    "spanner-store": frozenset(  # The emulator keeps nothing on disk.
+        {
+            "several_keys_are_refused",
+            "leases_outlive_a_reopening",
+            "acknowledged_commits_outlive_a_reopening",
+            "a_close_keeps_what_it_acknowledged",
+        }
+    ),
     "memory-store": frozenset(
         {
             "several_keys_are_refused",

@@ -98,7 +98,7 @@ async def _keep_member(cluster: lab.Cluster, member: lab.Member, *, restart: boo
         facts = {"member": member.name, "pid": pid}
         tell("member_died", f"{member.name} (pid {pid}) ended with {code}", **facts, code=code)
         wait_s = restarts.died(loop.time(), code=code, was_ready=True)
-        if wait_s is None or not restart:
+        if wait_s is None or not restart or cluster.driver.emulates:
             tell("member_given_up", f"{member.name} is given up; its log: {member.log}", **facts)
             return
         await asyncio.sleep(wait_s)

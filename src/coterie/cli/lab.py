@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 from ..errors import InvalidArgument
 from ..gateway.admin.registry import Cli
 from ..testing import lab
-from ..testing.lab.registry import POOLS, PROGRAMS
+from ..testing.lab.registry import POOLS, PROGRAMS, recipe_of
 from . import generator
 from .generator import Terminal
 from .options import Group, as_json, run_async
@@ -150,7 +150,7 @@ def install(
             binary = lab.install(engine, tls=tls, report=lambda line: echo(f"+ {line}", err=True))
         except lab.LabError as error:  # the others are installed all the same
             echo(f"{engine}: {error}", err=True)
-            failed = True
+            failed |= bool(engines) or not recipe_of(engine).by_hand
         else:
             echo(f"{engine} {binary.version} ({binary.origin}): {binary.path}")
     sys.exit(failed)

@@ -43,6 +43,8 @@ class Recipe:
     version: str | None = None
     globs: tuple[str, ...] = ()
     note: str = ""
+    by_hand: str = ""
+    """How to get a program that the laboratory cannot install."""
     read_version: Callable[[Path], str] | None = None
     """Returns the version of a program that has no option `--version`."""
 
@@ -140,7 +142,7 @@ def locate(engine: str, recipe: Recipe, *, tls: bool) -> Binary:
     option = " --tls" if tls else ""
     raise LabError(
         f"{recipe.program} is not installed" + (", or in a build without TLS" if tls else ""),
-        hint=f"coterie lab install{option} {engine}, or "
+        hint=(f"{recipe.by_hand}, or " if recipe.by_hand else f"coterie lab install{option} {engine}, or ")
         + (f"apt-get install {recipe.debian}, or " if recipe.debian else "")
         + f"set COTERIE_LAB_{engine.upper()} to the path of one",
     )

@@ -50,6 +50,8 @@ class Cluster:
     ) -> None:
         if members not in _SIZES:
             raise LabError(f"members is 1 or 3, not {members}")
+        if driver.emulates and members != 1:
+            raise LabError(f"the emulator of {driver.name} has one member, not {members}")
         self._driver_class = driver
         self._kind: NetworkKind = network
         self._options = options

@@ -93,6 +93,8 @@ class Driver(abc.ABC):
     """Whether members elect a leader by majority. Otherwise replicas are promoted by hand."""
     one_address: ClassVar[bool] = False
     """Whether clients are told the address of the primary, and no other."""
+    emulates: ClassVar[bool] = False
+    """Whether it only stands in for a service. It then has one member, whose data ends with its process."""
     fixed_ports: ClassVar[bool] = False
     """Whether a member can tell others another address than it listens on, but not another port."""
     timeout_s: ClassVar[float] = 30.0

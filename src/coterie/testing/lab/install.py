@@ -50,6 +50,8 @@ def install(engine: str, *, tls: bool = False, report: Callable[[str], None] = l
     recipe = recipe_of(engine)
     if engine in SERVERS:
         _install_client(SERVERS[engine][0], report)
+    if recipe.by_hand:
+        return find(engine, tls=tls)
     with suppress(LabError):
         return find(engine, tls=tls)
     if recipe.go_module is not None and shutil.which("go") is not None:

@@ -42,11 +42,13 @@ class LabSystem(System):
     ) -> None:
         self.name: str = engine
         self.settings: Mapping[str, str] = settings
-        self.size: int = members
         driver = lab.driver_of(engine)
-        self.faults: frozenset[str] = _ALL if driver.votes or members == 1 else _ALL | {"failover"}
+        self.size: int = 1 if driver.emulates else members
+        self.faults: frozenset[str] = _ALL if driver.votes or self.size == 1 else _ALL | {"failover"}
+        if driver.emulates:  # It would come back without even a database.
+            self.faults -= {"kill", "restart"}
         self._one_address = driver.one_address
-        self._cluster = lab.start(engine, members=members, network=network, settings=settings)
+        self._cluster = lab.start(engine, members=self.size, network=network, settings=settings)
         self.generation: int = 0
         self._primary = 0
 
