@@ -13,6 +13,7 @@ from google.cloud.spanner_v1 import types
 from google.protobuf.struct_pb2 import NULL_VALUE, ListValue, Value
 
 from ...errors import TooLarge
+from ...ports.background import ignore_error
 from ...ports.entropy import Entropy
 from ...ports.store import Change
 from ..common.records import KEY, Plan, Record, Refused
@@ -25,6 +26,8 @@ from .schema import BY_LEASE, CHANGES, RECORDS, SHARDS
 __all__ = ["Spanner"]
 
 _Cell = bytes | str | int | None
+_GRACE_S = 1.0
+"""How long a transaction may go on when nobody waits for it any more."""
 _NOW = "spanner.commit_timestamp()"
 _STRONG = {"single_use": {"read_only": {"strong": True, "return_read_timestamp": True}}}
 _LOCKING: dict[str, Any] = {"begin": {"read_write": {}}}
@@ -44,6 +47,7 @@ class Spanner:
         """Set whenever this client has changed an entry."""
         self._prefix = config.prefix
         self._entropy = entropy
+        self._abandoned: set[asyncio.Task[int]] = set()
         # The emulator runs one transaction at a time, and aborts the others.
         self._turn = asyncio.Lock() if config.emulator else nullcontext()
 
@@ -86,7 +90,23 @@ class Spanner:
     async def apply(self, plan: Plan) -> int:
         if (size := sum(len(write[0]) for write in plan.writes.values() if write)) > MAX_COMMIT_BYTES:
             raise TooLarge(f"the values of a commit have {size} bytes; the limit is {MAX_COMMIT_BYTES}")
-        async with self._turn if plan.writes else nullcontext(), self.client.session() as session:
+        async with self._turn if plan.writes else nullcontext():
+            transaction = asyncio.create_task(self._transact(plan), name="a transaction of Spanner")
+            transaction.add_done_callback(ignore_error)
+            try:
+                return await asyncio.shield(transaction)
+            except asyncio.CancelledError:  # If it were cut off, its locks would stay for ten seconds.
+                self._abandoned.add(transaction)
+                transaction.add_done_callback(self._abandoned.remove)
+                asyncio.get_running_loop().call_later(_GRACE_S, transaction.cancel)
+                raise
+
+    async def close(self) -> None:
+        await asyncio.gather(*self._abandoned, return_exceptions=True)
+        await self.client.close()
+
+    async def _transact(self, plan: Plan) -> int:
+        async with self.client.session() as session:
             found, transaction = await self._check(session, plan)
             if not plan.writes:
                 return int(transaction.read_timestamp.ToMicroseconds())
@@ -98,9 +118,6 @@ class Spanner:
         if any(key.startswith(KEY) for key in writes):
             self.wrote.set()
         return int(answer.commit_timestamp.ToMicroseconds())
-
-    async def close(self) -> None:
-        await self.client.close()
 
     async def _check(self, session: str, plan: Plan) -> tuple[dict[bytes, int], Any]:
         """Begin a transaction, and return it with the versions that it has read. Raises `Refused`."""
