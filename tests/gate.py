@@ -8,6 +8,8 @@
     integrations             `make test-integrations`
 
 A test with real servers is repeated once if it fails, and is then named as flaky. No other test is.
+
+Nothing can install Spanner's emulator. Where it is missing its tests are skipped, and the summary says so.
 """
 
 from __future__ import annotations
@@ -17,9 +19,11 @@ from collections.abc import Generator
 
 import pytest
 
-from coterie.testing.lab.registry import POOLS, PROGRAMS
+from coterie.testing.lab import LabError
+from coterie.testing.lab.registry import POOLS, PROGRAMS, find, recipe_of
 
 SERVERS = {*PROGRAMS, *POOLS, "browser"}
+NOT_TESTED = "Spanner NOT TESTED"
 
 
 def servers_of(item: pytest.Item) -> set[str]:
@@ -41,6 +45,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.flaky(reruns=1))
         if servers - {"postgres"}:
             item.add_marker("engines")
+        if "spanner" in servers:
+            try:
+                find("spanner")
+            except LabError as error:
+                item.add_marker(pytest.mark.skip(f"{NOT_TESTED}: {error.message}"))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -55,9 +64,15 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Name the tests that were repeated, with the end of their first failure and the way to it."""
+    """Name the tests that were repeated, with the end of their first failure and the way to it.
+
+    Also say if Spanner was not tested.
+    """
     for report in terminalreporter.stats.get("rerun", []):
         terminalreporter.write_sep("!", f"FLAKY, and repeated: {report.nodeid}", red=True, bold=True)
         lines = report.longreprtext.splitlines()
         places = [line for line in lines[:-25] if re.match(r"\S+\.py:\d+:", line)]
         terminalreporter.write_line("\n".join([*places[-20:], *lines[-25:]]))
+    if skipped := sum(NOT_TESTED in each.longreprtext for each in terminalreporter.stats.get("skipped", [])):
+        terminalreporter.write_sep("!", f"{NOT_TESTED}: {skipped} skipped", red=True, bold=True)
+        terminalreporter.write_line(f"To test it, {recipe_of('spanner').by_hand}.")

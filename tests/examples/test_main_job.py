@@ -121,6 +121,15 @@ def test_the_books_balance_on_an_engine_that_is_hurt_as_well(tmp_path: Path, eng
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.integrations
+@pytest.mark.servers("spanner", "nats")
+def test_the_books_balance_on_the_emulator_of_spanner(tmp_path: Path) -> None:
+    done = main_job("--engine", "spanner+nats", cwd=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+    for words in ("killed shop-1", "spared spanner-0", "killed nats-", "The books balance."):
+        assert words in done.stdout
+
+
 @pytest.mark.engines
 @pytest.mark.parametrize(
     ("shop", "complaint"),

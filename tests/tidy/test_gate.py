@@ -62,3 +62,18 @@ def test_only_a_test_with_servers_is_repeated(
         return {line.split("::")[1].split()[0] for line in ran.stdout.splitlines() if word in line}
 
     assert (named("FAILED test_"), named("FLAKY")) == (failed, flaky), ran.stdout
+
+
+def test_the_summary_says_if_spanner_was_not_tested(tmp_path: Path) -> None:
+    (tmp_path / "test_sample.py").write_text(
+        "import pytest\n@pytest.mark.servers('spanner')\ndef test(): ..."
+    )
+    printed = subprocess.check_output(
+        [sys.executable, "-m", "pytest", "-p", "gate"],
+        cwd=tmp_path,
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), "COTERIE_LAB_SPANNER": "nowhere"},
+        text=True,
+    )
+    assert "! Spanner NOT TESTED: 1 skipped !" in printed
+    assert "google-cloud-cli-spanner-emulator" in printed
+    assert "passed" not in printed

@@ -23,6 +23,7 @@ async def run(engine: str, folder: Path, *faults: str, **options: object) -> Rep
 @pytest.mark.parametrize(
     ("engine", "members", "faults", "without"),
     [
+        pytest.param("spanner", 1, ("kill", "pause"), {"kill", "log"}, marks=pytest.mark.integrations),
         ("sqlite", 3, ("kill", "pause", "partition"), {"partition"}),
         ("redis", 1, ("kill", "pause"), set()),
         ("postgres", 1, ("kill", "pause"), set()),
@@ -41,7 +42,7 @@ async def test_an_engine_keeps_its_promises(
     assert report.left_out.keys() == without
     assert report.faults
     assert all(done.end_s is not None for done in report.faults)
-    assert len(report.parts) == 6 - len(without - {"partition"})
+    assert len(report.parts) == 6 - len(without - {"kill", "partition"})
     for part in report.parts:
         assert part.tally.counts["ok"] > 10
         assert {j.promise.name: j.standing for j in part.judgements}[PROGRESS] is Standing.KEPT
