@@ -492,7 +492,7 @@ def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--orders", type=int, default=3000, help="how many orders are placed (default 3000)")
+    parser.add_argument("--orders", type=int, help="how many orders are placed (default 3000; 300 on Spanner)")
     parser.add_argument("--buyers", type=int, default=12, help="how many buyers at once (default 12)")
     parser.add_argument(
         "--engine",
@@ -503,7 +503,10 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--shop", default=str(SHOP), help="the program (default: shop.py beside this file)")
     parser.add_argument("--serve", action="store_true", help="keep the shop open afterwards")
     parser.add_argument("--seed", type=int, default=None, help="makes the orders the same in each run")
-    return parser.parse_args()
+    arguments = parser.parse_args()
+    if arguments.orders is None:  # Spanner's emulator runs one transaction at a time.
+        arguments.orders = 300 if arguments.engine.startswith("spanner") else 3000
+    return arguments
 
 
 if __name__ == "__main__":
