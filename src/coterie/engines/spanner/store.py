@@ -20,7 +20,7 @@ from .server import Spanner
 
 __all__ = ["SpannerStore"]
 
-_QUICK_S, _IDLE_S = 0.025, 2.0
+_QUICK_S, _IDLE_S = 0.025, 2.5
 """The pause between polls after a change, and what it grows to while nothing happens."""
 _GROWTH = 1.5
 _MAX_CHANGES = 10_000
