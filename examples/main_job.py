@@ -492,7 +492,9 @@ def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--orders", type=int, help="how many orders are placed (default 3000; 300 on Spanner)")
+    parser.add_argument(
+        "--orders", type=int, help="how many orders are placed (default 3000; 300 on Spanner)"
+    )
     parser.add_argument("--buyers", type=int, default=12, help="how many buyers at once (default 12)")
     parser.add_argument(
         "--engine",

@@ -15,8 +15,8 @@ from virtual import simulate, virtual
 
 from coterie.engines.common.records import Record
 from coterie.errors import CorruptData, CoterieError, LeaseLost, Outcome, Unavailable
-from coterie.ports.store import Commit, Fence, Put, Range, Store
 from coterie.ports.store import Check as Expect
+from coterie.ports.store import Commit, Fence, Put, Range, Store
 from coterie.testing.conformance import Check, StoreFixture, StoreSuite, run_check
 
 
@@ -84,7 +84,7 @@ async def hold_a_lease(site: Site, store: Store, key: str, ttl_s: float) -> None
             with suppress(Unavailable, LeaseLost):
                 await store.renew(lease)
                 renewed = began
-        while b"k" + key.encode() in site.records:  # noqa: ASYNC110 - past the network, which loses answers
+        while b"k" + key.encode() in site.records:
             await asyncio.sleep(0.1)
         assert ttl_s <= now() - renewed < 4.5 * ttl_s + 45
 
