@@ -136,6 +136,7 @@ def install(
     """Install the programs of each ENGINE, by default of all, with pip, Go or apt-get.
 
     The systems dask, ray, lambda (AWS's emulator), hadoop and spark are installed only if you name them.
+    For Spanner's emulator, it says how to get it.
 
     Options:
         --tls: A build that speaks TLS, as not all wheels do.

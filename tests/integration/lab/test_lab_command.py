@@ -72,7 +72,7 @@ async def test_list_and_install_name_each_program() -> None:
     assert code == 0
     assert set(listed) == {
         *("nats", "etcd", "postgres", "valkey", "redis", "kafka", "rabbitmq", "cassandra"),
-        *("zookeeper", "consul"),
+        *("zookeeper", "consul", "spanner"),
     }
     code, out, _ = await run("coterie", "lab", "install", "nats")  # it is there, so nothing is done
     assert (code, out) == (

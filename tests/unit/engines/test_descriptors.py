@@ -96,12 +96,12 @@ def test_client_libraries_are_needed_only_where_they_are_used() -> None:
     program = """
 import sys
 # As if they were not installed.
-clients = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "grpc", "nats", "redis"]
+clients = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "google", "grpc", "nats", "redis"]
 sys.modules.update(dict.fromkeys(clients))
 from coterie.engines import all_engines, engines_that_outlive, load
 from coterie.ports import Durability
 
-assert len(engines_that_outlive(Durability.PROCESS_CRASH)) == 7
+assert len(engines_that_outlive(Durability.PROCESS_CRASH)) == 8
 for engine in all_engines():
     try:
         load(engine, engine.open or engine.open_topic or engine.open_rows)
@@ -112,5 +112,5 @@ for engine in all_engines():
     hints = [line.partition("pip install ")[2].rstrip(")") for line in ran.stdout.splitlines()]
     assert hints == [
         f"'coterie[{name}]'"
-        for name in ("nats", "etcd", "postgres", "redis", "kafka", "rabbitmq", "cassandra")
+        for name in ("nats", "etcd", "postgres", "redis", "kafka", "rabbitmq", "cassandra", "spanner")
     ]

@@ -117,7 +117,9 @@ class Client:
                     transaction = part.metadata.transaction
                 new = [None if each.HasField("null_value") else each.string_value for each in part.values]
                 if new:
-                    cells += [cells.pop() + new[0], *new[1:]] if is_cut else new
+                    if is_cut:
+                        new[0] = f"{cells.pop()}{new[0]}"
+                    cells += new
                     is_cut = part.chunked_value
         except grpc.aio.AioRpcError as error:
             raise self._error(error, "StreamingRead") from error
