@@ -2,8 +2,8 @@
 
     python -m benchmarks.spanner [--quick] [--json]
 
-One client with one writer, since the emulator runs one transaction at a time. `raw` reads a row and writes it in
-one transaction. The figures say nothing about Spanner itself.
+One client with one writer, since the emulator runs one transaction at a time. `raw` reads a row and
+writes it in one transaction. The figures say nothing about Spanner itself.
 """
 
 from __future__ import annotations

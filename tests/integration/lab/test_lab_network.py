@@ -187,6 +187,7 @@ def test_a_program_that_is_missing_is_named_with_the_command_that_installs_it(
         find("nats")
 
 
+@pytest.mark.servers
 @pytest.mark.parametrize("engine", PROGRAMS)
 def test_every_program_is_installed(engine: str) -> None:
     """Installing them is part of the set-up: a machine without the engines tests nothing."""
