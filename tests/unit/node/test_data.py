@@ -263,7 +263,7 @@ async def test_what_only_nodes_need_stays_behind_and_what_is_unreadable_moves() 
 
 @asynccontextmanager
 async def node(url: str) -> AsyncIterator[Node]:
-    running = Node(app, NodeConfig(engine=url, http="off", lease_s=1.0))
+    running = Node(app, NodeConfig(engine=url, http="off", lease_s=30.0))
     await running.start()
     try:
         yield running

@@ -90,6 +90,7 @@ class BaseRecordStore(BaseStore):
         return Page(tuple(entries)[:limit], revision, more=len(records) > limit)
 
     async def _commit(self, commit: Commit) -> int:
+        kind = b""
         for _ in range(_MAX_TRIES):
             plan = self._plan(commit)
             try:

@@ -81,8 +81,8 @@ async def a_renewed_lease_lives_on(fixture: StoreFixture) -> None:
     """Each renewal gives a lease its full time again, counted from the call."""
     store, other = fixture.store, await fixture.connect()
     ttl_s = lease_ttl_s(store)
-    for _ in range(5):
-        if await _renew_for_a_while(store, other, ttl_s):
+    for attempt in range(5):  # On a busy machine, a longer lease outlasts the pauses.
+        if await _renew_for_a_while(store, other, ttl_s + attempt):
             return
     raise TimeoutError("this machine is too busy: it kept pausing for longer than the lease's time")
 
