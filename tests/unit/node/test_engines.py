@@ -52,6 +52,7 @@ def test_the_engines_that_keep_a_promise_are_named_with_the_configuration_that_i
         synced,
         "zookeeper",
         "consul",
+        "spanner",
     ]
     assert engines_that_outlive(Durability.MACHINE_LOSS) == [
         "nats with three replicas that sync always",
@@ -59,6 +60,7 @@ def test_the_engines_that_keep_a_promise_are_named_with_the_configuration_that_i
         "postgres with a majority of synchronous standbys",
         "zookeeper with three members or more",
         "consul with three servers or more",
+        "spanner",
     ]
 
 
