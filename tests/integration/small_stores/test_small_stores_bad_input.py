@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from functools import cache
 from itertools import count
 from pathlib import Path
 from struct import pack
+from typing import Any
 from urllib.parse import urlencode
 
 import pytest
+from safeguards.wrapping import around
 from small_kit import LOGINS, SECRET, SERVERS, change_znodes, client, tell_consul, tell_zookeeper
 
+from coterie.engines.consul.client import Client
 from coterie.engines.zookeeper.messages import ANY, create, put, sized
 from coterie.errors import (
     CorruptData,
@@ -109,6 +112,7 @@ async def assert_all_is_denied(store: Store, *, reads: bool = True) -> None:
         (f"ann:{SECRET}@", "names no server"),
         (f"ann:{SECRET}@host/shop", "names no members"),
         (f"ann:{SECRET}@host:port", "not the address"),
+        (f"ann:{SECRET}@a..b", "not the address"),
         (f"ann:{SECRET}@host:70000", "beyond 65535"),
         (f"ann:{SECRET}/more@host", "cannot be read"),
         (f"ann:{SECRET}@host?prefx=shop", "prefx"),
@@ -120,6 +124,23 @@ async def assert_all_is_denied(store: Store, *, reads: bool = True) -> None:
 )
 async def test_a_wrong_url_is_refused(name: str, rest: str, complaint: str) -> None:
     await refused(f"{name}://{rest}", InvalidConfiguration, complaint)
+
+
+async def test_half_a_login_is_refused() -> None:
+    await refused(f"zookeeper://:{SECRET}@host", InvalidConfiguration, "has no user")
+    await refused(f"consul://{SECRET}@host", InvalidConfiguration, "a colon belongs before")
+
+
+@pytest.mark.parametrize("name", SERVERS)
+async def test_a_server_that_only_echoes_is_not_taken_for_the_engine(name: str) -> None:
+    async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(OSError):
+            while data := await reader.read(1024):
+                writer.write(data)
+
+    async with await asyncio.start_server(echo, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        await refused(f"{name}://127.0.0.1:{port}?timeout_s=0.5", Unavailable, str(port))
 
 
 @pytest.mark.parametrize("name", SERVERS)
@@ -144,6 +165,15 @@ async def test_only_the_right_login_opens_the_place(name: str) -> None:
         await refused(url.replace(SECRET, WRONG), PermissionDenied, "shop")
         await refused(url.replace(cluster.driver.login(), ""), PermissionDenied, "shop")
         assert (await store.get("a")).value == b"1"
+
+
+@pytest.mark.servers("zookeeper")
+async def test_clients_with_and_without_a_login_share_no_prefix() -> None:
+    async with lab.start("zookeeper") as cluster:
+        without, with_login = cluster.url, cluster.url.replace("://", f"://ann:{SECRET}@")
+        async with client(f"{without}?prefix=open"), client(f"{with_login}?prefix=closed"):
+            await refused(f"{with_login}?prefix=open", InvalidConfiguration, "open to all")
+            await refused(f"{without}?prefix=closed", PermissionDenied, "closed")
 
 
 @pytest.mark.servers
@@ -213,7 +243,32 @@ async def test_foreign_data_among_the_keys_and_another_format_are_refused(place:
             await change_znodes(place.cluster, foreign, put(f"/{place.prefix}/v/=", bytes(16) + b"99"))
         with pytest.raises(CorruptData):
             await store.scan("")
+        await store.commit(Commit((Put("held", b"", lease := await store.grant(30)),)))
+        await store.revoke(lease)
+        assert await store.get("held") is None
     await refused(place.url, CorruptData, "format b'99'")
+
+
+@pytest.mark.servers
+@on_consul
+async def test_a_watch_rests_after_another_program_has_written(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked: list[str] = []
+
+    @around(monkeypatch, Client, "ask")
+    async def _(ask: Any, self: Client, path: str, *body: bytes, **options: float) -> Any:
+        asked.append(path)
+        return await ask(self, path, *body, **options)
+
+    async with client(place.url) as store, store.watch("empty/") as watch:
+        await anext(watch)
+        await tell_consul(place.cluster, f"kv/not-{place.prefix}", data=b"theirs")
+        following = asyncio.ensure_future(anext(watch))
+        await asyncio.sleep(2)
+        assert sum(path.startswith("kv/") for path in asked) <= 5
+        await store.commit(Commit((Put("empty/a", b"1"),)))
+        assert [each.key for each in (await following).changes] == ["empty/a"]
 
 
 @pytest.mark.servers

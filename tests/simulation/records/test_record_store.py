@@ -112,15 +112,29 @@ async def test_an_outage_ends_no_lease() -> None:
         await site.store.renew(lease)
 
 
+@pytest.mark.parametrize(("ttl_s", "lives_s"), [(300, 41), (60, 41), (30, 13)])
 @virtual
-async def test_a_long_lease_ends_though_no_client_lives_that_long() -> None:
+async def test_a_lease_ends_though_no_client_lives_that_long(ttl_s: int, lives_s: int) -> None:
     async with running(Site()) as site:
         began = now()
-        await site.store.commit(Commit((Put("key", b"", await site.store.grant(300)),)))
-        while await site.store.get("key"):
-            await asyncio.sleep(41)
+        await site.store.commit(Commit((Put("key", b"", await site.store.grant(ttl_s)),)))
+        while await site.store.get("key") and now() - began < 1000:
+            await asyncio.sleep(lives_s)
             await site.reopen()
-        assert 300 <= now() - began < 400
+        assert ttl_s <= now() - began < ttl_s + 100
+
+
+@virtual
+async def test_a_lease_that_was_half_revoked_is_not_said_to_be_untouched() -> None:
+    async with running(Site()) as site:
+        lease = await site.store.grant(10)
+        revoking = asyncio.create_task(site.store.revoke(lease))
+        while b"a%d" % lease in site.records:
+            await asyncio.sleep(0.0001)
+        site.is_down = True
+        with pytest.raises(Unavailable) as caught:
+            await revoking
+        assert caught.value.outcome is Outcome.UNKNOWN
 
 
 @virtual

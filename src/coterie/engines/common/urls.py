@@ -130,11 +130,18 @@ def servers_of(parts: SplitResult, port: int) -> tuple[str, ...]:
     """Return `host:port` of each server that a URL lists, where `port` is the default."""
     servers = []
     for server in parts.netloc.rpartition("@")[2].split(","):
-        if not (found := _SERVER.fullmatch(server)):
+        if not (found := _SERVER.fullmatch(server)) or not _is_name(server.removesuffix(found[1] or "")):
             problem = f"{server!r} is not the address of a server" if server else "the URL names no server"
             raise InvalidConfiguration(problem, hint=f"write {parts.scheme}://host:{port},host:{port}")
         servers.append(server if found[1] else f"{server}:{port}")
     return tuple(servers)
+
+
+def _is_name(host: str) -> bool:
+    try:
+        return bool(host.encode("idna"))
+    except UnicodeError:
+        return False
 
 
 def login_of(parts: SplitResult) -> dict[str, Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 from http import HTTPStatus
+from typing import NamedTuple
 
 import aiohttp
 
@@ -16,6 +17,7 @@ __all__ = ["Client", "ConsulConfig", "denied"]
 
 _MAX_REQUEST_BYTES = 512 * 1024
 """An agent hangs up in the middle of a much larger one, and the outcome would seem unknown."""
+_MAX_ANSWER_BYTES = 512 * 1024 * 1024
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,6 +29,18 @@ class ConsulConfig(MembersConfig):
     login = ":TOKEN"
 
     max_in_flight: int = 32  # Each takes a connection, of which an agent allows a host 100 or 200.
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.user and not self.password:  # Logs hide passwords, but not names.
+            raise InvalidConfiguration("a colon belongs before the token", hint="write consul://:TOKEN@HOST")
+
+
+class Answer(NamedTuple):
+    status: int
+    body: bytes
+    revision: int
+    """What Consul calls the index: a query with it waits for later changes."""
 
 
 def denied(config: ConsulConfig) -> PermissionDenied:
@@ -43,7 +57,7 @@ class Client:
         self._config = config
         self._member = entropy.randbelow(len(config.endpoints))
         self._waits: set[asyncio.Timeout] = set()
-        token = config.password or config.user
+        token = config.password
         if not (token.isascii() and token.isprintable()):
             raise InvalidConfiguration("the token of Consul must be printable ASCII")
         self._http = aiohttp.ClientSession(
@@ -53,8 +67,8 @@ class Client:
             timeout=aiohttp.ClientTimeout(connect=config.attempt_timeout_s / 2),
         )
 
-    async def ask(self, path: str, body: bytes | None = None, *, wait_s: float = 0) -> tuple[int, bytes]:
-        """GET a path, or PUT a body. Return the status, which is 200, 404 or 409, and the answer."""
+    async def ask(self, path: str, body: bytes | None = None, *, wait_s: float = 0) -> Answer:
+        """GET a path, or PUT a body. The status of the answer is 200, 404 or 409."""
         if body and len(body) > _MAX_REQUEST_BYTES:
             raise TooLarge(
                 f"a commit to Consul holds {_MAX_REQUEST_BYTES:,} bytes of JSON, not {len(body):,}"
@@ -68,7 +82,7 @@ class Client:
                     self._waits.add(limit)
                 request = self._http.request("PUT" if body else "GET", url, data=body, allow_redirects=False)
                 async with request as response:
-                    return self._checked(response.status, await response.read())
+                    return self._checked(await _read(response))
         except (Unavailable, TimeoutError, aiohttp.ClientError) as error:
             self._waits.discard(limit)
             self._turn_from(member)
@@ -81,10 +95,10 @@ class Client:
     async def close(self) -> None:
         await self._http.close()
 
-    def _checked(self, status: int, answer: bytes) -> tuple[int, bytes]:
-        if status in {HTTPStatus.OK, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT}:
-            return status, answer
-        text = answer[:200].decode(errors="replace").strip()
+    def _checked(self, answer: Answer) -> Answer:
+        if (status := answer.status) in {HTTPStatus.OK, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT}:
+            return answer
+        text = answer.body[:200].decode(errors="replace").strip()
         if status == HTTPStatus.FORBIDDEN or "ACL not found" in text:
             raise denied(self._config)
         if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
@@ -101,6 +115,15 @@ class Client:
             while self._waits:
                 if not (limit := self._waits.pop()).expired():
                     limit.reschedule(0)
+
+
+async def _read(response: aiohttp.ClientResponse) -> Answer:
+    body, index = bytearray(), response.headers.get("x-consul-index", "")
+    async for piece in response.content.iter_any():
+        body += piece
+        if len(body) > _MAX_ANSWER_BYTES:
+            raise Unavailable(f"an answer has more than {_MAX_ANSWER_BYTES:,} bytes")
+    return Answer(response.status, bytes(body), int(index) if index.isdecimal() else 0)
 
 
 async def _once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:

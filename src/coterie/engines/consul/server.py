@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from http import HTTPStatus
 
@@ -21,6 +22,7 @@ _NONCE = 8
 """Each value begins with so many random bytes: Consul keeps the old index if a value has not changed."""
 _MAX_STEPS = 64
 _WAIT_S = 60
+_FALSE_ALARM_S = 0.25
 
 
 class _Step(msgspec.Struct, rename="pascal", omit_defaults=True):
@@ -48,6 +50,10 @@ class _Answer(msgspec.Struct, rename="pascal"):
     errors: list[_Error] | None
 
 
+class _Agent(msgspec.Struct, rename="pascal"):
+    debug_config: dict[str, object] = {}
+
+
 class Consul:
     """A `Server`."""
 
@@ -60,7 +66,7 @@ class Consul:
 
     async def describe(self) -> tuple[int, bool]:
         """Return how many servers vote, and whether they keep all in memory."""
-        _, peers = await self._client.ask("status/peers")
+        peers = (await self._client.ask("status/peers")).body
         try:
             return len(msgspec.json.decode(peers, type=list[str])), await self._is_dev()
         except msgspec.DecodeError:
@@ -68,36 +74,42 @@ class Consul:
 
     async def _is_dev(self) -> bool:
         try:
-            _, about = await self._client.ask("agent/self")
+            about = (await self._client.ask("agent/self")).body
         except PermissionDenied:  # Nobody protects a server for development so.
             return False
-        return bool(msgspec.json.decode(about).get("DebugConfig", {}).get("DevMode"))
+        return bool(msgspec.json.decode(about, type=_Agent).debug_config.get("DevMode"))
 
     async def prepare(self) -> None:
         """Write the record that all reads require. Raises `CorruptData` if the place is another program's."""
         if not await self._txn([_Step("get-tree", self._name(_LAST))]):
-            await self._txn([_Step("get-tree", f"{self._config.prefix}/")])
+            for pair in await self._txn([_Step("get-tree", f"{self._config.prefix}/")]):
+                _record(pair)
             await self._txn([self._write(_LAST, (b"", 0))])
 
     async def get(self, keys: Sequence[bytes]) -> list[Record | None]:
         # The verb `get` fails for an absent key. A name ends with a dot, and so is the only one in its tree.
-        records, _ = await self._read([self._name(key) for key in keys])
-        found = {each.key: each for each in records}
+        pairs, _ = await self._read([self._name(key) for key in keys])
+        found = {each.key: each for each in map(_record, pairs)}
         return [found.get(key) for key in keys]
 
     async def scan(self, start: bytes, end: bytes, limit: int | None) -> tuple[list[Record], int]:
-        records, revision = await self._read([self._name(shared_start(start, end))[:-1]])  # It cannot page.
-        return sorted(each for each in records if start <= each.key < end)[:limit], revision
+        pairs, revision = await self._read([self._name(shared_start(start, end))[:-1]])  # It cannot page.
+        return sorted(each for each in map(_record, pairs) if start <= each.key < end)[:limit], revision
 
     async def owned(self, lease: int) -> list[Record]:
-        return [each for each in (await self.scan(KEY, KEY + END, None))[0] if each.lease == lease]
+        pairs, _ = await self._read([self._name(KEY)[:-1]])
+        return [_record(each) for each in pairs if each.flags == lease]
 
     async def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[Record], int], None]:
+        """For a prefix without keys, Consul's index is that of the latest write by any program."""
+        index, before = 0, None
         while True:
             records, revision = await self.scan(prefix, prefix + END, None)
             yield records, revision
-            query = f"keys&separator=:&index={revision}&wait={_WAIT_S}s"
-            await self._client.ask(f"kv/{self._name(prefix)[:-1]}?{query}", wait_s=_WAIT_S)
+            if records == before:
+                await asyncio.sleep(_FALSE_ALARM_S)
+            before, query = records, f"keys&separator=:&index={max(revision, index)}&wait={_WAIT_S}s"
+            index = (await self._client.ask(f"kv/{self._name(prefix)[:-1]}?{query}", wait_s=_WAIT_S)).revision
 
     async def apply(self, plan: Plan) -> int:
         steps = [
@@ -109,23 +121,23 @@ class Consul:
         steps.append(self._write(_LAST, (b"", 0)) if plan.writes else _Step("get", self._name(_LAST)))
         if len(steps) > _MAX_STEPS:
             raise TooLarge(f"with its leases and fences, a commit to Consul has over {_MAX_STEPS} steps")
-        return (await self._txn(steps, [*plan.guards, *plan.present]))[-1].version
+        return (await self._txn(steps, [*plan.guards, *plan.present]))[-1].modify_index
 
     async def close(self) -> None:
         await self._client.close()
 
-    async def _read(self, trees: list[str]) -> tuple[list[Record], int]:
+    async def _read(self, trees: list[str]) -> tuple[list[_Pair], int]:
         # Consul hides what a token may not read as if it were absent. But then it hides the last record, too.
-        records = await self._txn(
+        pairs = await self._txn(
             [*(_Step("get-tree", each) for each in trees), _Step("get", self._name(_LAST))]
         )
-        if not records or records[-1].key != _LAST:
+        if not pairs or pairs[-1].key != self._name(_LAST):
             raise denied(self._config)
-        return records[:-1], records[-1].version
+        return pairs[:-1], pairs[-1].modify_index
 
-    async def _txn(self, steps: list[_Step], conditions: Sequence[bytes] = ()) -> list[Record]:
+    async def _txn(self, steps: list[_Step], conditions: Sequence[bytes] = ()) -> list[_Pair]:
         """Return the records that the steps name. The first steps are `conditions` on these keys."""
-        status, body = await self._client.ask(
+        status, body, _ = await self._client.ask(
             "txn?consistent", msgspec.json.encode([{"KV": s} for s in steps])
         )
         if status == HTTPStatus.NOT_FOUND:
@@ -137,7 +149,7 @@ class Consul:
             if errors[0].op_index < len(conditions):
                 raise Refused(conditions[errors[0].op_index])
             raise Unavailable(errors[0].what, outcome=Outcome.NOT_APPLIED)
-        return [self._record(each["KV"]) for each in answer.results or ()]
+        return [each["KV"] for each in answer.results or ()]
 
     def _write(self, key: bytes, write: tuple[bytes, int] | None) -> _Step:
         if write is None:
@@ -147,8 +159,9 @@ class Consul:
     def _name(self, key: bytes) -> str:
         return f"{self._config.prefix}/{escaped(key)}."
 
-    def _record(self, pair: _Pair) -> Record:
-        if not pair.key.endswith("."):
-            raise CorruptData(f"{pair.key!r:.100} in Consul is not Coterie's", hint="use another prefix")
-        key = unescaped(pair.key.partition("/")[2][:-1])
-        return Record(key, (pair.value or b"")[_NONCE:], pair.modify_index, pair.flags)
+
+def _record(pair: _Pair) -> Record:
+    if not pair.key.endswith("."):
+        raise CorruptData(f"{pair.key!r:.100} in Consul is not Coterie's", hint="use another prefix")
+    key = unescaped(pair.key.partition("/")[2][:-1])
+    return Record(key, (pair.value or b"")[_NONCE:], pair.modify_index, pair.flags)

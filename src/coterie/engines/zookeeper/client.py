@@ -36,6 +36,13 @@ class ZooKeeperConfig(MembersConfig):
     port = 2181
     login = "user:password"
 
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.password and not self.user:
+            raise InvalidConfiguration(
+                "the password has no user", hint="write zookeeper://user:password@HOST"
+            )
+
 
 def denied(config: ZooKeeperConfig) -> PermissionDenied:
     return PermissionDenied(
@@ -64,7 +71,9 @@ class Connection:
     async def begin(self) -> None:
         """Open the session. A member without a quorum hangs up instead."""
         self._writer.write(sized(pack(">iqiq", 0, 0, _SESSION_MS, 0) + sized(bytes(16)) + b"\0"))
-        await self._receive()
+        version, timeout_ms = unpack_from(">ii", await self._receive())
+        if version or timeout_ms <= 0:
+            raise ConnectionError("that is no answer of ZooKeeper")
         if self._config.user:
             login = sized("digest") + sized(f"{self._config.user}:{self._config.password}")
             self._writer.write(sized(pack(">iii", _LOGIN, Op.AUTH, 0) + login))

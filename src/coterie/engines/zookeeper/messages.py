@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 __all__ = [
     "ANY",
+    "OPEN",
     "Code",
     "Failed",
     "Node",
@@ -42,6 +43,7 @@ class Op(IntEnum):
     DELETE = 2
     GET = 4
     SET = 5
+    GET_ACL = 6
     CHILDREN = 8
     CHECK = 13
     MULTI = 14
@@ -86,10 +88,15 @@ def sized(value: bytes | str) -> bytes:
     return pack(">i", len(data)) + data
 
 
+OPEN = pack(">i", _ALL_PERMISSIONS) + sized("world") + sized("anyone")
+"""The entry of an ACL by which everybody may do everything."""
+_PRIVATE = pack(">i", _ALL_PERMISSIONS) + sized("auth") + sized("")
+
+
 def create(path: str, data: bytes = b"", *, private: bool) -> Step:
     """If it is `private`, only those with the same login may use the znode."""
-    who = sized("auth") + sized("") if private else sized("world") + sized("anyone")
-    return Op.CREATE, sized(path) + sized(data) + pack(">ii", 1, _ALL_PERMISSIONS) + who + pack(">i", 0)
+    rights = pack(">i", 1) + (_PRIVATE if private else OPEN)
+    return Op.CREATE, sized(path) + sized(data) + rights + pack(">i", 0)
 
 
 def put(path: str, data: bytes, writes: int = ANY) -> Step:

@@ -12,7 +12,7 @@ from functools import partial
 from struct import pack
 from typing import cast
 
-from ...errors import CorruptData, CoterieError, Outcome, Unavailable
+from ...errors import CorruptData, CoterieError, InvalidConfiguration, Outcome, Unavailable
 from ...ports.entropy import Entropy
 from ..common.records import END, KEY, Plan, Record, Refused
 from ..common.records.server import KINDS
@@ -20,6 +20,7 @@ from ..common.records.small import escaped, shared_start, unescaped
 from .client import MAX_REQUEST_BYTES, Client, Connection, ZooKeeperConfig, denied
 from .messages import (
     ANY,
+    OPEN,
     Code,
     Failed,
     Node,
@@ -44,6 +45,7 @@ _MARK, _HEAD = 8, 16
 _STALE = {Code.NO_NODE, Code.BAD_VERSION, Code.NODE_EXISTS, Code.NOT_EMPTY}
 _PERSISTENT_RECURSIVE = 1
 _MAX_REMEMBERED = 10_000
+_READ_AT_ONCE = 512
 
 
 class ZooKeeper:
@@ -80,6 +82,19 @@ class ZooKeeper:
             raise CorruptData(
                 f"{self._root} in {self._config.server_name} is not Coterie's", hint="use another prefix"
             )
+        await self._check_rights()
+
+    async def _check_rights(self) -> None:
+        """Each znode has its own. Clients with and without a login would make some open, and some closed."""
+        connection = await self._client.connection()
+        _, rights = await connection.answer(connection.send(Op.GET_ACL, sized(self._root)))
+        if OPEN not in rights and not self._config.user:
+            raise denied(self._config)
+        if OPEN in rights and self._config.user:
+            raise InvalidConfiguration(
+                f"{self._root} in {self._config.server_name} was made without a login, and is open to all",
+                hint="use another prefix, or take the login out of the URL",
+            )
 
     async def get(self, keys: Sequence[bytes]) -> list[Record | None]:
         return [node and _record(key, node) for key, node in (await self._nodes(keys)).items()]
@@ -105,7 +120,20 @@ class ZooKeeper:
         return records, max([parent.pzxid, *(each.version for each in records)])
 
     async def owned(self, lease: int) -> list[Record]:
-        return [each for each in (await self.scan(KEY, KEY + END, None))[0] if each.lease == lease]
+        """Unlike a scan, this does not begin again when a key is added."""
+        folder, owned = self._path(KEY)[:-2], list[Record]()
+        [names] = await self._read([children(folder)])
+        if not isinstance(names, list):
+            raise CorruptData(f"{folder} is gone from {self._config.server_name}")
+        for start in range(0, len(names), _READ_AT_ONCE):
+            part = names[start : start + _READ_AT_ONCE]
+            nodes = await self._read([get(f"{folder}/{name}") for name in part])
+            owned += [
+                _record(KEY + unescaped(name[1:]), node)
+                for name, node in zip(part, nodes, strict=True)
+                if isinstance(node, Node) and node.data[_MARK:_HEAD] == lease.to_bytes(8)
+            ]
+        return owned
 
     async def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[Record], int], None]:
         changed = asyncio.Event()

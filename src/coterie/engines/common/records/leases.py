@@ -5,7 +5,8 @@ do not collide. No wall clock is trusted: a client counts the time for which it 
 and an outage does not count.
 
 Long leases must also end if no client lives that long. So the clients advance a shared counter of steps,
-each after it has stood for `_STEP_S`, and the timer of a long lease names its last step.
+each after it has stood for `_STEP_S`, and the timer of a long lease names its last step. The counter also
+lists the versions that it had of late, which tell for how many steps a short timer has not changed.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import math
 from contextlib import suppress
 from functools import partial
 
-from ....errors import CorruptData, Overloaded, Unavailable
+from ....errors import CorruptData, CoterieError, Outcome, Overloaded, Unavailable
 from ....ports.entropy import Entropy
 from ..commits import lease_lost
 from .requests import Requests
@@ -82,16 +83,24 @@ class Leases:
 
     async def revoke(self, lease: int, timer: Record | None = None) -> None:
         """End a lease. With its `timer`, raise `Refused` if it was renewed, or another client was faster."""
-        name, requests = b"%d" % lease, self._requests
+        name = b"%d" % lease
         ending = {alive_key(lease): None, LONG + name: None, SHORT + name: (b"%r" % _ENDING_S, 0)}
-        await requests.apply(Plan(ending, {timer.key: timer.version} if timer else {}), idempotent=True)
+        await self._requests.apply(Plan(ending, {timer.key: timer.version} if timer else {}), idempotent=True)
+        try:
+            await self._delete_entries(lease)
+            await self._requests.apply(Plan({SHORT + name: None}), idempotent=True)
+        except CoterieError as error:
+            error.outcome = Outcome.UNKNOWN  # The lease is over, and another client will finish.
+            raise
+
+    async def _delete_entries(self, lease: int) -> None:
+        requests = self._requests
         while entries := await requests.read(partial(requests.server.owned, lease)):
             with suppress(Refused):  # A key was written again, and so has left the lease.
                 for start in range(0, len(entries), self._at_once):
                     versions = {each.key: each.version for each in entries[start : start + self._at_once]}
                     await requests.apply(Plan(dict.fromkeys(versions), versions), idempotent=True)
                 break
-        await requests.apply(Plan({SHORT + name: None}), idempotent=True)
 
     async def expire(self) -> None:
         """End leases whose time is over, for ever."""
@@ -109,19 +118,22 @@ class Leases:
                 pause_s = max(0.0, min(_POLL_S, *left_s.values()))
                 for timer in (each for each in timers if left_s[each] <= 0):
                     with suppress(Refused):
-                        await (self._step(timer) if timer.key == _STEPS else self._end(timer))
+                        await (self._step(*timers) if timer.key == _STEPS else self._end(timer))
             except (Unavailable, Overloaded):  # The callers of the Store are told of an outage.
                 pause_s = 0.0
                 await asyncio.sleep(_POLL_S)
             await asyncio.sleep(pause_s)
 
-    async def _step(self, steps: Record) -> None:
-        now = _number(steps) + 1
-        await self._requests.apply(Plan({_STEPS: (b"%r" % now, 0)}, {_STEPS: steps.version}))
-        for timer in await self._timers(LONG):
-            if _number(timer) <= now:
-                with suppress(Refused):
-                    await self._end(timer)
+    async def _step(self, steps: Record, *short: Record) -> None:
+        count, *earlier = _numbers(steps)
+        now, versions = count + 1, [steps.version, *earlier][: math.ceil(_LONGEST_SHORT_S / _STEP_S)]
+        counter = b" ".join(b"%d" % each for each in (now, *versions))
+        await self._requests.apply(Plan({_STEPS: (counter, 0)}, {_STEPS: steps.version}))
+        over = [each for each in short if _STEP_S * sum(each.version < v for v in versions) >= _number(each)]
+        over += [each for each in await self._timers(LONG) if _number(each) <= now]
+        for timer in over:
+            with suppress(Refused):
+                await self._end(timer)
 
     async def _end(self, timer: Record) -> None:
         await self.revoke(int(timer.key[1:]), timer)
@@ -136,7 +148,11 @@ def _time_s(timer: Record) -> float:
 
 
 def _number(record: Record) -> float:
+    return _numbers(record)[0]
+
+
+def _numbers(record: Record) -> list[float]:
     try:
-        return float(record.value)
+        return [float(each) for each in record.value.split(b" ")]
     except ValueError:
         raise CorruptData(f"the record {record.key!r} of a lease holds no number") from None

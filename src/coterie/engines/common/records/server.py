@@ -101,7 +101,10 @@ class BaseServer(Protocol):
         ...
 
     async def owned(self, lease: int) -> list[Record]:
-        """Return the records that were written with a lease. Their values may be left out."""
+        """Return the records that were written with a lease. Their values may be left out.
+
+        No record joins a lease that is asked about, so they need not be read at one moment.
+        """
         ...
 
     async def apply(self, plan: Plan) -> int:
