@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from base64 import b64encode
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -15,16 +16,24 @@ from h2.connection import H2Connection
 from h2.settings import SettingCodes
 
 from coterie import App
+from coterie.gateway.grpc import connection
 
 app = App("shop")
 EMPTY = bytes(5)
 HEALTH, LARGE = b"/grpc.health.v1.Health/Check", b"/shop.Shop/Large"
+WAIT = b"/shop.Shop/Wait"
+gates: list[asyncio.Barrier] = []
+"""Calls of `wait` meet at the last one."""
 
 
 @app.service
 class Shop:
     async def large(self) -> bytes:
         return bytes(1_000_000)
+
+    async def wait(self, data: bytes = b"", size: int = 0) -> bytes:
+        await gates[-1].wait()
+        return bytes(size)
 
 
 class Raw:
@@ -124,3 +133,83 @@ async def test_an_idle_connection_is_closed_and_its_client_does_not_notice(tmp_p
         await idle.statuses()
         await idle.until_closed()
         assert await is_served(client)
+
+
+def frame(kind: int, payload: bytes, stream: int = 0) -> bytes:
+    return len(payload).to_bytes(3) + bytes([kind, 0]) + stream.to_bytes(4) + payload
+
+
+@pytest.mark.parametrize(
+    "attack",
+    [
+        pytest.param(frame(4, b"".join(n.to_bytes(2) + bytes(4) for n in range(100, 200))), id="settings"),
+        pytest.param(b"\xff\xff\xff" + bytes(5) + b"\1", id="the head of a huge frame"),
+        pytest.param(frame(1, b" " * 16384, 1) + frame(9, b" " * 16384, 1) * 5, id="endless headers"),
+    ],
+)
+async def test_what_would_fill_the_memory_ends_the_connection(tmp_path: Path, attack: bytes) -> None:
+    async with serving(app, tmp_path, TOKEN, head_timeout_s=3600) as client, raw(client) as attacker:
+        attacker.writer.write(attacker.h2.data_to_send() + attack)
+        await attacker.until_closed()
+
+
+async def test_a_busy_connection_takes_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "_TURN_S", -1)
+    async with serving(app, tmp_path, TOKEN) as client, raw(client) as caller:
+        for _ in range(100):
+            caller.call(HEALTH)
+        assert await caller.statuses(100) == [0] * 100
+        assert await is_served(client)
+
+
+async def test_long_calls_leave_room_for_others(tmp_path: Path) -> None:
+    gates.append(asyncio.Barrier(100))
+    async with serving(app, tmp_path, TOKEN) as client:
+        given = {"data": b64encode(bytes(16_000)).decode()}
+        await asyncio.gather(*(client.value("Shop/Wait", given, metadata=[BEARER]) for _ in range(100)))
+
+
+async def test_a_stalled_answer_is_not_kept_by_other_frames(tmp_path: Path) -> None:
+    async with serving(app, tmp_path, TOKEN, stall_timeout_s=0.5) as client, raw(client) as attacker:
+        attacker.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
+        attacker.call(LARGE, BEARER)
+        told = asyncio.create_task(attacker.statuses())
+        while not (await asyncio.wait([told], timeout=0.02))[0]:
+            attacker.writer.write(frame(8, (1).to_bytes(4)))
+        assert told.result() == [4]
+
+
+async def test_neither_odd_metadata_nor_a_polite_goaway_ends_a_call(tmp_path: Path) -> None:
+    gates.append(asyncio.Barrier(2))
+    async with serving(app, tmp_path, TOKEN) as client, raw(client) as caller:
+        caller.h2.config.normalize_outbound_headers = caller.h2.config.validate_outbound_headers = False
+        caller.h2.update_settings({SettingCodes.HEADER_TABLE_SIZE: 2**32 - 1})
+        caller.call(WAIT, BEARER)
+        caller.call(HEALTH, ("note", "ends with a space "))
+        caller.writer.write(caller.h2.data_to_send() + frame(7, bytes(8)))
+        assert await caller.statuses() == [0]
+        await gates[-1].wait()
+        assert await caller.statuses() == [0]
+        assert caller.h2.decoder.header_table_size == 4096
+
+
+async def test_a_slow_reader_gets_its_answer_from_a_node_that_drains(tmp_path: Path) -> None:
+    gates.append(asyncio.Barrier(2))
+    async with serving(app, tmp_path, TOKEN, linger_s=0.01) as client, raw(client) as caller:
+        caller.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 2**20})
+        caller.h2.increment_flow_control_window(2**20)
+        request = client.request("Shop/Wait", {"size": 900_000}).SerializeToString()
+        caller.call(WAIT, BEARER, body=len(request).to_bytes(5) + request)
+        caller.call(HEALTH)
+        await caller.statuses()
+        draining = asyncio.create_task(client.node.drain(20))
+        await asyncio.sleep(0.2)
+        await gates[-1].wait()
+        received = b""
+        while data := await caller.reader.read(16384):
+            received += data
+            caller.writer.write(frame(8, (1).to_bytes(4)))
+            await asyncio.sleep(0.005)
+        assert len(received) > 900_000
+        caller.writer.close()
+        await draining

@@ -176,7 +176,9 @@ async def test_strangers_learn_only_the_health(tmp_path: Path) -> None:
     async with serving(app, tmp_path, TOKEN) as client:
         unknown = client.channel.unary_unary("/shop.Shop/Steal")
         silent = client.channel.stream_unary("/shop.Shop/Pay")()  # It is refused before it sends a request.
-        calls = [client.begin("Shop/Pay", b"\xff"), unknown(b""), listing(client), silent]
+        # If the refusal overtakes a write to a stream, grpc.aio reports an error of its own instead.
+        reflecting = reflection_pb2_grpc.ServerReflectionStub(client.channel).ServerReflectionInfo()
+        calls = [client.begin("Shop/Pay", b"\xff"), unknown(b""), reflecting, silent]
         [told] = {await refusal(each) for each in calls}
         assert told[0] == "UNAUTHENTICATED"
         assert await health(client) == "SERVING"

@@ -6,6 +6,8 @@ Source: "gRPC over HTTP2", in the documents of gRPC.
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
@@ -20,6 +22,7 @@ from ...errors import DeadlineExceeded, TooLarge
 from ..accepted import Accepted, Connections
 from ..exchange import ResponseHeaders
 from ..problems import HttpError
+from .frames import Frames, is_farewell
 
 __all__ = ["GrpcConnection", "Stream"]
 
@@ -28,6 +31,10 @@ _PREFIX_BYTES = 5
 _WINDOW_BYTES = 1024 * 1024
 """How much a client may send ahead on a connection. For each call it is 64 KiB."""
 _FLUSH_BYTES = 64 * 1024
+_TABLE_BYTES = 4096
+"""For compressing our headers, however much more a client allows."""
+_TURN_S = 0.005
+"""After so long, the frames of one connection wait for the next turn of the loop."""
 _LEAVING = bytes.fromhex("000008 07 00 00000000 7fffffff 00000000")
 """A GOAWAY that refuses no stream yet (RFC 9113, 6.8). h2 would send nothing more after its own."""
 
@@ -57,26 +64,31 @@ class Stream:
             raise HttpError(501, "the request is compressed", hint="turn compression off")
         if size > most:
             raise TooLarge(f"the request has {size} bytes; the limit is {most}")
-        return await self._take(size)
+        message = await self._take(size)
+        if message is not None:  # Otherwise long calls would use up the window of their connection.
+            self.make_room()
+        return message
 
-    async def write(self, message: bytes, limit_s: float | None = None) -> None:
-        """Send a message. Raises `DeadlineExceeded` if the client stalls for `limit_s`, or the usual time."""
-        limit_s = limit_s or self.connection.shared.config.stall_timeout_s
+    async def write(self, message: bytes) -> None:
+        """Send a message. Raises `DeadlineExceeded` if the client stalls."""
+        limit_s = self.connection.shared.config.stall_timeout_s
         h2, connection = self._h2, self.connection
         rest = memoryview(b"\0" + len(message).to_bytes(4) + message)
         if not self._has_begun:
             self._has_begun = True
             h2.send_headers(self._number, _HEAD)
+        until = None
         while rest:
             room = min(h2.local_flow_control_window(self._number), h2.max_outbound_frame_size, len(rest))
             if room > 0 and connection.writable.is_set():
                 h2.send_data(self._number, bytes(rest[:room]))
                 connection.flush_soon(room)
-                rest = rest[room:]
+                rest, until = rest[room:], None
                 continue
             self.news.clear()
+            until = until or asyncio.get_running_loop().time() + limit_s
             try:
-                async with asyncio.timeout(limit_s):
+                async with asyncio.timeout_at(until):
                     await (connection.writable if room > 0 else self.news).wait()
             except TimeoutError:
                 raise DeadlineExceeded(f"the client read nothing for {limit_s:g} s") from None
@@ -114,15 +126,21 @@ class GrpcConnection(Accepted):
         self, shared: Connections, serve: Callable[[Stream], Coroutine[object, object, None]]
     ) -> None:
         super().__init__(shared)
+        # The gateway checks the headers that it uses. For a bad one, h2 would end all calls.
         trusting = H2Configuration(
-            client_side=False, validate_outbound_headers=False, normalize_outbound_headers=False
+            client_side=False,
+            validate_inbound_headers=False,
+            validate_outbound_headers=False,
+            normalize_outbound_headers=False,
         )
         self.h2: H2Connection = H2Connection(trusting)
+        self._frames = Frames(4 * shared.config.max_head_bytes)
         self._serve = serve
         self._calls: dict[int, tuple[Stream, asyncio.Task[None]]] = {}
         self._loop = asyncio.get_running_loop()
         self._unflushed: int | None = None
-        self._is_retired = self._is_closing = False
+        self._is_retired = self._is_closing = self._is_over = self._has_backlog = False
+        self._answered_at = -math.inf
         self._phase: tuple[int, int] | None = None
         self._phase_since = 0.0
 
@@ -142,6 +160,7 @@ class GrpcConnection(Accepted):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
+        self._is_over = True
         self._cancel_all()
 
     def pause_writing(self) -> None:
@@ -150,18 +169,32 @@ class GrpcConnection(Accepted):
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        self.transport.resume_reading()
+        if not self._has_backlog:
+            self.transport.resume_reading()
 
     def buffer_updated(self, nbytes: int) -> None:
-        if self.transport.is_closing():
-            return
+        if not self._is_over:
+            self._frames.unread += self._read[:nbytes]
+            if not self._has_backlog:
+                self._work()
+
+    def _work(self) -> None:
+        """Handle the frames that have arrived. A few bytes can be a lot of work, so others get their turn."""
+        had_backlog, self._has_backlog, until = self._has_backlog, False, time.monotonic() + _TURN_S
         try:
-            for event in self.h2.receive_data(bytes(self._read[:nbytes])):
-                self._handle(event)
+            while not (self._is_over or self._has_backlog) and (frame := self._frames.take()):
+                for event in () if is_farewell(frame) else self.h2.receive_data(frame):
+                    self._handle(event)
+                self._has_backlog = time.monotonic() > until
         except (ProtocolError, ValueError):
             self.shared.malformed += 1
             self._hang_up()
         self.flush_soon()
+        if self._has_backlog and not self._is_over:
+            self.transport.pause_reading()
+            self._loop.call_soon(self._work)
+        elif had_backlog and self.writable.is_set() and not self._is_over:
+            self.transport.resume_reading()
 
     def _handle(self, event: events.Event) -> None:
         number = getattr(event, "stream_id", 0)
@@ -184,11 +217,13 @@ class GrpcConnection(Accepted):
             elif isinstance(event, events.StreamReset):
                 task.cancel()
         elif not number and isinstance(event, events.WindowUpdated | events.RemoteSettingsChanged):
+            self.h2.encoder.header_table_size = min(self.h2.encoder.header_table_size, _TABLE_BYTES)
             for stream, _ in self._calls.values():
                 stream.news.set()
 
     def _ended(self, number: int, task: asyncio.Task[None]) -> None:
         self.shared.tasks.discard(task)
+        self._answered_at = self._loop.time()
         with suppress(ProtocolError):
             self._calls.pop(number)[0].make_room()
         if self._is_closing:
@@ -204,11 +239,11 @@ class GrpcConnection(Accepted):
 
     def _flush(self) -> None:
         self._unflushed = None
-        if (data := self.h2.data_to_send()) and not self.transport.is_closing():
+        if (data := self.h2.data_to_send()) and not self._is_over:
             self.transport.write(data)
 
     def retire(self) -> None:
-        if not self._is_retired and not self.transport.is_closing():
+        if not self._is_retired and not self._is_over:
             self._is_retired = True
             self._flush()
             self.transport.write(_LEAVING)
@@ -216,7 +251,7 @@ class GrpcConnection(Accepted):
     def close_idle(self) -> None:
         self._is_closing = True
         if not self._calls:
-            self._hang_up()
+            self._hang_up(linger=self._loop.time() - self._answered_at < self.shared.config.stall_timeout_s)
 
     def sweep(self, now: float) -> None:
         config, unread = self.shared.config, self.transport.get_write_buffer_size()
@@ -228,13 +263,13 @@ class GrpcConnection(Accepted):
         if phase is None or phase != self._phase:
             self._phase, self._phase_since = phase, now
             return
-        is_idle = not unread and self.h2.highest_inbound_stream_id > 0
+        is_idle = not unread and not self._is_over and self.h2.highest_inbound_stream_id > 0
         limit_s = (
             config.keep_alive_s if is_idle else config.stall_timeout_s if unread else config.head_timeout_s
         )
         if now - self._phase_since < limit_s:
             return
-        if unread or self.transport.is_closing():
+        if unread or self._is_over:
             self.shared.overdue += 1
             self.transport.abort()
         elif self._is_retired:
@@ -242,14 +277,24 @@ class GrpcConnection(Accepted):
         else:
             self.retire()  # A call that is on its way is still answered.
 
-    def _hang_up(self) -> None:
-        """Tell the client which calls were begun, and close. It may repeat any other."""
+    def _hang_up(self, *, linger: bool = False) -> None:
+        """Tell the client which calls were begun, and close. It may repeat any other.
+
+        If a client sends anything to a closed socket, it loses the answers that are still on their way. So
+        with `linger`, its bytes are dropped until it closes its own side, or `sweep` does.
+        """
         self._cancel_all()
-        if not self.transport.is_closing():
+        if not self._is_over and not self.transport.is_closing():
             with suppress(ProtocolError):
                 self.h2.close_connection()
             self._flush()
-            self.transport.close()
+            self._is_over = True
+            if not linger:
+                self.transport.close()
+                return
+            self.transport.resume_reading()
+            if self.transport.can_write_eof():  # TLS cannot.
+                self.transport.write_eof()
 
     def _cancel_all(self) -> None:
         for _, task in self._calls.values():

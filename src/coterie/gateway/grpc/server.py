@@ -15,7 +15,7 @@ from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 from h2.exceptions import ProtocolError
 
-from ...errors import CoterieError
+from ...errors import CoterieError, DeadlineExceeded
 from ..accepted import Accepted, too_many_connections
 from ..app import Gateway
 from ..config import GatewayConfig
@@ -93,7 +93,10 @@ class GrpcServer(Listener):
             raise HttpError(501, "there is only Check")
         ready = await call.request("GET", "/readyz") == 200
         response = health_pb2.HealthCheckResponse(status="SERVING" if ready else "NOT_SERVING")
-        await call.stream.write(response.SerializeToString(), 1.0)  # Strangers must not keep many waiting.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1.0):  # Strangers must not keep many waiting.
+                return await call.stream.write(response.SerializeToString())
+        raise DeadlineExceeded("the client has not read the answer within 1 s")
 
     async def _reflect(self, stream: Stream) -> None:
         async def requests() -> AsyncIterator[object]:
