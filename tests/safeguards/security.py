@@ -6,7 +6,6 @@ import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -441,9 +440,8 @@ def rekey_blindly(patch: pytest.MonkeyPatch) -> None:
 
 @safeguard("digests of the audit log")
 def give_all_links_one_digest(patch: pytest.MonkeyPatch) -> None:
-    """A link can be edited without breaking the chain."""
-    same = SimpleNamespace(hexdigest=lambda: "0" * 64)
-    patch.setattr(audit, "hashlib", SimpleNamespace(sha256=lambda _: same))
+    """A link can be edited without changing the tree."""
+    patch.setattr(audit, "leaf_of", lambda _: bytes(32))
 
 
 @safeguard("least age of trimmed links")
@@ -455,16 +453,16 @@ def take_any_cut_for_trimming(patch: pytest.MonkeyPatch) -> None:
 @safeguard("checkpoints of the audit log")
 def ignore_checkpoints(patch: pytest.MonkeyPatch) -> None:
     """The newest links can be removed."""
-    _around(patch, audit.AuditChain, "verify", lambda verify, chain, _=(): verify(chain))
+    _around(patch, audit.AuditLog, "verify", lambda verify, log, _=(): verify(log))
 
 
 @safeguard("witness of the audit log")
 def trust_any_continuation(patch: pytest.MonkeyPatch) -> None:
-    """A node does not notice that the chain was rebuilt under it."""
+    """A node does not notice that the tree was rebuilt under it."""
 
     async def witness(original: Any, block: PermissionBlock) -> None:
-        if block._seen is not None and (found := await block.audit.get(block._seen.number)) is not None:
-            block._seen = found[0]
+        if block._seen is not None and (head := await block.audit.head()).size >= block._seen.size:
+            block._edge = await block.audit.tree.edge(min(head.size, block._seen.size))
         await original(block)
 
     _around(patch, PermissionBlock, "_witness", witness)

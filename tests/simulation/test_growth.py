@@ -96,11 +96,10 @@ async def test_the_audit_log_is_witnessed_without_polls(caplog: pytest.LogCaptur
 
     async with FaultyCluster(app, lease_s=10) as cluster:
         assert await reads_per_s(cluster) < 0.1
-        await AuditLog(cluster.nodes[0].runtime).append("run", "harm", who="mallory")
+        await AuditLog.of(cluster.nodes[0].runtime).append("run", "harm", who="mallory")
         await until(lambda: "mallory" in caplog.text, within_s=1)
         await asyncio.sleep(5)
-        (head,) = (await cluster.store.scan("shop/audit/", limit=1)).entries
-        await cluster.store.commit(Commit((), (head.key,)))
+        await cluster.store.commit(Commit((), ("shop/audit/top",)))
         await until(lambda: "tampered" in caplog.text, within_s=1)
 
 

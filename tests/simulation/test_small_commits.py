@@ -240,7 +240,7 @@ async def test_messages_of_a_queue_that_come_twice(monkeypatch: pytest.MonkeyPat
 @virtual
 async def test_trimming_the_audit_log() -> None:
     async with FaultyCluster(App("small")) as cluster:
-        log = AuditLog(cluster.nodes[0].runtime)
+        log = AuditLog.of(cluster.nodes[0].runtime)
         for _ in NUMBERS:
             await log.write([replace(log.event("ada", "put", "seats"), time=1.0)])
         await log.trim(MIN_AUDIT_S)

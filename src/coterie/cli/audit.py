@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from typing import Annotated
 
 from msgspec import Meta
 
-from ..errors import InvalidArgument
 from ..gateway.admin.registry import Cli
 from ..kernel import Runtime
 from ..security.audit import AuditEvent, AuditLog, Checkpoint
@@ -31,7 +29,7 @@ def list_events(program: Program, *, who: str = "", last: Annotated[int, Meta(ge
 
     async def read(runtime: Runtime) -> list[AuditEvent]:
         found: list[AuditEvent] = []
-        async for _, link in AuditLog(runtime).newest_first():
+        async for link in AuditLog.of(runtime).newest_first():
             found += [event for event in reversed(link.events) if event.who.startswith(who)]
             if len(found) >= last:
                 break
@@ -50,9 +48,9 @@ def list_events(program: Program, *, who: str = "", last: Annotated[int, Meta(ge
 
 @command("audit verify")
 def verify(program: Program, *, texts: Annotated[tuple[str, ...], Cli("--checkpoint")] = ()) -> None:
-    """Check the hash chain, and print a checkpoint to keep somewhere else. Exits with 1 if it is broken.
+    """Check all hashes, and print a checkpoint to keep somewhere else. Exits with 1 if it is broken.
 
-    Only a checkpoint reveals that somebody has cut off the end or computed a whole new chain.
+    Only a checkpoint reveals that somebody has cut off the end or computed a whole new log.
 
     Options:
         --checkpoint: From an earlier run or a node's log. Repeatable.
@@ -60,10 +58,6 @@ def verify(program: Program, *, texts: Annotated[tuple[str, ...], Cli("--checkpo
     Examples:
         coterie audit verify shop:app --checkpoint 17:9f86d0...
     """
-    checkpoints = []
-    for text in texts:
-        if not (found := re.fullmatch(r"([0-9]{1,15}):([0-9a-f]{64}|(?<=^0:))", text)):
-            raise InvalidArgument(f"{text!r} is not a checkpoint", hint="it looks like NUMBER:SHA256")
-        checkpoints.append(Checkpoint(int(found[1]), found[2]))
-    head = program.run(lambda runtime: AuditLog(runtime).verify(checkpoints))
-    program.report(f"The chain is unbroken. Checkpoint: {head}", links=head.number, checkpoint=str(head))
+    checkpoints = [Checkpoint.parse(each) for each in texts]
+    head = program.run(lambda runtime: AuditLog.of(runtime).verify(checkpoints))
+    program.report(f"The log is intact. Checkpoint: {head}", links=head.size, checkpoint=str(head))

@@ -25,7 +25,7 @@ from ..node.settings import Setting, resolve
 from ..ports import Store, mask_url
 from ..ports.ranges import unit_of
 from ..ports.system import SystemClock, SystemEntropy
-from ..security.audit import START, AuditChain
+from ..security.audit import START, AuditLog
 from .output import note
 from .program import program_error
 
@@ -312,7 +312,7 @@ async def audit_command(store: Store, app: str, *, create: bool = False) -> None
     context = click.get_current_context(silent=True)
     if context is None or context.command.name in _UNAUDITED:
         return
-    log = AuditChain(store, app, clock=SystemClock(), entropy=SystemEntropy())
+    log = AuditLog(store, app, clock=SystemClock(), entropy=SystemEntropy())
     if not create and _AUDIT_DETAILS not in context.meta and await log.head() == START:
         return
     try:

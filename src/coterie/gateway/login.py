@@ -144,7 +144,7 @@ class Login:
 
     async def _start_session(self, exchange: Exchange, who: Principal, how: str) -> None:
         check_home(self._runtime.bindings, who.tenant)
-        await AuditLog(self._runtime).append("log in", "gateway", how, who=describe(who))
+        await AuditLog.of(self._runtime).append("log in", "gateway", how, who=describe(who))
         _set_cookie(exchange, SESSION, await self.sessions.create(who, self._session_s), self._session_s)
 
     async def _log_out(self, exchange: Exchange) -> None:

@@ -214,7 +214,7 @@ class Console:
     async def _audit(self, endpoint: Endpoint, arguments: dict[str, Any], who: str, reason: str) -> None:
         shown = {name: "..." if name in _VALUES else value for name, value in arguments.items()}
         command = endpoint.preview(self._runtime.app.name, shown).command
-        log = AuditLog(self._runtime)
+        log = AuditLog.of(self._runtime)
         # An event holds 400 characters, and a command may name hundreds of runs.
         parts = [command[at : at + 400] for at in range(0, len(command), 400)]
         if len(parts) > _MAX_EVENTS:

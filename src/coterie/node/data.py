@@ -24,6 +24,7 @@ from ..ports import Log, Store, mask_url
 from ..ports.log import Stored
 from ..ports.store import Commit, Entry, Put
 from ..ports.system import SystemClock, SystemEntropy
+from ..security.audit import Checkpoint, audit_keys
 from .blocks import blocks_of
 from .data_file import DataFile, Item, Partition, Writer, check_new, differences
 from .engines import open_engines
@@ -339,11 +340,12 @@ class _Round:
 
     async def run(self) -> Difference:
         """Compare everything once."""
-        audit = f"{self._target.app}/audit/"
-        extends_audit = self._write and await self._continues_log(audit)
+        audit = audit_keys(self._target.app)
+        extends_audit = self._write and await self._continues_log()
         async for wanted, there in differences(self._wanted(), self._target.entries()):
             item = wanted or there
-            if item and item.key.startswith(audit) and (there is not None or not extends_audit):
+            is_kept = there is not None and (wanted is None or there.key.startswith(audit.links))
+            if item and item.key.startswith(audit.prefix) and (is_kept or not extends_audit):
                 continue
             if wanted is not None:
                 self._found.missing += 1
@@ -364,14 +366,18 @@ class _Round:
             await self._compare_records()
         return self._found
 
-    async def _continues_log(self, prefix: str) -> bool:
+    async def _continues_log(self) -> bool:
         """Return whether the engine has no audit log, or the source has its newest link."""
-        newest = (await self._target.store.scan(prefix, limit=1)).entries
-        if newest:
+        store, keys = self._target.store, audit_keys(self._target.app)
+        if (head := await store.get(keys.head)) is None:
+            return True
+        if newest := await store.get(
+            keys.link(Checkpoint.parse(head.value.decode(errors="replace")).size - 1)
+        ):
             async for item in self._source.entries():
-                if item.key >= newest[0].key:
-                    return (item.key, item.value) == (newest[0].key, newest[0].value)
-        return not newest
+                if item.key >= newest.key:
+                    return (item.key, item.value) == (newest.key, newest.value)
+        return False
 
     async def _wanted(self) -> AsyncIterator[Item]:
         async for item in self._source.entries():

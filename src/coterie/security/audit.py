@@ -1,7 +1,7 @@
-"""The audit log: a hash chain in the Store (Haber and Stornetta, "How to Time-Stamp a Digital Document").
+"""The audit log: links of events in the Store, which are the leaves of a Merkle tree.
 
-Whoever can write to the engine can also compute a new chain. So the hashes have to leave the engine: every
-node writes them to its own log, and `verify` compares the chain with such checkpoints.
+Whoever can write to the engine can also compute a new tree. So the roots have to leave the engine: every
+node writes them to its own log, and `verify` compares the tree with such checkpoints.
 
 Links are deleted only by age, so that nobody can push an event out with a flood. One expired link always
 stays: its time shows that nothing recent is missing before it.
@@ -9,30 +9,29 @@ stays: its time shows that nothing recent is missing before it.
 
 from __future__ import annotations
 
-import asyncio
-import hashlib
+import re
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import aclosing, suppress
 from itertools import takewhile
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 import msgspec
 
-from ..errors import Conflict, CorruptData, NotFound
+from ..errors import Conflict, CorruptData, InvalidArgument, NotFound
 from ..kernel import Attempts, Runtime
 from ..kernel.commits import fitting
 from ..kernel.reading import pages
 from ..kernel.settings.config import MIN_AUDIT_S
 from ..ports import Clock, Entropy, Store
-from ..ports.background import cancel_and_wait
 from ..ports.store import ABSENT, Check, Commit, Entry, Put
+from .merkle import WIDTH, Edge, Tile, leaf_of
+from .tree import Tree, key_of
 
-__all__ = ["START", "AuditChain", "AuditEvent", "AuditLog", "Checkpoint", "Link"]
+__all__ = ["START", "AuditEvent", "AuditLog", "Checkpoint", "Link", "audit_keys"]
 
-_LAST = 10**15 - 1
-"""Keys count down from here, so that a scan finds the newest link first."""
 _DAY_S = 86400
 _TRIM_LINKS = 50
+_COPIES = "the nodes have a copy of each link in their own logs, from the logger coterie.audit"
 
 
 class AuditEvent(msgspec.Struct, frozen=True):
@@ -48,10 +47,11 @@ class AuditEvent(msgspec.Struct, frozen=True):
     count: int = 1
 
 
-class Link(msgspec.Struct, frozen=True):
-    """Events that were written together, and the hash of the link before them."""
+class Link(NamedTuple):
+    """Events that were written together. The first link has the `position` 0."""
 
-    previous: str
+    position: int
+    leaf: bytes
     events: Sequence[AuditEvent]
 
     @property
@@ -61,27 +61,55 @@ class Link(msgspec.Struct, frozen=True):
 
 
 class Checkpoint(NamedTuple):
-    """The number and SHA-256 of a link. It vouches for the whole log up to there."""
+    """The number of links and the root of their tree. It vouches for the whole log up to there."""
 
-    number: int
-    digest: str
+    size: int
+    root: bytes
+
+    @classmethod
+    def parse(cls, text: str) -> Checkpoint:
+        if not (found := re.fullmatch(r"([0-9]{1,15}):([0-9a-f]{64})", text)):
+            raise InvalidArgument(f"{text!r:.100} is not a checkpoint", hint="it looks like NUMBER:SHA256")
+        return cls(int(found[1]), bytes.fromhex(found[2]))
 
     def __str__(self) -> str:
-        return f"{self.number}:{self.digest}"
+        return f"{self.size}:{self.root.hex()}"
 
 
-START = Checkpoint(0, "")
+START = Checkpoint(0, Edge(0, {}).root())
 
 
-class AuditChain:
+class _Keys(NamedTuple):
+    prefix: str
+    links: str
+    head: str
+    """It comes last, so that an import which is interrupted leaves a log that is whole."""
+
+    def link(self, position: int) -> str:
+        return f"{self.links}{position:015}"
+
+
+def audit_keys(app: str) -> _Keys:
+    """Return where the audit log of an app is kept."""
+    return _Keys(prefix := f"{app}/audit/", f"{prefix}links/", f"{prefix}top")
+
+
+class AuditLog:
     """Appends to the audit log of an app, reads it, verifies it, and deletes what has expired."""
 
     def __init__(self, store: Store, app: str, *, clock: Clock, entropy: Entropy, node: str = "") -> None:
+        self.tree: Tree = Tree("the audit log", self._value, hint=_COPIES)
         self._store = store
-        self._prefix = f"{app}/audit/"
+        self._keys = audit_keys(app)
         self._clock = clock
         self._entropy = entropy
         self._node = node
+
+    @classmethod
+    def of(cls, runtime: Runtime) -> Self:
+        """Return that of the app which `runtime` runs."""
+        ports = runtime.ports
+        return cls(ports.store, runtime.app.name, clock=ports.clock, entropy=ports.entropy, node=runtime.name)
 
     def event(
         self, who: str, action: str, target: str, detail: str = "", *, allowed: bool = True, count: int = 1
@@ -97,72 +125,71 @@ class AuditChain:
         await self.write([self.event(who, action, target, detail)])
 
     async def write(self, events: Sequence[AuditEvent]) -> None:
-        """Add one link to the chain."""
+        """Add one link."""
+        keys, link = self._keys, msgspec.json.encode(events)
         async for _ in Attempts(self._entropy):
-            head = await self.head()
-            put = Put(self._key(head.number + 1), msgspec.json.encode(Link(head.digest, events)))
+            head = await self._store.get(keys.head)
+            edge = await self.tree.edge(size := self._checkpoint(head).size)
+            puts = [Put(keys.prefix + key_of(at), new) for at, new in edge.append([leaf_of(link)]).items()]
+            puts += [
+                Put(keys.link(size), link),
+                Put(keys.head, str(Checkpoint(size + 1, edge.root())).encode()),
+            ]
             with suppress(Conflict):
-                await self._store.commit(Commit((put,), (), (Check(put.key, ABSENT),)))
+                await self._store.commit(
+                    Commit(tuple(puts), (), (Check(keys.head, head.version if head else ABSENT),))
+                )
                 return
         raise Conflict("others wrote to the audit log during each attempt", hint="try again")
 
     async def head(self) -> Checkpoint:
-        """Return the checkpoint of the newest link, or `START` if the log is empty."""
-        entries = (await self._store.scan(self._prefix, limit=1)).entries
-        return self._read(entries[0])[0] if entries else START
+        """Return the latest checkpoint, or `START` if the log is empty."""
+        return self._checkpoint(await self._store.get(self._keys.head))
 
-    async def get(self, number: int) -> tuple[Checkpoint, Link] | None:
-        """Return a link by its number, if it exists."""
-        entry = await self._store.get(self._key(number))
-        return None if entry is None else self._read(entry)
+    async def get(self, position: int) -> Link | None:
+        """Return a link, if it exists."""
+        entry = await self._store.get(self._keys.link(position))
+        return None if entry is None else self._link(entry)
 
     async def wait_changed(self, head: Checkpoint) -> None:
-        """Return when `head` may no longer be the newest link: another follows, or it was tampered with."""
+        """Return when `head` is no longer the latest checkpoint."""
+        async with aclosing(self._store.watch(self._keys.head)) as batches:
+            async for batch in batches:
+                if [each.value for each in batch.changes] != [str(head).encode()] * (head != START):
+                    return
 
-        async def wait(number: int, expected: list[Checkpoint]) -> None:
-            async with aclosing(self._store.watch(self._key(number))) as batches:
-                async for batch in batches:
-                    entries = [Entry(c.key, c.value, c.version) for c in batch.changes if c.value is not None]
-                    if [self._read(entry)[0] for entry in entries] != expected:
-                        return
-
-        links = {head.number: [] if head == START else [head], head.number + 1: []}
-        tasks = [asyncio.create_task(wait(*each)) for each in links.items()]
-        try:
-            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            await cancel_and_wait(tasks)
-
-    async def newest_first(self) -> AsyncIterator[tuple[Checkpoint, Link]]:
+    async def newest_first(self) -> AsyncIterator[Link]:
         """Yield all links."""
-        async for page in pages(self._store, self._prefix, size=100):
-            for entry in page:
-                yield self._read(entry)
+        size, oldest = (await self.head()).size, await self._oldest(1)
+        for position in reversed(range(oldest[0].position if oldest else size, size)):
+            if (link := await self.get(position)) is not None:
+                yield link
 
     async def verify(self, checkpoints: Iterable[Checkpoint] = ()) -> Checkpoint:
-        """Return the newest checkpoint; raise `CorruptData` if the chain is broken or lacks a checkpoint.
+        """Return the latest checkpoint; raise `CorruptData` if a link was changed, or a checkpoint is false.
 
         Raises `NotFound` for a checkpoint from before the oldest link, since that proves nothing.
         """
-        oldest = 0.0
-        missing, head, expected = set(checkpoints) - {START}, START, START
-        async for found, link in self.newest_first():
-            if head == START:
-                head = found
-            elif found != expected:
-                raise _tampered(expected.number)
-            missing.discard(found)
-            expected, oldest = Checkpoint(found.number - 1, link.previous), link.time
+        head, oldest, kept = await self.head(), await self._oldest(1), set(checkpoints) - {START}
+        start = oldest[0].position if oldest else 0
+        if oldest and start >= head.size:
+            raise self.tree.tampered("its latest checkpoint is older than its links")
         # A day of leeway, since the node that trimmed the log has another clock.
-        if expected != START and not 0 < oldest < self._clock.time() - MIN_AUDIT_S + _DAY_S:
-            raise _tampered(expected.number)
-        if missing and max(missing).number <= expected.number:
+        if start and not 0 < oldest[0].time < self._clock.time() - MIN_AUDIT_S + _DAY_S:
+            raise self.tree.tampered(f"the entries before {start} were removed")
+        if kept and min(kept).size <= start:
             raise NotFound(
-                f"the audit log now begins with link {expected.number + 1}, after that checkpoint",
+                f"the audit log now begins with link {start + 1}, after that checkpoint",
                 hint="use a later one; if this one is younger than audit_s, somebody has cut the log",
             )
-        if missing:
-            raise _tampered(min(missing).number)
+
+        async def leaves() -> AsyncIterator[bytes]:
+            async for page in pages(self._store, self._keys.links):
+                for link in map(self._link, page):
+                    if link.position < head.size:
+                        yield link.leaf
+
+        await self.tree.verify(start, leaves(), [head, *kept])
         return head
 
     async def trim(self, keep_s: float) -> None:
@@ -170,61 +197,44 @@ class AuditChain:
 
         One call deletes at most a day of history, so that a wrong clock cannot wipe the log at once.
         """
-        links = await self._oldest_first(await self._first_number())
-        if len(links) < 2:
+        count = 1 + min(_TRIM_LINKS, fitting(self._store, reserve=1))
+        if len(links := await self._oldest(count)) < 2:
             return
-        today = self._clock.time() // _DAY_S * _DAY_S
-        before, recorded = min(today - keep_s, links[1][1].time + _DAY_S), False
-        while len(expired := [at for at, _ in takewhile(lambda each: each[1].time < before, links)]) > 1:
+        today, keys = self._clock.time() // _DAY_S * _DAY_S, self._keys
+        before, recorded = min(today - keep_s, links[1].time + _DAY_S), False
+        while gone := [each.position for each in takewhile(lambda each: each.time < before, links)][:-1]:
             if not recorded:
-                await self.append("trim", "audit", f"from link {expired[0].number}, audit_s={keep_s:.0f}")
+                await self.append("trim", "audit", f"from link {gone[0] + 1}, audit_s={keep_s:.0f}")
                 recorded = True
-            await self._store.commit(Commit(deletes=tuple(self._key(at.number) for at in expired[:-1])))
-            links = await self._oldest_first(expired[-1].number)
+            tiles = [
+                keys.prefix + key_of(Tile(0, each // WIDTH)) for each in gone if each % WIDTH == WIDTH - 1
+            ]
+            await self._store.commit(Commit(deletes=(*map(keys.link, gone), *tiles)))
+            links = await self._oldest(count)
 
-    async def _first_number(self) -> int:
-        """Find the oldest link by bisection: a scan would reach it last."""
-        low, high = 1, (await self.head()).number
-        while low < high:
-            middle = (low + high) // 2
-            low, high = (low, middle) if await self.get(middle) else (middle + 1, high)
-        return low
+    async def _oldest(self, count: int) -> list[Link]:
+        return [self._link(each) for each in (await self._store.scan(self._keys.links, limit=count)).entries]
 
-    async def _oldest_first(self, number: int) -> list[tuple[Checkpoint, Link]]:
-        """Return the links from `number` on: as many as one commit can delete, and one more."""
-        count = 1 + min(_TRIM_LINKS, fitting(self._store))
-        found = await asyncio.gather(*map(self.get, range(number, number + count)))
-        return [each for each in found if each is not None]
+    async def _value(self, key: str) -> bytes | None:
+        entry = await self._store.get(self._keys.prefix + key)
+        return None if entry is None else entry.value
 
-    def _key(self, number: int) -> str:
-        return f"{self._prefix}{_LAST - number:015d}"
+    def _checkpoint(self, stored: Entry | None) -> Checkpoint:
+        try:
+            return START if stored is None else Checkpoint.parse(stored.value.decode(errors="replace"))
+        except InvalidArgument:
+            raise self.tree.tampered("its latest checkpoint is unreadable") from None
 
-    def _read(self, entry: Entry) -> tuple[Checkpoint, Link]:
-        name = entry.key.removeprefix(self._prefix)
-        if not name.isdecimal():
+    def _link(self, entry: Entry) -> Link:
+        if not (name := entry.key.removeprefix(self._keys.links)).isdecimal():
             raise CorruptData(f"the audit log has a foreign entry {entry.key!r}", hint="delete it")
         try:
-            link = msgspec.json.decode(entry.value, type=Link)
-        except (msgspec.DecodeError, UnicodeError):  # It breaks the chain, but must not stop the log.
-            link = Link("unreadable", ())
-        return Checkpoint(_LAST - int(name), hashlib.sha256(entry.value).hexdigest()), link
-
-
-class AuditLog(AuditChain):
-    """The audit log of the app that `runtime` runs."""
-
-    def __init__(self, runtime: Runtime) -> None:
-        ports, app = runtime.ports, runtime.app.name
-        super().__init__(ports.store, app, clock=ports.clock, entropy=ports.entropy, node=runtime.name)
+            events = msgspec.json.decode(entry.value, type=list[AuditEvent])
+        except (msgspec.DecodeError, UnicodeError):  # It does not fit the tree, but must not stop the log.
+            events = []
+        return Link(int(name), leaf_of(entry.value), events)
 
 
 def _clipped(text: str) -> str:
     """Return text that can always be stored: a caller must not be able to block the log with its input."""
     return text[:400].encode(errors="replace").decode()
-
-
-def _tampered(number: int) -> CorruptData:
-    return CorruptData(
-        f"the audit log was tampered with: link {number}, or one before it, was changed or removed",
-        hint="the nodes have a copy of each link in their own logs, from the logger coterie.audit",
-    )

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from ..errors import Outcome, Unavailable
+from ..errors import CorruptData, Outcome, Unavailable
 from ..kernel import Block, Runtime
 from ..kernel.settings.config import MIN_AUDIT_S
 from ..kernel.telemetry import Counter, Family, gauge
@@ -17,6 +17,7 @@ from ..ports.background import Background, wait_at_most
 from ..ports.context import Principal
 from ..ports.usage import Usage
 from .audit import START, AuditEvent, AuditLog, Checkpoint
+from .merkle import Edge
 from .permissions import Permissions
 
 __all__ = ["PermissionBlock", "describe"]
@@ -40,7 +41,7 @@ class PermissionBlock(Block):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self.permissions: Permissions = Permissions(runtime.app, self)
-        self.audit: AuditLog = AuditLog(runtime)
+        self.audit: AuditLog = AuditLog.of(runtime)
         runtime.bindings[Permissions] = self.permissions
         runtime.operations.authorize = self.permissions.authorize
         runtime.operations.has_rules = True
@@ -48,6 +49,8 @@ class PermissionBlock(Block):
         self._repeats: dict[tuple[str, str, str, str], int] = {}
         """How often each denial of this minute was repeated after it was recorded."""
         self._seen: Checkpoint | None = None
+        self._edge = Edge(0, {})
+        """This node's own copy of the end of the tree, as of `_seen`."""
         self._tampered = False
         self._wake = asyncio.Event()
         self._syncing = asyncio.Lock()
@@ -106,21 +109,34 @@ class PermissionBlock(Block):
         """Copy new links to this node's log, and raise the alarm unless they continue what it has seen."""
         if not self.runtime.node:
             return
-        head = await self.audit.head()
-        if self._seen is None and head != START:  # This vouches for what was written while no node ran.
-            _log.info("%s []", head)
-        seen = self._seen = self._seen or head
-        # A backdated link would let its writer pass off the deletion of all earlier ones as trimming.
-        backdated = self.runtime.ports.clock.time() - MIN_AUDIT_S / 2
-        while seen != head:
-            found = await self.audit.get(seen.number + 1) if seen.number < head.number else None
-            if found is None or found[1].previous != seen.digest or found[1].time < backdated:
-                _log.error("the audit log was tampered with: it does not continue from %s", seen)
-                self._pending.append(self.audit.event("unknown", "tamper", "audit", str(seen), allowed=False))
-                self._tampered, self._seen = True, head
+        try:
+            if (head := await self.audit.head()) == self._seen:
                 return
-            seen = self._seen = found[0]
-            _log.info("%s %s", seen, msgspec.json.encode(found[1].events).decode())
+            if self._seen is not None and await self._follow(head):
+                return
+            edge = await self.audit.tree.edge(head.size)
+        except CorruptData:
+            self._tampered = True
+            raise
+        if self._seen is not None:
+            _log.error("the audit log was tampered with: it does not continue from %s", self._seen)
+            self._pending.append(
+                self.audit.event("unknown", "tamper", "audit", str(self._seen), allowed=False)
+            )
+            self._tampered = True
+        elif head != START:  # This vouches for what was written while no node ran.
+            _log.info("%s []", head)
+        self._seen, self._edge = head, edge
+
+    async def _follow(self, head: Checkpoint) -> bool:
+        """Add the links up to `head` to the node's copy of the tree; return whether the roots agree."""
+        # A backdated link would let its writer pass off the deletion of all earlier ones as trimming.
+        backdated, edge = self.runtime.ports.clock.time() - MIN_AUDIT_S / 2, self._edge
+        while edge.size < head.size and (link := await self.audit.get(edge.size)) and link.time >= backdated:
+            edge.append([link.leaf])
+            self._seen = Checkpoint(edge.size, edge.root())
+            _log.info("%s %s", self._seen, msgspec.json.encode(link.events).decode())
+        return self._seen == head
 
     async def _keep_syncing(self) -> None:
         while True:
@@ -171,7 +187,7 @@ class PermissionBlock(Block):
     def collect(self) -> Iterable[Family]:
         yield self._denials.family()
         yield gauge("coterie_audit_pending", "Audit events that wait for the engine.", len(self._pending))
-        yield gauge("coterie_audit_links", "The length of the audit log.", (self._seen or START).number)
+        yield gauge("coterie_audit_links", "The length of the audit log.", (self._seen or START).size)
         yield gauge(
             "coterie_audit_tampered", "Whether this node saw the audit log rewritten.", self._tampered
         )

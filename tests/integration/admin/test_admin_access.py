@@ -117,7 +117,7 @@ async def test_actions_and_reads_of_data_are_audited_without_their_values() -> N
             await api("scan_map", name="stock")
             await api("list_runs")
             await api("list_runs", with_arguments=True)
-        events = [each async for _, link in AuditLog(node.runtime).newest_first() for each in link.events]
+        events = [each async for link in AuditLog.of(node.runtime).newest_first() for each in link.events]
         assert [(each.who, each.target, each.detail) for each in events if each.action == "console"] == [
             ("service:ada", "coterie workflows list desk --arguments", ""),
             ("service:ada", "coterie map scan desk stock", ""),
@@ -127,7 +127,7 @@ async def test_actions_and_reads_of_data_are_audited_without_their_values() -> N
 
 async def test_an_action_that_cannot_be_audited_does_not_happen() -> None:
     async with serving() as (node, api):
-        await node.runtime.ports.store.commit(Commit((Put("desk/audit/!", b""),)))
+        await node.runtime.ports.store.commit(Commit((Put("desk/audit/top", b""),)))
         assert not (await api.post("put_entry", **WRITE)).is_success
         assert await stock.get("tea") is None
 

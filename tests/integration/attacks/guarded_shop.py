@@ -64,5 +64,5 @@ async def audited(node: Node) -> list[tuple[str, str, str, int]]:
     """Return who, action, detail and count of all events so far."""
     block = node.runtime.block(PermissionBlock)
     await block.leave()
-    links = [link async for _, link in block.audit.newest_first()]
+    links = [link async for link in block.audit.newest_first()]
     return [(each.who, each.action, each.detail, each.count) for link in links[::-1] for each in link.events]

@@ -18,7 +18,7 @@ from coterie.cli.main import main
 from coterie.errors import CorruptData, NotFound
 from coterie.ports.store import Commit, Put
 from coterie.security import permission_block
-from coterie.security.audit import AuditChain, AuditEvent, AuditLog, Checkpoint
+from coterie.security.audit import AuditEvent, AuditLog, Checkpoint
 from coterie.security.permission_block import PermissionBlock
 
 
@@ -27,32 +27,34 @@ async def test_every_way_to_wipe_shows(attack: str, caplog: pytest.LogCaptureFix
     caplog.set_level(logging.INFO, "coterie.audit")
     async with served() as (node, _):
         log, store, witness = (
-            AuditLog(node.runtime),
+            AuditLog.of(node.runtime),
             node.runtime.ports.store,
             node.runtime.block(PermissionBlock),
         )
         await witness.sync()
+        before = (await store.scan("shop/audit/t")).entries  # The tiles and the checkpoint.
         await log.append("run", "harm", who="mallory")
         await log.append("run", "more")
         await witness.sync()
-        number, digest = next(line for line in caplog.messages if "mallory" in line).split()[0].split(":")
-        kept = [Checkpoint(int(number), digest)]
-        assert (await log.verify(kept)).number == 3
-        last, harm, first = (await store.scan("shop/audit/")).entries
+        kept = [Checkpoint.parse(next(line for line in caplog.messages if "mallory" in line).split()[0])]
+        assert (await log.verify(kept)).size == 3
+        first, harm, last = (await store.scan("shop/audit/links/")).entries
         inside = {
             "edit": Commit((Put(harm.key, harm.value.replace(b"mallory", b"ada")),)),
             "garble": Commit((Put(harm.key, b"\xff"),)),
             "remove": Commit((), (harm.key,)),
             "behead": Commit((), (first.key, harm.key)),
         }
-        cut = (last.key, harm.key, first.key) if attack == "wipe" else (last.key, harm.key)
+        cut = Commit(tuple(Put(each.key, each.value) for each in before), (last.key, harm.key))
+        if attack == "wipe":
+            cut = Commit((), tuple(each.key for each in (*before, first, harm, last)))
         async with witness._syncing:  # The attacker is done before the node looks again.
-            await store.commit(inside.get(attack) or Commit((), cut))
+            await store.commit(inside.get(attack) or cut)
             for _ in range(3 if attack == "rebuild" else 0):
                 await log.append("run", "harmless")
         with pytest.raises(CorruptData, match="tampered"):
             await log.verify([] if attack in inside else kept)
-        if attack not in inside:  # The chain itself is sound, but the node remembers another one.
+        if attack not in inside:  # The tree itself is sound, but the node remembers another one.
             assert "tamper" in [action for _, action, _, _ in await audited(node)]
 
 
@@ -63,11 +65,11 @@ async def write_aged(log: AuditLog, *ages_in_days: float) -> None:
 
 async def test_nodes_trim_by_age_and_a_day_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def ages() -> list[str]:
-        events = [each async for _, link in log.newest_first() for each in link.events]
+        events = [each async for link in log.newest_first() for each in link.events]
         return [each.target for each in events[::-1] if each.who == "ada"]
 
     async with app.connect(engine := f"sqlite:///{tmp_path}/shop.db") as connection:
-        log = AuditLog(connection.runtime)
+        log = AuditLog.of(connection.runtime)
         await write_aged(log, *[500] * 120)
         expired = await log.head()
         await write_aged(log, 450, 420, 399, 600, 600)  # Backdated links must not take earlier ones along.
@@ -85,10 +87,21 @@ async def test_nodes_trim_by_age_and_a_day_at_a_time(tmp_path: Path, monkeypatch
             await log.verify([expired])
 
 
+async def test_trimming_deletes_the_tiles_of_what_is_gone() -> None:
+    async with app.connect("memory:") as connection:
+        log, store = AuditLog.of(connection.runtime), connection.runtime.ports.store
+        await write_aged(log, *[500] * 513, 1)
+        kept = await log.head()
+        await log.trim(400 * 86400)
+        tiles = [each.key for each in (await store.scan("shop/audit/tiles/")).entries]
+        assert tiles == ["shop/audit/tiles/0/2", "shop/audit/tiles/1/0"]
+        assert (await log.verify([kept])).size == 515
+
+
 async def test_a_starting_node_logs_a_checkpoint(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "coterie.audit")
     async with app.connect(engine := f"sqlite:///{tmp_path}/shop.db") as connection:
-        await write_aged(log := AuditLog(connection.runtime), 0)
+        await write_aged(log := AuditLog.of(connection.runtime), 0)
         head = await log.head()
     async with served(engine=engine) as (node, _):
         await audited(node)
@@ -98,13 +111,13 @@ async def test_a_starting_node_logs_a_checkpoint(tmp_path: Path, caplog: pytest.
 async def test_a_backdated_link_raises_the_alarm() -> None:
     async with served() as (node, _):
         await audited(node)
-        await write_aged(AuditLog(node.runtime), 29)
+        await write_aged(AuditLog.of(node.runtime), 29)
         assert "tamper" in [action for _, action, _, _ in await audited(node)]
 
 
 async def test_concurrent_writers_lose_nothing(tmp_path: Path) -> None:
     async with served(engine=f"sqlite:///{tmp_path}/shop.db") as (node, _):
-        log = AuditLog(node.runtime)
+        log = AuditLog.of(node.runtime)
         await asyncio.gather(*(log.append("run", "it", f"{n}\ud800") for n in range(8)))
         assert len({detail for _, action, detail, _ in await audited(node) if action == "run"}) == 8
         await log.verify()
@@ -179,7 +192,7 @@ def test_commands_are_recorded_first_even_from_a_program_without_rules(
     coterie("api-keys create guarded_shop billing --role clerc", 2)
     key = coterie("api-keys create guarded_shop billing --role clerk")["key"]
     with monkeypatch.context() as broken:
-        broken.setattr(AuditChain, "write", refuse)
+        broken.setattr(AuditLog, "write", refuse)
         coterie(f"api-keys revoke guarded_shop {key}", 1)
     assert [each["name"] for each in coterie("api-keys guarded_shop")] == ["billing"]
     coterie(f"api-keys revoke guarded_shop {key}")

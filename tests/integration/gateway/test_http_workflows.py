@@ -234,7 +234,7 @@ async def test_a_run_is_reached_by_its_owner_and_by_managers(cluster: Cluster) -
     block = cluster.nodes[0].runtime.block(PermissionBlock)
     await block.leave()
     assert not [
-        each async for _, link in block.audit.newest_first() for each in link.events if "clerk" in each.who
+        each async for link in block.audit.newest_first() for each in link.events if "clerk" in each.who
     ]
 
 

@@ -46,7 +46,7 @@ async def test_it_serves_and_leaves_all_else_to_members(monkeypatch: pytest.Monk
                 membership = member.runtime.block(MembershipBlock)
                 await until(lambda: membership.members)
                 assert [each.name for each in membership.members] == ["member"]
-                links = [link async for _, link in AuditLog(member.runtime).newest_first()]
+                links = [link async for link in AuditLog.of(member.runtime).newest_first()]
                 assert "Shop.here" in {event.target for link in links for event in link.events}
                 patient = {"coterie-timeout": "60"}
                 places = await client.post("/Shop/places", json={}, headers=patient)
