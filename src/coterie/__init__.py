@@ -60,6 +60,7 @@ from .node.app import App
 from .ports import SqlConnection
 from .ports.codec import EncryptionKeys
 from .ports.context import Principal
+from .security.ledger import Ledger, Receipt, verify_receipt
 from .state.coordination import Lease
 from .state.crdt import (
     AddWinsSet,
@@ -129,6 +130,7 @@ __all__ = [
     "Latest",
     "Lease",
     "LeaseLost",
+    "Ledger",
     "MapCache",
     "MapChange",
     "Mergeable",
@@ -146,6 +148,7 @@ __all__ = [
     "Question",
     "Quota",
     "RateLimited",
+    "Receipt",
     "Record",
     "Register",
     "RemoteError",
@@ -194,5 +197,6 @@ __all__ = [
     "sleep",
     "step",
     "step_key",
+    "verify_receipt",
     "wait_for",
 ]

@@ -22,6 +22,7 @@ from . import (
     errors,
     in_doubt,
     jobs,
+    ledger,
     locks,
     maps,
     policies,
@@ -41,7 +42,20 @@ __all__ = ["commands"]
 
 _MODULES = (
     *(actors, api_keys, audit, ca, call, can, chaos, config, data, doctor, envoy, errors, in_doubt, jobs),
-    *(locks, maps, policies, rekey, replicas, status, top, topics, trace, workflow_replays, workflows),
+    *(
+        ledger,
+        locks,
+        maps,
+        policies,
+        rekey,
+        replicas,
+        status,
+        top,
+        topics,
+        trace,
+        workflow_replays,
+        workflows,
+    ),
 )
 _GROUPS = {
     "actors": "Show where actors live, which are hot, and their reminders.",
@@ -59,6 +73,7 @@ _GROUPS = {
     "are not in the engine: they go between a file and the nodes' folder, --data.",
     "in-doubt": "Show the transactions over several databases that have yet to end.",
     "jobs": "Show what is scheduled, pause it, and start runs of workflows for past ticks.",
+    "ledger": "Show ledgers, prove an event, and check that nothing was rewritten.",
     "locks": "Show who holds and waits for locks, and take one away by force.",
     "map": "Read, write and watch the entries of a map.\n\n"
     "Values are JSON of the map's type. Eventual and causal maps need a running node and have no versions; "

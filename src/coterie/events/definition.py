@@ -98,9 +98,12 @@ class TopicDefinition(Generic[E]):
     def _scope(self, key: str) -> str:
         return f"topic/{self._ruled_as}/{self.tenant_of(key)}"
 
-    def _decrypted(self, record: Record, keys: EncryptionKeys) -> Record:
+    def plain(self, record: Record) -> Record:
+        """Return a record without its encryption, if the topic has one."""
+        if self.encrypt is None:
+            return record
         try:
-            value = keys.decrypt(record.value, self._scope(record.key), record.key)
+            value = self.encrypt.decrypt(record.value, self._scope(record.key), record.key)
         except MissingKey as error:  # The event is fine, so it waits for the key.
             raise Unavailable(error.message, hint=error.hint, outcome=Outcome.NOT_APPLIED) from None
         except CorruptData as error:
@@ -109,8 +112,10 @@ class TopicDefinition(Generic[E]):
 
     def decode(self, record: Record) -> E:
         """Return the event that a record holds; raise `InvalidArgument` if it is of another type."""
-        if self.encrypt is not None:
-            record = self._decrypted(record, self.encrypt)
+        return self.decode_plain(self.plain(record))
+
+    def decode_plain(self, record: Record) -> E:
+        """Like `decode`, for a record that is not encrypted."""
         if self._native:
             return self.codec.decode(record.value)
         if not record.value and TOMBSTONE in record.headers:

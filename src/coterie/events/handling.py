@@ -129,7 +129,8 @@ class Handler:
             if gives == "batch":
                 return [topic.decode(each.record) for each in execution.batch or events]
             if gives == "stretch":
-                return Stretch(partition, events, [topic.decode(each.record) for each in events])
+                decoded = events if self.subscription.decodes else ()
+                return Stretch(partition, events, [topic.decode(each.record) for each in decoded])
             value = topic.decode(events[0].record)
         except (InvalidArgument, *UNREADABLE) as error:
             raise self._undecodable(error) from error

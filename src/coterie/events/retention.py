@@ -17,9 +17,12 @@ from .publishing import Publisher
 from .topic import Subscription, Topic
 from .views import is_group_of_view
 
-__all__ = ["trim"]
+__all__ = ["LEDGER", "trim"]
 
 _log = logging.getLogger("coterie.topics")
+
+LEDGER = "coterie-ledger"
+"""The group that appends events to the ledger of their topic."""
 
 
 async def trim(runtime: Runtime, topic: Topic[Any], partition: int, log_clock: LogClock) -> float:
@@ -40,9 +43,10 @@ async def trim(runtime: Runtime, topic: Topic[Any], partition: int, log_clock: L
         group: max(bounds.first, (await publisher.backlog(group, partition)).cursor.committed)
         for group in _groups(runtime, topic)
     }
-    # The letters of a topic wait for whoever handles them, and a view for ever lacks what it has missed.
+    # The letters of a topic wait for whoever handles them, and a view or a ledger would lack them for ever.
     all_wait = topic.wait_for_groups or topic.holds_dead_letters
-    end = min([end, *(offset for group, offset in needs.items() if all_wait or is_group_of_view(group))])
+    awaited = (each for each in needs if all_wait or is_group_of_view(each) or each.startswith(f"{LEDGER}/"))
+    end = min([end, *(needs[group] for group in awaited)])
     for group, offset in needs.items():
         if lost := await publisher.count(partition, offset, end):
             _log.error(

@@ -73,6 +73,8 @@ class Topic(TopicDefinition[E], Synchronous):
     ) -> None:
         super().__init__(name, tp, **options)
         self._subscribe = subscribe
+        self.max_bytes: int = _MAX_BYTES
+        """Of one event. A ledger lowers it."""
 
     def make_internal(self) -> None:
         """Turn an external topic into one of the app's own, for the simulator, which has no brokers."""
@@ -197,9 +199,9 @@ class Topic(TopicDefinition[E], Synchronous):
 
     def key_for(self, event: E, key: str | bytes | None, size: int) -> str:
         """Return the stored key of an event of `size` bytes; raise `InvalidArgument` if either is unfit."""
-        if size > _MAX_BYTES:
+        if size > self.max_bytes:
             raise InvalidArgument(
-                f"an event of the topic {self.name!r} has {size} bytes; the limit is {_MAX_BYTES}",
+                f"an event of the topic {self.name!r} has {size} bytes; the limit is {self.max_bytes}",
                 hint="put what is large elsewhere, and publish where it is",
             )
         if key is None:
@@ -352,6 +354,7 @@ class Subscription(Synchronous, Generic[E]):
         concurrency: int = 1,
         most: int = 1,
         within_s: float = 0.0,
+        decodes: bool = True,
     ) -> None:
         if is_plain(handler) and _takes_transaction(handler):
             raise InvalidConfiguration(f"a handler that takes a transaction must be `async def`: {handler!r}")
@@ -365,6 +368,8 @@ class Subscription(Synchronous, Generic[E]):
         Range(1, _MAX_AT_ONCE, unit="events at once").whole(f"concurrency {of}", concurrency)
         self.start: Start = checked_start(start, topic)
         self.gives: Gives = gives
+        self.decodes: bool = decodes
+        """Whether a `Stretch` has values."""
         self.batches: bool = gives in {"batch", "stretch"}
         self.ordered: bool = ordered
         self.order: Order = "partition" if gives == "stretch" else "key" if ordered else "none"

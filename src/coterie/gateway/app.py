@@ -33,6 +33,7 @@ from .config import GatewayConfig
 from .edges import serve_edge
 from .exchange import EDGE, JSON, TOPICS, Exchange, ResponseHeaders, WebSocketExchange
 from .guard import RequestGuard
+from .ledgers import LEDGERS, LedgerPages
 from .operators import Console
 from .pages import Pages
 from .problems import PROBLEM_HEADERS, BadArguments, HttpError, Problem, internal_problem, problem_of
@@ -110,6 +111,7 @@ class Gateway:
         self._console: Console | None = None
         self._pages = Pages(backend, self.services, config, self._access, self.collect)
         self.topics: TopicStreams = TopicStreams(backend, config, self._access, self._sessions)
+        self._ledgers = None if runtime is None else LedgerPages(runtime, config, self._access)
         self._running: set[RequestGuard] = set()
         self._polls = (-math.inf, -math.inf)
         """The last two times, a second or more apart, at which `/readyz` said 200."""
@@ -315,6 +317,9 @@ class Gateway:
         return self._console
 
     async def _page(self, exchange: Exchange) -> None:
+        if self._ledgers is not None and self._config.ledgers and exchange.path.startswith(LEDGERS):
+            await self._ledgers.answer(exchange)
+            return
         # Anonymous callers get a 401 for every path, so that they cannot probe for names.
         if exchange.path not in OPEN_PATHS and (exchange.is_anonymous or exchange.path in self._pages):
             await self._authorize(exchange, "view", "metrics" if exchange.path == "/metrics" else "pages")

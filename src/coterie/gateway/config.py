@@ -94,6 +94,8 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The workflows and tasks at `/workflows/NAME`, each with the signals, updates and queries to serve."""
     topics: tuple[str, ...] = ()
     """The topics that clients may follow at `/topics/NAME`."""
+    ledgers: tuple[str, ...] = ()
+    """The ledgers whose checkpoints and tiles are at `/ledgers/NAME/`."""
     topic_origins: tuple[str, ...] = ()
     """Other origins whose web pages may follow these topics, such as `https://shop.example`."""
     max_topic_streams: _Limit = 512

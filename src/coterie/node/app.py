@@ -10,6 +10,7 @@ from ..calls.services.declarations import ServiceDeclarations
 from ..events.declarations import TopicDeclarations
 from ..kernel import NodeConfig
 from ..kernel.synchronous import BlockingApp, forms
+from ..security.ledger.declarations import LedgerDeclarations
 from ..state.coordination.declarations import CoordinationDeclarations
 from ..state.declarations import StateDeclarations
 from ..work.actors.declarations import ActorDeclarations
@@ -29,6 +30,7 @@ class App(
     WorkflowDeclarations,
     ServiceDeclarations,
     StateDeclarations,
+    LedgerDeclarations,
     CoordinationDeclarations,
     ScheduleDeclarations,
     LimitDeclarations,

@@ -17,6 +17,7 @@ from ..kernel.membership import MembershipBlock
 from ..kernel.sessions.block import SessionBlock
 from ..kernel.stalls import StallBlock
 from ..security.exports import ExportBlock
+from ..security.ledger.declarations import LedgerBlock
 from ..security.permission_block import PermissionBlock
 from ..security.secret_block import SecretBlock
 from ..security.tenant_block import TenantBlock
@@ -55,6 +56,8 @@ def blocks_of(app: Declarations | None) -> Iterator[type[Block]]:
         yield WorkflowBlock
     if uses("topics"):
         yield TopicBlock
+    if uses("ledgers"):
+        yield LedgerBlock
     if uses("tables"):
         yield TablesBlock
     if uses("actors"):

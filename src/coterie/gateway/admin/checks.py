@@ -75,6 +75,11 @@ CHECKS: Mapping[str, Check] = {
         "The other databases keep its rows locked until it ends. Make sure that a node runs and can reach "
         "them.",
     ),
+    "ledger_alarm": Check(
+        "critical", "security", "coterie ledger verify TARGET {0}",
+        "Events are still appended, but none gets a receipt. Bring back the right data, or go on under a new "
+        "origin: docs/ledger.md says how.",
+    ),
     "replica_failing": Check(
         "critical", "maps", "coterie maps TARGET",
         "Writes to eventual and causal maps fail there. Once you remove the cause, it "
@@ -144,6 +149,11 @@ CHECKS: Mapping[str, Check] = {
         "warning", "security", "coterie ca issue TARGET {0}",
         "Once it expires, the other nodes refuse this one. Make sure that a node with the CA's file runs, "
         "or issue a new certificate.",
+    ),
+    "ledger_unsealed": Check(
+        "warning", "security", "coterie ledger show TARGET",
+        "New events get no receipts until a quorum answers. The log of the leading node says which witnesses "
+        "fail, and why.",
     ),
     "edge_refused": Check(
         "warning", "maps", "coterie edges TARGET",

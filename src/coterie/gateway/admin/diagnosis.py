@@ -22,6 +22,7 @@ from ...kernel.membership import Member
 from ...kernel.telemetry.failures import RECENT_S, Failing
 from ...kernel.telemetry.logs import ErrorGroup, redact
 from ...ports import Durability, StoreGuarantees
+from ...security.ledger import LedgerStatus
 from ...state.coordination.inspection import Queue, deadlocks
 from ...state.strong.two_phase import GlobalTransaction
 from ...work.actors.records import UNFINISHED
@@ -124,6 +125,7 @@ class Facts:
     """The group and the error of each, by topic."""
     groups: list[tuple[str, GroupFacts, int]] = field(default_factory=list)
     """Each group with its topic, and by how many events its lag grew between two looks."""
+    ledgers: list[LedgerStatus] = field(default_factory=list)
     replication: Replication | None = None
     edges: list[EdgeRecord] = field(default_factory=list)
     unread: dict[str, str] = field(default_factory=dict)
@@ -285,6 +287,17 @@ def _engine(facts: Facts) -> Iterator[Finding]:
             loses = "a crash" if durability is Durability.NONE else "a power loss"
             summary = f"The engine {engine} does not sync writes to disk, so {loses} can lose them"
             yield finding("engine_without_sync", summary, engine)
+
+
+def _ledgers(facts: Facts) -> Iterator[Finding]:
+    for each in facts.ledgers:
+        if each.alarm:
+            yield finding(
+                "ledger_alarm", f"The ledger {each.name} is no longer sealed: {each.alarm}", each.name
+            )
+        elif each.waits_since is not None and (waited_s := facts.now - each.waits_since) >= LAG_S:
+            summary = f"The ledger {each.name} has waited for its witnesses for {span(waited_s)}"
+            yield finding("ledger_unsealed", summary, each.name)
 
 
 def _nodes(facts: Facts) -> Iterator[Finding]:
@@ -562,7 +575,7 @@ def _logs(facts: Facts) -> Iterator[Finding]:
 
 _RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
     *(_outcomes, _backlogs, _obstacles, _slowness),
-    *(_engine, _nodes, _deaths, _clocks, _versions, _security, _policies, _replicas, _edges),
+    *(_engine, _nodes, _deaths, _clocks, _versions, _security, _ledgers, _policies, _replicas, _edges),
     *(_locks, _jobs, _workflows, _outboxes, _topics, _actors, _transactions, _indexes, _logs),
 )
 

@@ -20,6 +20,7 @@ from ...kernel.members import members_of
 from ...kernel.membership import Member
 from ...kernel.questions import PING, TIMEOUT_S
 from ...kernel.telemetry.failures import RECENT_S
+from ...security.ledger import Ledger
 from ...state.coordination import Coordination
 from ...state.coordination.inspection import scan_queues
 from ...state.strong.two_phase import Coordinator
@@ -96,6 +97,7 @@ async def gather(runtime: Runtime) -> Facts:
         read("workflows", _workflows(runtime, facts)),
         *(read(f"the outbox of {each.source}", _outbox(runtime, facts, each)) for each in databases),
         read("indexes", _indexes(runtime, facts)),
+        read("ledgers", _ledgers(runtime, facts)),
         read("transactions", _transactions(runtime, facts)),
         *(read(f"the topic {name}", _topic(runtime, facts, topic)) for name, topic in topics.items()),
     )
@@ -196,6 +198,10 @@ async def _outbox(runtime: Runtime, facts: Facts, tables: BaseTables) -> None:
 async def _transactions(runtime: Runtime, facts: Facts) -> None:
     if (coordinator := runtime.bindings.get(Coordinator)) is not None:
         facts.transactions = await coordinator.records()
+
+
+async def _ledgers(runtime: Runtime, facts: Facts) -> None:
+    facts.ledgers = [await each.status() for each in runtime.app.declared(Ledger).values()]
 
 
 async def _indexes(runtime: Runtime, facts: Facts) -> None:

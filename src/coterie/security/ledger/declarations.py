@@ -1,0 +1,116 @@
+"""How an app declares ledgers, and what a node does for them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+from ...errors import InvalidConfiguration
+from ...events.definition import check_plain_functions
+from ...events.topic import Topic
+from ...kernel import Block
+from ...kernel.rules import Who
+from ...kernel.secrets import Secret
+from ...ports.context import bound
+from ...ports.ranges import DAY_S
+from ...state.coordination import Lease
+from ...state.coordination.declarations import CoordinationDeclarations
+from ...work.schedules import JobPolicy
+from ...work.schedules.declarations import ScheduleDeclarations
+from .ledger import Ledger
+from .records import Storage
+from .sealing import Sealer
+from .sequencing import MAX_EVENT_BYTES
+
+__all__ = ["LedgerBlock", "LedgerDeclarations"]
+
+E = TypeVar("E")
+
+
+class LedgerDeclarations(CoordinationDeclarations, ScheduleDeclarations):
+    """The method of an app that declares ledgers."""
+
+    def ledger(
+        self,
+        topic: Topic[E],
+        *,
+        origin: str,
+        key: Secret,
+        policy: str | Path = "",
+        id: Callable[[E], str] | None = None,  # noqa: A002
+        verify_s: float = DAY_S,
+        allow: Who | None = None,
+    ) -> Ledger[E]:
+        """Keep the events of `topic` for ever, in a Merkle tree by which others can check them.
+
+        The topic must have one partition, and its events may have 240,000 bytes. `origin` names the ledger
+        in its checkpoints, such as `shop.example/sales`. `key` signs them: see `coterie ledger key`. `policy`
+        is the file that names the witnesses who cosign them. `id` returns the id of an event; by default
+        that is the one given to `publish`. Every `verify_s` seconds a node reads and checks everything.
+        `allow` says who may fetch checkpoints and tiles, if `[gateway] ledgers` serves them.
+
+        It needs the extra `security`, and an engine whose writes outlive a power loss.
+        """
+        _check(topic, key)
+        check_plain_functions(f"the ledger of {topic!r}", id=id)
+        ledger = self.declare("ledger", Ledger(topic, origin, key, policy, id))
+        topic.max_bytes = MAX_EVENT_BYTES
+        for mapping in (ledger.storage.parts, ledger.storage.pages, ledger.storage.ids):
+            self.declare("map", mapping)
+        self.declare("subscription", ledger.sequencer.subscription)
+        self.restrict("read", ledger.storage.pages.name, self.rules.get(("subscribe", topic.name)))
+        self.restrict("view", f"ledger {topic.name}", allow)
+        self.features.add("ledgers")
+
+        async def verify() -> None:
+            await ledger.verify()
+
+        async def seal(lease: Lease) -> None:
+            await bound(Sealer, ledger).lead(lease)
+
+        self.every(verify_s, name=f"verify-{topic.name}", policy=JobPolicy(repeatable=True))(verify)
+        self.leader(f"seal-{topic.name}")(seal)
+        return ledger
+
+
+class LedgerBlock(Block):
+    """A node does not start with a key or a policy that could never seal."""
+
+    name = "ledgers"
+
+    async def open(self) -> None:
+        runtime = self.runtime
+        for ledger in runtime.app.declared(Ledger).values():
+            runtime.bindings[Storage, ledger.name] = ledger.storage
+            if not runtime.node:
+                continue
+            signer, policy = ledger.signer(), ledger.policy()
+            if policy.log != signer.verifier:
+                raise InvalidConfiguration(
+                    f"the policy of {ledger!r} has another key than its secret",
+                    hint=f"write log {signer.verifier}",
+                )
+            if not policy.is_met([each.key for each in policy.witnesses.values() if each.url]):
+                raise InvalidConfiguration(f"too few witnesses of {ledger!r} have a URL to make a quorum")
+            ports = runtime.ports
+            runtime.bindings[Sealer, ledger] = Sealer(
+                ledger.storage, signer, policy, ports.clock, ports.entropy
+            )
+
+
+def _check(topic: Topic[E], key: object) -> None:
+    if topic.declared_partitions != 1:
+        raise InvalidConfiguration(
+            f"a ledger has one order, and {topic!r} has {topic.declared_partitions} partitions",
+            hint="declare it with partitions=1",
+        )
+    if topic.at or topic.per_tenant:
+        raise InvalidConfiguration(
+            f"{topic!r} cannot have a ledger, since it is external or kept per tenant",
+            hint="let a subscriber publish its events to another topic",
+        )
+    if not isinstance(key, Secret):
+        raise InvalidConfiguration(
+            "the key of a ledger must be a secret", hint='write key=app.secret("ledger")'
+        )

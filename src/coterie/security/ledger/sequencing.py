@@ -1,0 +1,91 @@
+"""The group that gives each event of a topic its place in the tree, in the commit that moves its cursor."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from ...events.events import ID, header
+from ...events.handling import Shorter, Stretch
+from ...events.retention import LEDGER
+from ...events.topic import Subscription, Topic
+from ...ports.context import current
+from ...ports.entropy import Entropy
+from ...ports.log import Stored
+from ...state.strong import Transaction
+from .receipts import EVENT, SALT_BYTES
+from .records import Head, Record, Storage, id_key
+
+__all__ = ["MAX_EVENT_BYTES", "Sequencer"]
+
+_log = logging.getLogger("coterie.ledger")
+
+MAX_EVENT_BYTES = 240_000
+"""Also of a page of records. Every engine takes a value of this size."""
+_MAX_ID_CHARACTERS = 200
+_MOST = 100
+"""Each id takes one of the 128 keys of a commit."""
+
+
+class Sequencer:
+    """Every change of a ledger writes its head. So a transaction that reads it need check no other key."""
+
+    def __init__(self, topic: Topic[Any], storage: Storage, id_of: Callable[[Any], str] | None) -> None:
+        self._topic = topic
+        self._storage = storage
+        self._id_of = id_of
+        self.subscription: Subscription[Any] = Subscription(
+            topic, LEDGER, self._append, gives="stretch", most=_MOST, dead_letter=False, decodes=False
+        )
+
+    async def _append(self, stretch: Stretch, txn: Transaction) -> None:
+        storage, last = self._storage, stretch.events[-1]
+        _check_size(stretch.events)
+        head = await storage.head(txn)
+        # Somebody may rewind the group. A restored Log gives the same offsets to later events.
+        new = [each for each in stretch.events if each.offset > head.offset or each.time > head.time]
+        events = [(self._id(each), self._topic.plain(each.record).value) for each in new]
+        keys = {id_: id_key(id_) for id_, _ in events if id_}
+        firsts = await storage.ids.get_many(keys.values())
+        salts, records = current().bindings[Entropy].secret(SALT_BYTES * len(events)), list[Record]()
+        for id_, data in events:
+            position, key = head.size + len(records), keys.get(id_)
+            if key is not None and (first := firsts.setdefault(key, position)) != position:
+                earlier = records[first - head.size] if first >= head.size else await storage.record_at(first)
+                if earlier is not None and earlier.data == data:
+                    continue
+                key = f"{key}/{position}"
+            if key is not None:
+                txn.put(storage.ids, key, position)
+            salt = salts[SALT_BYTES * len(records) :][:SALT_BYTES]
+            records.append(Record(position, salt + EVENT + id_.encode(errors="replace"), data))
+        if new:
+            time = max(head.time, *(each.time for each in new))
+            await storage.append(txn, Head(head.size, last.offset, time), records)
+
+    def _id(self, event: Stored) -> str:
+        """Return the id of an event, or nothing. No event may be left out, or hold up the others."""
+        if self._id_of is None:
+            return header(event.record, ID)
+        self._topic.plain(event.record)  # It waits for a key that this node lacks.
+        try:
+            id_: object = self._id_of(self._topic.decode(event.record))
+        except Exception as error:  # noqa: BLE001 - the program's own code runs here
+            id_ = error
+        if isinstance(id_, str) and len(id_) <= _MAX_ID_CHARACTERS:
+            return id_
+        _log.error(
+            "the event at offset %d of %r is in its ledger without an id: id= must return a text of up to "
+            "%d characters, and has given a %s",
+            event.offset, self._topic, _MAX_ID_CHARACTERS, type(id_).__name__,
+        )  # fmt: skip
+        return ""
+
+
+def _check_size(events: Iterable[Stored]) -> None:
+    size = 0
+    for count, event in enumerate(events):
+        size += len(event.record.value) + _MAX_ID_CHARACTERS
+        if count and size > MAX_EVENT_BYTES:
+            raise Shorter(count, is_usual=True)

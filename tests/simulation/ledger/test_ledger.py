@@ -1,0 +1,317 @@
+"""Each event is in the tree once and has a receipt, and each change of the stored ledger shows."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import nullcontext, suppress
+from functools import partial
+from hashlib import sha256
+from operator import attrgetter
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from ledger_kit import ORIGIN, Cluster, Sale, Shop, root_of, shop, witnessing
+from msgspec.structs import replace
+from safeguards import fails_without
+from virtual import deploy, entries, simulate, until, virtual
+
+from coterie import App, EncryptionKeys, NotFound, Transaction, Unavailable, step, verify_receipt
+from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
+from coterie.gateway.admin.doctor import doctor
+from coterie.ports.log import Record as LogRecord
+from coterie.ports.store import Commit, Put
+from coterie.security.ledger.receipts import Proof
+
+by_id = attrgetter("id")
+
+
+async def sell(it: Shop, first: int, end: int) -> None:
+    await it.sales.publish_many(Sale(str(number)) for number in range(first, end))
+    await it.ledger.prove(str(end - 1))
+
+
+async def values(it: Shop) -> list[Sale | None]:
+    return [each.value async for each in it.ledger.entries()]
+
+
+async def findings(cluster: Cluster) -> list[str]:
+    return [each.check for each in (await doctor(cluster.nodes[0].runtime)).findings]
+
+
+async def sell_under_faults(folder: Path, seed: int) -> None:
+    chance = random.Random(seed)
+    async with witnessing() as witnesses:
+        it = shop(folder, witnesses, id=by_id)
+        async with Cluster(it.app, nodes=3) as cluster:
+            faults = [("lost", 0.0), ("late", 1.5), ("frozen", 3.0), ("killed", 0.0), *[None] * 12]
+            cluster.fault = lambda write: chance.choice(faults) if "sales.tree" in write else None
+            for number in range(60):
+                chance.choice(witnesses).mood = chance.choice(["honest", "honest", "honest", "hangs"])
+                sales = [Sale(f"{number}-{each}") for each in range(5)]
+                while await asyncio.gather(it.sales.publish_many(sales), return_exceptions=True) != [None]:
+                    await asyncio.sleep(0.1)
+                await asyncio.sleep(chance.random())
+            cluster.fault = lambda _: None
+            for each in witnesses:
+                each.mood = "honest"
+            await asyncio.sleep(5)
+            await it.ledger.prove("59-4", wait_s=120)
+            sold = [Sale(f"{number}-{each}") for number in range(60) for each in range(5)]
+            assert await values(it) == sold
+            tree = []
+            for position, sale in enumerate(sold):
+                receipt = await it.ledger.prove(sale.id)
+                assert verify_receipt(receipt, it.policy)[:2] == (position, sale.id)
+                assert msgspec.msgpack.decode(receipt.data, type=Sale) == sale
+                tree.append(sha256(sha256(Proof.parse(receipt.proof).extra).digest() + receipt.data).digest())
+            assert await it.ledger.verify() == len(sold)
+    for _, size, root in set().union(*(each.shown for each in witnesses)):
+        assert root == root_of(tree[:size]), "two trees of one size were signed"
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_each_event_is_in_one_tree_once_under_faults(seed: int, tmp_path: Path) -> None:
+    simulate(partial(sell_under_faults, tmp_path, seed), seed)
+
+
+@virtual
+async def test_a_transaction_appends_and_a_step_erases(tmp_path: Path) -> None:
+    keys = EncryptionKeys("k" * 32)
+    it, attempts = shop(tmp_path, id=by_id, topic={"encrypt": keys}), []
+
+    @it.app.transactional
+    async def sell_two(txn: Transaction) -> None:
+        txn.publish(it.sales, Sale("a", note="Ada Lovelace"))
+        txn.publish(it.sales, Sale("b", note="Bob Hope"))
+
+    async def erase() -> None:
+        await it.ledger.erase("a", reason="request 17")
+        attempts.append(await it.ledger.prove(1))
+        if len(attempts) == 1:
+            raise RuntimeError("once more")
+
+    @it.app.workflow
+    async def forget() -> None:
+        await step(erase)
+
+    async with Cluster(it.app) as cluster:
+        await sell_two()
+        receipt = await it.ledger.prove("a")
+        assert not any(b"Lovelace" in each.value for each in await entries(cluster.store, it.app))
+        await forget()
+        assert await values(it) == [None, Sale("b", note="Bob Hope")]
+        assert await it.ledger.verify(verify_receipt(receipt, it.policy).checkpoint) == 3
+        await it.ledger.erase(2, reason="the reason cannot be erased")
+        assert await it.ledger.verify() == 3
+        for missing in ("a", 2, "c"):
+            with pytest.raises(NotFound):
+                await it.ledger.prove(missing, wait_s=3)
+
+
+@virtual
+async def test_an_id_that_returns_overwrites_nothing_and_is_erased_everywhere(tmp_path: Path) -> None:
+    it = shop(tmp_path, id=by_id)
+    async with Cluster(it.app, nodes=1):
+        await it.sales.publish_many([Sale("a"), Sale("a"), Sale("a", 2), Sale("b")])
+        await it.ledger.prove("b")
+        await it.sales.publish_many([Sale("a"), Sale("a", 3), Sale("c")])
+        await it.ledger.prove("c")
+        assert await values(it) == [Sale("a"), Sale("a", 2), Sale("b"), Sale("a", 3), Sale("c")]
+        assert verify_receipt(await it.ledger.prove("a"), it.policy).position == 0
+        await it.ledger.erase("a", reason="asked")
+        assert await values(it) == [None, None, Sale("b"), None, Sale("c")]
+        assert await it.ledger.verify() == 8
+
+
+@virtual
+async def test_no_event_is_left_out_or_encoded_again(tmp_path: Path) -> None:
+    it = shop(tmp_path, id=lambda sale: sale.id if sale.cents else 1 / 0)
+    newer = msgspec.msgpack.encode({"id": "newer", "cents": 1, "tip": 5})
+    async with Cluster(it.app, nodes=1):
+        await it.sales.binding().publish(LogRecord(b"\xc1 no sale"))
+        await it.sales.binding().publish(LogRecord(newer))
+        await it.sales.publish_many(
+            [Sale("raises", 0), *(Sale(str(n), note="x" * 200_000) for n in range(7))]
+        )
+        with pytest.raises(InvalidArgument, match="the limit is 240000"):
+            await it.sales.publish(Sale("huge", note="x" * 240_000))
+        assert verify_receipt(await it.ledger.prove("6"), it.policy).position == 9
+        assert (await it.ledger.prove(0)).data == b"\xc1 no sale"
+        assert (await it.ledger.prove("newer")).data == newer
+
+
+@virtual
+async def test_retention_waits_for_the_ledger(tmp_path: Path) -> None:
+    it = shop(tmp_path, topic={"retention_s": 5})
+    async with Cluster(it.app) as cluster:
+        cluster.fault = lambda write: ("late", 1e6) if "sales.records" in write else None
+        await it.sales.publish(Sale("a"), id="a")
+        await asyncio.sleep(400)
+        cluster.fault = lambda _: None
+        await cluster.replace()
+        await asyncio.sleep(10)
+        assert await values(it) == [Sale("a")]
+        assert verify_receipt(await it.ledger.prove("a"), it.policy).id == "a"
+
+
+async def tamper(it: Shop, attack: str) -> None:
+    storage = it.ledger.storage
+    last, records = await storage.page_at(7)
+    if attack in {"edit", "rename", "remove"}:
+        changes = {"edit": {"data": b"less"}, "rename": {"extra": records[7].extra + b"0"}}.get(attack)
+        records[7:8] = [replace(records[7], **changes)] if changes else []
+        await storage.pages.put(f"{last:016}", records)
+    elif attack == "cut":
+        await storage.parts.put("head", msgspec.msgpack.encode([299, 299, 0.0]))
+    else:
+        await storage.parts.put(attack, bytes(32) + (await storage.parts.get(attack))[32:])
+
+
+@pytest.mark.parametrize(
+    ("attack", "complaint"),
+    [
+        ("edit", "entry 7, the event '7', was changed"),
+        ("rename", "entry 7, the event '70', was changed"),
+        ("remove", "entry 7 is gone, and was not erased"),
+        ("entries/0", "entry 0, the event '0', was changed"),
+        ("tiles/0/0", "entry 0 does not have its hash"),
+        ("tiles/1/0", "tiles/1/0 does not have its hash"),
+        ("cut", "it has 299 entries, and a checkpoint has 300"),
+    ],
+)
+@virtual
+async def test_each_change_is_named(tmp_path: Path, attack: str, complaint: str) -> None:
+    it = shop(tmp_path, id=by_id, verify_s=200)
+    async with Cluster(it.app, nodes=1) as cluster:
+        await sell(it, 0, 300)
+        await tamper(it, attack)
+        with pytest.raises(CorruptData, match=complaint):
+            await it.ledger.verify()
+        with pytest.raises(CorruptData) if attack in {"edit", "rename"} else suppress(NotFound, CorruptData):
+            verify_receipt(await it.ledger.prove("7"), it.policy)
+        await asyncio.sleep(400)
+        assert "job_failed" in await findings(cluster)
+
+
+@pytest.mark.parametrize("mood", ["hangs", "floods", "forges", "lies"])
+@virtual
+async def test_one_bad_witness_delays_nothing_and_two_stop_the_receipts(
+    tmp_path: Path, mood: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with witnessing() as witnesses:
+        it, witnesses[0].mood = shop(tmp_path, witnesses), mood
+        async with Cluster(it.app, nodes=2) as cluster:
+            for id_ in "abc":
+                await it.sales.publish(Sale(id_), id=id_)
+                verify_receipt(await it.ledger.prove(id_, wait_s=2), it.policy)
+            witnesses[1].mood = mood
+            await it.sales.publish(Sale("d"), id="d")
+            with pytest.raises(CorruptData if mood == "lies" else Unavailable):
+                await it.ledger.prove("d", wait_s=70)
+            assert ("ledger_alarm" if mood == "lies" else "ledger_unsealed") in await findings(cluster)
+            witnesses[0].mood = "honest"
+            await asyncio.sleep(45)
+            verify_receipt(await it.ledger.prove("d", wait_s=0), it.policy)
+    assert "password" not in caplog.text
+
+
+@pytest.mark.parametrize("noticed_by", ["witnesses", "the node"])
+@virtual
+async def test_a_restore_stops_the_sealing_until_there_is_a_new_origin(
+    tmp_path: Path, noticed_by: str
+) -> None:
+    async def has_alarm() -> str:
+        return (await it.ledger.status()).alarm
+
+    async with witnessing() as all_witnesses:
+        witnesses = all_witnesses if noticed_by == "witnesses" else []
+        it = shop(tmp_path, witnesses, id=by_id)
+        async with Cluster(it.app) as cluster:
+            await sell(it, 0, 5)
+            backup = {e.key: e.value for e in await entries(cluster.store, it.app) if "/map/" in e.key}
+            await sell(it, 5, 10)
+            kept = await it.ledger.checkpoint()
+            if witnesses:
+                await cluster.stop(0)
+            later = {each.key for each in await entries(cluster.store, it.app) if "/map/" in each.key}
+            await cluster.store.commit(
+                Commit(tuple(map(Put, backup, backup.values())), (*later - {*backup},))
+            )
+            if witnesses:
+                await cluster.add()
+            await it.sales.publish_many(Sale(f"other {number}") for number in range(5))
+            await until(has_alarm)
+            await deploy(cluster, shop(tmp_path, witnesses, id=by_id).app)
+            await asyncio.sleep(100)
+            assert "ledger_alarm" in await findings(cluster)
+            assert len({root for each in witnesses for _, size, root in each.shown if size == 10}) <= 1
+            it = shop(tmp_path / "new", witnesses, id=by_id, origin=f"{ORIGIN}-2")
+            await deploy(cluster, it.app)
+            assert verify_receipt(await it.ledger.prove("other 4"), it.policy).position == 9
+            assert verify_receipt(await it.ledger.prove("0"), it.policy).position == 0
+            assert kept.size == await it.ledger.verify() == 10
+
+
+@virtual
+async def test_only_a_kept_checkpoint_reveals_a_new_tree(tmp_path: Path) -> None:
+    kept: list[Any] = []
+    for expectation in (nullcontext(), pytest.raises(CorruptData, match="not those of a checkpoint")):
+        it = shop(tmp_path, id=by_id)
+        async with Cluster(it.app, nodes=1):
+            await sell(it, 0, 3 + len(kept))
+            await it.ledger.verify()
+            with expectation:
+                await it.ledger.verify(*kept)
+            kept.append((await it.ledger.checkpoint()).text)
+
+
+@pytest.mark.parametrize(
+    ("safeguard", "test", "options"),
+    [
+        ("retention waits for ledgers", test_retention_waits_for_the_ledger, {}),
+        *(
+            (safeguard, test_a_restore_stops_the_sealing_until_there_is_a_new_origin, {"noticed_by": who})
+            for safeguard, who in (
+                ("witnesses are asked first", "witnesses"),
+                ("a sealer remembers", "the node"),
+            )
+        ),
+    ],
+)
+def test_a_broken_safeguard_is_noticed(safeguard: str, test: Any, options: Any, tmp_path: Path) -> None:
+    with fails_without(safeguard):
+        test(tmp_path=tmp_path, **options)
+
+
+@pytest.mark.parametrize(
+    ("topic", "options", "complaint"),
+    [
+        ({"partitions": 2}, {}, "partitions=1"),
+        ({"per_tenant": True}, {}, "per tenant"),
+        ({"at": "kafka://host/sales"}, {}, "external"),
+        ({}, {"origin": "my shop"}, "without spaces"),
+        ({}, {"key": "PRIVATE+KEY+"}, "must be a secret"),
+        ({}, {"id": "id"}, "must be a function"),
+    ],
+)
+def test_a_wrong_declaration_is_refused(topic: Any, options: Any, complaint: str) -> None:
+    app = App("shop")
+    sales = app.topic("sales", Sale, **{"partitions": 1, **topic})
+    with pytest.raises(InvalidConfiguration, match=complaint):
+        app.ledger(sales, **{"origin": ORIGIN, "key": app.secret("key"), **options})
+
+
+@pytest.mark.parametrize(
+    ("file", "complaint"),
+    [("key", "is for other.example"), ("policy", "another key"), ("", "no private key")],
+)
+async def test_a_node_that_could_never_seal_does_not_start(tmp_path: Path, file: str, complaint: str) -> None:
+    it, _ = shop(tmp_path), shop(tmp_path / "other", origin="other.example")
+    (tmp_path / (file or "key")).write_text((tmp_path / "other" / file).read_text() if file else "hunter2")
+    with pytest.raises(InvalidConfiguration, match=complaint) as caught:
+        async with Cluster(it.app, nodes=1):
+            pass
+    assert "hunter2" not in str(caught.value)
