@@ -43,7 +43,7 @@ $(RUN): pyproject.toml constraints.txt
 
 $(DEV): $(RUN)
 	@echo "Installing what the checks, tests and benchmarks need ..."
-	@$(PIP) -c constraints.txt -e '.[fast,grpc,otel,pydantic,security]' --group dev --group bench --group docs --group engines
+	@$(PIP) -c constraints.txt -e '.[ethereum,fast,grpc,otel,pydantic,security]' --group dev --group bench --group docs --group engines
 	@# The schema of AsyncAPI is only published on npm. The other packages check the console.
 	@$(NPM) --prefix $(VENV)/share @asyncapi/specs@6.11.1 axe-core@4.14.1 prettier@3.10.3 typescript@7.1.2
 	@touch $@

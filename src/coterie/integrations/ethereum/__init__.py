@@ -1,0 +1,7 @@
+"""Ethereum: transactions that are sent once, final events as a topic, and anchors. See docs/ethereum.md."""
+
+from .chain import Anchor, Ethereum
+from .logs import ChainLog
+from .sending import Call, Mined, Rejected
+
+__all__ = ["Anchor", "Call", "ChainLog", "Ethereum", "Mined", "Rejected"]
