@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from coterie import AddWinsSet, App, Counter, Record, Register, Unavailable
-from coterie.errors import InvalidConfiguration, TooLarge
+from coterie.engines.cassandra.rows import CassandraRows
+from coterie.errors import InvalidConfiguration, Outcome, TooLarge
 from coterie.node import NodeConfig, connect
 from coterie.testing import lab
 from coterie.testing.verify import VerifyConfig, verify
@@ -98,8 +99,25 @@ async def test_logins_tls_large_values_and_a_set_that_is_used_as_a_queue(
             await sets.put("another", ["x"])
 
 
+async def test_a_member_that_does_not_know_the_table_decides_nothing() -> None:
+    """One that has just started says so, while another may apply the same request."""
+    async with lab.start("cassandra") as ring:
+        rows, row = CassandraRows(ring.engine_url), (b"path", 2, 1, b"")
+        try:
+            await rows.write("key", [row], [], quorum=True)
+            await asyncio.to_thread(
+                (await rows._session()).driver.execute, "DROP KEYSPACE coterie", timeout=60
+            )
+            with pytest.raises(Unavailable, match="does not exist") as caught:
+                await rows.write("key", [row], [], quorum=True)
+            assert caught.value.outcome is Outcome.UNKNOWN
+        finally:
+            await rows.close()
+
+
 async def test_no_durable_write_is_missed_under_kills_pauses_and_partitions() -> None:
     config = VerifyConfig(engine="cassandra", faults=("kill", "pause", "partition"), time_s=90, recovery_s=90)
     report = await verify(config)
     assert {each.kind for each in report.faults if each.happened} == set(config.faults)
-    assert {each.verdict.status for part in report.parts for each in part.judgements} == {"ok"}
+    verdicts = [each.verdict for part in report.parts for each in part.judgements]
+    assert {each.status for each in verdicts} == {"ok"}, [each.sentence for each in verdicts]

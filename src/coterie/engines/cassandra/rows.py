@@ -108,9 +108,13 @@ class CassandraRows:
         server, cause = f"Cassandra at {','.join(self._config.servers)}", causes[0]
         if isinstance(cause, ReadFailure) and _TOO_MANY_TOMBSTONES in (cause.error_code_map or {}).values():
             return TooLarge(f"so much was removed from {key!r} that it cannot be read", hint=_NO_QUEUES)
-        if all(isinstance(each, AuthenticationFailed | RequestValidationException) for each in causes):
+        # A member that has just started may not know the table yet. Another may have applied the request.
+        is_behind = bool(key) and "does not exist" in str(cause)
+        if not is_behind and all(
+            isinstance(e, AuthenticationFailed | RequestValidationException) for e in causes
+        ):
             hint = "check the URL. Its login needs SELECT and MODIFY, and CREATE until the table exists"
-            return InvalidConfiguration(f"{server} refuses: {cause!s:.300}", hint=hint)
+            return InvalidConfiguration(f"{server} refuses: {cause!s:.300}", hint=hint, outcome=outcome)
         return Unavailable(f"{server}: {str(cause) or type(cause).__name__:.300}", outcome=outcome)
 
     async def close(self) -> None:
