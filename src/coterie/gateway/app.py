@@ -87,7 +87,7 @@ class Gateway:
         mounted: bool = False,
     ) -> None:
         self._backend = backend
-        self._monotonic = _loop_time if clock is None else clock.monotonic
+        self.monotonic: Callable[[], float] = _loop_time if clock is None else clock.monotonic
         self._config = config
         self._mounted = mounted
         self._tracer = None if runtime is None else runtime.operations.tracer
@@ -137,7 +137,7 @@ class Gateway:
     @property
     def polled(self) -> bool:
         """Whether something keeps asking `/readyz`, unlike a script that only waits for the start."""
-        return self._monotonic() - self._polls[0] < 2 * _MAX_POLL_S
+        return self.monotonic() - self._polls[0] < 2 * _MAX_POLL_S
 
     def end_streams(self) -> None:
         """Tell the clients that follow topics or runs to reconnect: this node is shutting down."""
@@ -171,7 +171,7 @@ class Gateway:
         if scope["type"] == "lifespan":
             await _lifespan(receive, send)
             return
-        started, around = self._monotonic(), CURRENT.get(None)
+        started, around = self.monotonic(), CURRENT.get(None)
         exchange = (Exchange if scope["type"] == "http" else WebSocketExchange)(scope, send)
         if exchange.websocket:
             await receive()  # websocket.connect
@@ -193,7 +193,7 @@ class Gateway:
                 end_span(exchange.span, exchange.status)
             if around is not None:  # Middleware, or a test's client, must not go on as the sender.
                 CURRENT.set(around)
-        self._count(exchange, method, self._monotonic() - started)
+        self._count(exchange, method, self.monotonic() - started)
 
     def _admit(self, guard: RequestGuard) -> None:
         limit = self._config.max_requests
@@ -328,8 +328,8 @@ class Gateway:
             await exchange.answer_other_method(b"GET, HEAD, OPTIONS")
             return
         page = self._pages.get(exchange)
-        if exchange.path == "/readyz" and page.status == 200 and self._monotonic() >= self._polls[1] + 1:
-            self._polls = (self._polls[1], self._monotonic())
+        if exchange.path == "/readyz" and page.status == 200 and self.monotonic() >= self._polls[1] + 1:
+            self._polls = (self._polls[1], self.monotonic())
         await exchange.respond(page.status, [(b"content-type", page.content_type)], page.body)
 
     def _no_such_path(self, path: str) -> NotFound:

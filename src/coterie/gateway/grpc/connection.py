@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
@@ -123,7 +122,10 @@ class GrpcConnection(Accepted):
     """Runs `serve` for each call."""
 
     def __init__(
-        self, shared: Connections, serve: Callable[[Stream], Coroutine[object, object, None]]
+        self,
+        shared: Connections,
+        serve: Callable[[Stream], Coroutine[object, object, None]],
+        monotonic: Callable[[], float],
     ) -> None:
         super().__init__(shared)
         # The gateway checks the headers that it uses. For a bad one, h2 would end all calls.
@@ -136,6 +138,7 @@ class GrpcConnection(Accepted):
         self.h2: H2Connection = H2Connection(trusting)
         self._frames = Frames(4 * shared.config.max_head_bytes)
         self._serve = serve
+        self._monotonic = monotonic
         self._calls: dict[int, tuple[Stream, asyncio.Task[None]]] = {}
         self._loop = asyncio.get_running_loop()
         self._unflushed: int | None = None
@@ -180,12 +183,12 @@ class GrpcConnection(Accepted):
 
     def _work(self) -> None:
         """Handle the frames that have arrived. A few bytes can be a lot of work, so others get their turn."""
-        had_backlog, self._has_backlog, until = self._has_backlog, False, time.monotonic() + _TURN_S
+        had_backlog, self._has_backlog, until = self._has_backlog, False, self._monotonic() + _TURN_S
         try:
             while not (self._is_over or self._has_backlog) and (frame := self._frames.take()):
                 for event in () if is_farewell(frame) else self.h2.receive_data(frame):
                     self._handle(event)
-                self._has_backlog = time.monotonic() > until
+                self._has_backlog = self._monotonic() > until
         except (ProtocolError, ValueError):
             self.shared.malformed += 1
             self._hang_up()

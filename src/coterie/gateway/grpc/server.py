@@ -48,7 +48,7 @@ class GrpcServer(Listener):
         self._reflection = reflection.aio.ReflectionServicer([*services, _HEALTH], schema.pool)
 
     def _connection_maker(self) -> Callable[[], Accepted]:
-        return partial(GrpcConnection, self._shared, self._serve)
+        return partial(GrpcConnection, self._shared, self._serve, self.gateway.monotonic)
 
     async def _serve(self, stream: Stream) -> None:
         call = GrpcCall(stream)
