@@ -32,6 +32,7 @@ LEFT_OUT = {
     "Cluster": "__aenter__ __aexit__",
     "Handle": "staged",
     "Job": "label run starts_runs is_repeatable is_final prefix first_record",
+    "Ledger": "tile signer policy",
     "Query": "set",
     "Schedules": "definition_of records failing key_ids rekey prefix_for",
     "Settings": "feed read",

@@ -24,6 +24,9 @@ from coterie.kernel.sessions.session import Session
 from coterie.kernel.settings.config import NodeConfig
 from coterie.node.node import Node
 from coterie.ports.external import GivenHeaders
+from coterie.security.ledger.ledger import Ledger, LedgerEntry, LedgerStatus
+from coterie.security.ledger.notes import Checkpoint
+from coterie.security.ledger.receipts import Receipt
 from coterie.state.coordination.barrier import Barrier
 from coterie.state.coordination.election import Election, Leader
 from coterie.state.coordination.lease import Lease
@@ -445,6 +448,20 @@ class BlockingElection(BlockingLockable):
     def watch(self) -> Generator[Leader | None]:
         """Yield the present leader, then each change. Endless; raises `Unavailable` when the Store does."""
 
+class BlockingLedger(_Form, Generic[_E]):
+    def prove(self, id: str | int, *, wait_s: float = 30.0) -> Receipt:
+        """Return the receipt for the first event with an id, or for the event at a position."""
+    def checkpoint(self) -> Checkpoint | None:
+        """Return the latest checkpoint that the witnesses have cosigned; None before the first."""
+    def status(self) -> LedgerStatus:
+        """Return how far it is, and whether it has raised an alarm."""
+    def entries(self, start: int = 0) -> Iterator[LedgerEntry[_E]]:
+        """Yield the events from the position `start` on, also those that are not sealed yet."""
+    def erase(self, id: str | int, *, reason: str) -> None:
+        """Delete the data of all events with an id, or of the one at a position. The tree stays valid."""
+    def verify(self, *kept: Checkpoint | str) -> int:
+        """Read everything, compute the tree again, and return how many entries were checked."""
+
 class BlockingJob(_Form):
     @property
     def name(self) -> str: ...
@@ -540,6 +557,8 @@ class blocking_form:
     def __get__(self, handle: StoredJob, owner: object, /) -> BlockingStoredJob: ...
     @overload
     def __get__(self, handle: Job, owner: object, /) -> BlockingJob: ...
+    @overload
+    def __get__(self, handle: Ledger[_E], owner: object, /) -> BlockingLedger[_E]: ...
     @overload
     def __get__(self, handle: Election, owner: object, /) -> BlockingElection: ...
     @overload

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from hashlib import sha256
 
@@ -64,7 +64,7 @@ class Seal(msgspec.Struct, frozen=True):
 
 _read_head = record_decoder(Head, "the size of a ledger")
 _read_seal = record_decoder(Seal, "the checkpoints of a ledger")
-read_erasure = msgspec.json.Decoder(Erasure).decode
+read_erasure: Callable[[bytes], Erasure] = msgspec.json.Decoder(Erasure).decode
 
 
 def id_key(id_: str) -> str:

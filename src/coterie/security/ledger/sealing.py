@@ -9,11 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 from functools import partial
 from typing import NoReturn
 
-import aiohttp
 import msgspec
 from msgspec.structs import replace
 
@@ -55,20 +54,18 @@ class Sealer:
         self._has_grown, self._has_answer = asyncio.Event(), asyncio.Event()
         self._asking: list[asyncio.Event] = []
 
-    async def lead(self, lease: Lease) -> NoReturn:
+    async def lead(self, lease: Lease) -> None:
         background = Background(self._entropy.random, longest_pause_s=10.0)
         self._answers, self._asking = {}, []
-        async with aiohttp.ClientSession() as http:
-            try:
-                background.run(f"watching the ledger {self._origin}", self._watch)
-                for witness in self._policy.witnesses.values():
-                    if witness.url:
-                        self._asking.append(due := asyncio.Event())
-                        client = WitnessClient(witness, self._storage.tree, http)
-                        background.run(f"cosigning {self._origin}", partial(self._keep_asking, client, due))
-                await self._keep_sealing(lease)
-            finally:
-                await background.stop()
+        async with AsyncExitStack() as stack:
+            witnesses = [each for each in self._policy.witnesses.values() if each.url]
+            for client in (WitnessClient(each, self._storage.tree) for each in witnesses):
+                stack.push_async_callback(client.aclose)
+                self._asking.append(due := asyncio.Event())
+                background.run(f"cosigning {self._origin}", partial(self._keep_asking, client, due))
+            background.run(f"watching the ledger {self._origin}", self._watch)
+            stack.push_async_callback(background.stop)
+            await self._keep_sealing(lease)
 
     async def _keep_sealing(self, lease: Lease) -> NoReturn:
         while True:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 from http import HTTPStatus
 
-import aiohttp
-
 from ...errors import Conflict, CorruptData, Outcome, Unavailable
 from ..merkle import consistency
 from ..tree import Tree
@@ -15,17 +13,19 @@ from .policy import Witness
 
 __all__ = ["WitnessClient"]
 
-_TIMEOUT = aiohttp.ClientTimeout(total=10)
+_TIMEOUT_S = 10.0
 _MAX_ANSWER_BYTES = 16 * 1024
 
 
 class WitnessClient:
     """A witness signs only what continues the last checkpoint that it has signed."""
 
-    def __init__(self, witness: Witness, tree: Tree, http: aiohttp.ClientSession) -> None:
+    def __init__(self, witness: Witness, tree: Tree) -> None:
+        import aiohttp
+
         self.witness: Witness = witness
         self._tree = tree
-        self._http = http
+        self._http = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=_TIMEOUT_S))
         self._known = 0
         """The size that it is believed to have signed last."""
 
@@ -56,12 +56,17 @@ class WitnessClient:
         self._known = checkpoint.size
         return line
 
+    async def aclose(self) -> None:
+        await self._http.close()
+
     async def _ask(self, checkpoint: Checkpoint) -> tuple[int, str]:
+        import aiohttp
+
         proof = await self._tree.hashes(consistency(self._known, checkpoint.size))
         request = "\n".join([f"old {self._known}", *map(as_base64, proof), "", checkpoint.text]).encode()
         url, answer = f"{self.witness.url.rstrip('/')}/add-checkpoint", b""
         try:
-            async with self._http.post(url, data=request, timeout=_TIMEOUT, allow_redirects=False) as reply:
+            async with self._http.post(url, data=request, allow_redirects=False) as reply:
                 while piece := await reply.content.read(_MAX_ANSWER_BYTES - len(answer)):
                     answer += piece
                 return reply.status, answer.decode(errors="replace")
