@@ -38,6 +38,8 @@ _SIGNATURE = re.compile(rf"— ({_NAME}) (.+)")
 _BASE64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?")
 _PRIVATE = "PRIVATE+KEY+"
 _ID_BYTES, _KEY_BYTES, _TIME_BYTES = 4, 32, 8
+_MAX_BODY_BYTES = 1_000_000
+"""As in torchwood."""
 
 
 def as_base64(data: bytes) -> str:
@@ -61,7 +63,12 @@ class Checkpoint(msgspec.Struct, frozen=True):
     def parse(cls, text: str) -> Checkpoint:
         """Read a checkpoint without checking who has signed it. Raises `CorruptData` if it is malformed."""
         found = _NOTE.fullmatch(text)
-        if not found or int(found[2]) >= 2**63 or len(root := from_base64(found[3][:-1]) or b"") != HASH:
+        if (
+            not found
+            or len(found["body"].encode()) > _MAX_BODY_BYTES
+            or int(found[2]) >= 2**63
+            or len(root := from_base64(found[3][:-1]) or b"") != HASH
+        ):
             raise CorruptData(
                 "the checkpoint is malformed", hint="keep its text exactly, with the last newline"
             )
