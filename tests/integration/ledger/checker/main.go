@@ -2,6 +2,7 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"crypto/sha256"
 	"encoding/json"
@@ -28,11 +29,14 @@ type answer struct {
 }
 
 func main() {
-	for in, out := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout); ; {
+	in, err := io.ReadAll(os.Stdin)
+	if err != nil {
+		log.Fatal(err)
+	}
+	out := json.NewEncoder(os.Stdout)
+	for line := range bytes.Lines(in) {
 		var q question
-		if err := in.Decode(&q); err == io.EOF {
-			return
-		} else if err != nil {
+		if err := json.Unmarshal(line, &q); err != nil {
 			log.Fatal(err)
 		}
 		value, err := ask(q)
