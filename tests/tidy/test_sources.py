@@ -27,7 +27,17 @@ MAY_ASK_THE_MACHINE = ("ports/system/", "engines/", "cli/", "testing/")
 MAY_ASK_THE_MACHINE += ("kernel/telemetry/log_output.py",)  # Its thread serves the process, and no node.
 EXTRAS = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "grpc", "nats", "redis", "sqlite3"]
 EXTRAS += ["aiohttp", "click", "cryptography", "httpx", "opentelemetry", "pydantic", "rich", "uvloop"]
-EXTRAS += ["boto3", "botocore", "distributed", "django", "pyspark", "ray", "sqlalchemy"]
+EXTRAS += [
+    "boto3",
+    "botocore",
+    "distributed",
+    "django",
+    "eth_account",
+    "eth_utils",
+    "pyspark",
+    "ray",
+    "sqlalchemy",
+]
 NEED_A_PROJECT = {f"coterie.django.{name}" for name in ("backend", "models", "setup", "simulation")}
 NEEDS_SPARK = "coterie.integrations.spark"
 """Only `make test-integrations` installs that."""

@@ -54,7 +54,7 @@ class Ethereum:
         poll_s: float = 6.0,
     ) -> None:
         of = f"of the chain {checked_name('a chain', name)!r}"
-        if any(type(each) is not Secret for each in (url, key or url)):
+        if any(type(each) is not Secret for each in (url, url if key is None else key)):
             raise InvalidConfiguration(
                 f"url and key {of} must be secrets", hint='write url=app.secret("rpc")'
             )
@@ -98,8 +98,8 @@ class Ethereum:
             raise InvalidConfiguration(
                 f"{address!r:.60} is no address", hint="it is 0x and 40 hexadecimal digits"
             )
-        topic = self._app.topic(name, ChainLog, key=lambda each: each.address, partitions=1)
         Range(0).whole(f"start of the topic {name!r}", start)
+        topic = self._app.topic(name, ChainLog, key=lambda each: each.address, partitions=1)
         Follower(self._app, self._rpc, topic, address=address, start=start, poll_s=self._poll_s)
         return topic
 

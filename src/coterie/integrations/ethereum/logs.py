@@ -9,7 +9,7 @@ from typing import NoReturn
 
 import msgspec
 
-from ...errors import CorruptData, Overloaded, Unavailable
+from ...errors import CorruptData, InvalidArgument, Overloaded, Unavailable
 from ...events import Topic
 from ...kernel.commits import EXECUTION_KEYS, fitting
 from ...node import App
@@ -87,6 +87,8 @@ class Follower:
                 await self._catch_up()
             except (Unavailable, Overloaded) as error:
                 _log.warning("the events of %s wait: %s", self._address, error)
+            except (CorruptData, InvalidArgument) as error:  # The latter: an event is too large.
+                _log.error("the events of %s have stopped: %s", self._address, error)
             await asyncio.sleep(self._poll_s)
 
     async def _catch_up(self) -> None:

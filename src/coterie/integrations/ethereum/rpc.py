@@ -93,7 +93,7 @@ class Rpc:
         return max(0, await self.number("eth_blockNumber") - self._confirmations)
 
     async def _right_url(self) -> str:
-        if (url := self._url.reveal().strip()) != self._checked:
+        if (url := self._url.versions()[0]) != self._checked:
             if not re.match(r"https?://[^/]", url):
                 raise InvalidConfiguration(f"the URL of {self.name} must begin with https:// or http://")
             if (found := int(await self._ask(url, Quantity, "eth_chainId", ()), 16)) != self.chain_id:
@@ -114,7 +114,7 @@ class Rpc:
                     body += piece
             if (answer := msgspec.json.decode(body, type=_Answer)).error is None:
                 return msgspec.json.decode(answer.result, type=result)
-        except (aiohttp.ClientError, TimeoutError) as error:
+        except (aiohttp.ClientError, TimeoutError, RuntimeError) as error:  # The last: the node is closing.
             problem = type(error).__name__
         except (msgspec.DecodeError, ValueError):  # Also `null` for a block: a server may lag behind others.
             pass
@@ -124,6 +124,6 @@ class Rpc:
 
 
 def _without(url: str, message: str) -> str:
-    for part in re.findall(r"[\w-]{8,}", url):
+    for part in (url, *re.findall(r"[\w-]{8,}", url), *re.findall(r"//[^/:]*:([^/]+)@", url)):
         message = message.replace(part, "(secret)")
     return redact(message, 300)

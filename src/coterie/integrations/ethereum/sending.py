@@ -19,9 +19,11 @@ import msgspec
 from msgspec.structs import replace
 
 from ...errors import Conflict, InvalidArgument, InvalidConfiguration, NotFound, Outcome, Unavailable
+from ...kernel.executions import Execution
 from ...kernel.secrets import Secret
 from ...node import App
 from ...ports import Durability
+from ...ports.context import current
 from ...ports.threads import aside
 from ...state.strong import StrongMap, Transaction
 from ...work.workflows import Workflow, step
@@ -39,7 +41,8 @@ _PATIENCE = 10
 """After so many looks without a receipt, a transaction offers a higher fee."""
 _TRANSFER_GAS = 21_000
 _FAILS = re.compile(
-    r"revert|insufficient funds|exceeds|out of ?(gas|funds)|invalid opcode|evm error", re.IGNORECASE
+    r"revert|insufficient funds|gas required exceeds|out of ?(gas|funds)|invalid opcode|evm error",
+    re.IGNORECASE,
 )
 """How servers say that a call cannot succeed. They share no code for it."""
 
@@ -60,6 +63,8 @@ class Call(msgspec.Struct, frozen=True):
             raise InvalidArgument(f"{self.to!r:.60} is no address", hint="it is 0x and 40 hexadecimal digits")
         if not re.fullmatch(r"[0-9]{1,77}", str(self.wei)):
             raise InvalidArgument(f"wei must be a whole number that is not negative, not {self.wei!r:.90}")
+        if not isinstance(self.data, bytes):
+            raise InvalidArgument(f"data must be bytes, not {self.data!r:.60}", hint="use bytes.fromhex")
         msgspec.structs.force_setattr(self, "wei", str(self.wei))  # Stored numbers have 64 bits.
 
 
@@ -100,6 +105,7 @@ class _Look(NamedTuple):
     is_in_a_block: bool = False
     is_taken: bool = False
     """Whether another transaction has its nonce for good."""
+    needs_signing: bool = False
 
 
 class Sender:
@@ -147,9 +153,10 @@ class Sender:
 
     async def _deliver(self, order: _Order, *, is_filler: bool) -> Mined | None:
         """A part of the body of both workflows."""
-        signed, look = list[_Signed](), _Look()
+        signed, look = list[_Signed](), _Look(needs_signing=True)
         while look.mined is None and not look.is_taken:
-            signed.append(await step(self._sign, order, signed[-1:], repeatable=True))
+            if look.needs_signing:
+                signed.append(await step(self._sign, order, signed[-1:], repeatable=True))
             look = await step(self._follow, order, signed, is_filler, repeatable=True)
         await step(self._release, order)
         return look.mined
@@ -168,21 +175,26 @@ class Sender:
             if _FAILS.search(refusal.message):
                 raise Rejected(refusal.message) from None
             raise
-        if await self._rpc.number("eth_getBalance", account, "latest") < int(call.wei):
-            raise Rejected(f"{account} has less than {call.wei} wei")
         gas = gas if gas == _TRANSFER_GAS else gas * 5 // 4  # A contract may change before it is called.
-        return _Order(call, account, await self._count(account, "latest"), gas), step_here(
-            "send"
-        ).run.head.path
+        cost = int(call.wei) + gas * (await self._offer([]))[0]
+        if await self._rpc.number("eth_getBalance", account, "latest") < cost:
+            raise Rejected(f"{account} has less than {cost} wei, which the call may cost with its fee")
+        run = step_here("send").run.head.path
+        return _Order(call, account, await self._count(account, "latest"), gas), run
 
-    async def _sign(self, order: _Order, earlier: Sequence[_Signed]) -> _Signed:
-        from eth_utils.address import to_checksum_address
-
+    async def _offer(self, earlier: Sequence[_Signed]) -> tuple[int, int]:
+        """Return a fee and a tip. A fee too near the cap to be raised again could never get there."""
         tip = await self._rpc.number("eth_maxPriorityFeePerGas")
         fee = 2 * int((await self._rpc.block("latest")).base_fee_per_gas, 16) + tip
         for each in earlier:
             fee, tip = max(fee, _raised(each.fee)), max(tip, _raised(each.tip))
-        fee, call = min(fee, self._max_fee), order.call
+        fee = fee if _raised(fee) <= self._max_fee else self._max_fee
+        return fee, min(tip, fee)
+
+    async def _sign(self, order: _Order, earlier: Sequence[_Signed]) -> _Signed:
+        from eth_utils.address import to_checksum_address
+
+        (fee, tip), call = await self._offer(earlier), order.call
         signed = (await self.account(order.account)).sign_transaction(
             {
                 "chainId": self._rpc.chain_id,
@@ -192,13 +204,16 @@ class Sender:
                 "data": call.data,
                 "gas": order.gas,
                 "maxFeePerGas": fee,
-                "maxPriorityFeePerGas": min(tip, fee),
+                "maxPriorityFeePerGas": tip,
             }
         )
-        return _Signed(signed.hash.to_0x_hex(), signed.raw_transaction.to_0x_hex(), fee, min(tip, fee))
+        return _Signed(signed.hash.to_0x_hex(), signed.raw_transaction.to_0x_hex(), fee, tip)
 
     async def _follow(self, order: _Order, signed: list[_Signed], is_filler: bool) -> _Look:
-        """Broadcast until one of the transactions is final, or a higher fee is due."""
+        """Broadcast until one of the transactions is final, or a higher fee is due.
+
+        It ends early if a node has died in it. After two deaths, steps are suspects and run one at a time.
+        """
         looks, can_raise = 0, _raised(signed[-1].fee) <= self._max_fee
         while (look := await self._look(order, signed)).mined is None:
             if look.is_taken and is_filler:
@@ -212,9 +227,11 @@ class Sender:
             if not look.is_in_a_block:
                 looks += 1
                 is_due = looks % _PATIENCE == 0
-                await self._broadcast(signed[-1], complains=is_due)
-                if is_due and await self._clear_the_way(order) and can_raise:
-                    break
+                can_pay = await self._broadcast(signed[-1], complains=is_due)
+                if is_due and await self._clear_the_way(order) and can_raise and can_pay:
+                    return _Look(needs_signing=True)
+            if cast("Execution", current().execution).pages.tries.deaths:
+                break
             if step_here("send").run.is_leaving:
                 raise Unavailable("the node leaves the transaction to another", outcome=Outcome.UNKNOWN)
             await asyncio.sleep(self._poll_s)
@@ -232,13 +249,18 @@ class Sender:
                     return _Look(Mined(each.hash, height, int(receipt.status, 16) == 1))
         return _Look(is_taken=is_used)
 
-    async def _broadcast(self, signed: _Signed, *, complains: bool) -> None:
-        """A refusal decides nothing: the transaction may be known already, or mined. Only a receipt does."""
+    async def _broadcast(self, signed: _Signed, *, complains: bool) -> bool:
+        """Return false if the account lacks the money, which a higher fee would only make worse.
+
+        A refusal decides nothing else: the transaction may be known already, or mined. Only a receipt does.
+        """
         try:
             await self._rpc.ask(str, "eth_sendRawTransaction", signed.raw)
         except Refused as refusal:
             if complains and "already" not in refusal.message:
                 _log.warning("%s waits: %s", step_here("send").run.head.path, refusal.message)
+            return "insufficient funds" not in refusal.message.lower()
+        return True
 
     async def _clear_the_way(self, order: _Order) -> bool:
         """Return whether all earlier nonces are used. If nobody will use the next, send nothing with it."""
@@ -269,6 +291,7 @@ def _raised(fee: int) -> int:
 def _accounts(keys: tuple[str, ...]) -> list[LocalAccount]:
     from eth_account import Account
 
-    if not all(re.fullmatch(r"(0x)?[0-9a-fA-F]{64}", each) for each in keys):
-        raise InvalidConfiguration("the key of an account has 64 hexadecimal digits")
-    return [Account.from_key(each) for each in keys]
+    if all(re.fullmatch(r"(0x)?[0-9a-fA-F]{64}", each) for each in keys):
+        with suppress(ValueError):  # It is not on the curve. The library's error quotes it.
+            return [Account.from_key(each) for each in keys]
+    raise InvalidConfiguration("the key of an account is a private key of 64 hexadecimal digits")
