@@ -13,6 +13,7 @@ ENGINES := $(VENV)/.installed-engines
 INTEGRATIONS := $(VENV)/.installed-integrations
 VARNISH := $(BIN)/varnishd
 CLIENTS := $(VENV)/.installed-clients
+ANVIL := $(BIN)/anvil
 PEERS := $(VENV)/.installed-peers
 # Every Python that the classifiers name.
 PYTHONS := $(patsubst %,$(VENV)/.installed-python-%,$(shell sed -n 's/.*Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml))
@@ -128,6 +129,13 @@ $(CLIENTS): $(DEV)
 	  do GOBIN=$(abspath $(BIN)) go install $$generator || exit 1; done
 	@touch $@
 
+$(ANVIL): $(DEV)
+	@echo "Installing anvil ..."
+	@$(NPM) --prefix $(VENV)/anvil @foundry-rs/anvil@1.7.1
+	@# The program itself, since its wrapper needs Node.js on the PATH.
+	@cp $(VENV)/anvil/node_modules/@foundry-rs/anvil-*/bin/anvil $@
+
+$(INTEGRATIONS): $(ANVIL)
 $(INTEGRATIONS): $(ENGINES) $(VARNISH) $(CLIENTS)
 	@echo "Installing Envoy, Ray, Hadoop, Spark and AWS's emulator of Lambda ..."
 	@$(PIP) -c constraints.txt --group integrations
