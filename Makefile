@@ -14,6 +14,7 @@ INTEGRATIONS := $(VENV)/.installed-integrations
 VARNISH := $(BIN)/varnishd
 CLIENTS := $(VENV)/.installed-clients
 VERIFIERS := $(VENV)/.installed-verifiers
+ANVIL := $(BIN)/anvil
 PEERS := $(VENV)/.installed-peers
 # Every Python that the classifiers name.
 PYTHONS := $(patsubst %,$(VENV)/.installed-python-%,$(shell sed -n 's/.*Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml))
@@ -139,7 +140,13 @@ $(VERIFIERS): $(DEV) $(wildcard tests/integration/ledger/checker/*)
 	@go build -C tests/integration/ledger/checker -buildvcs=false -o $(abspath $(BIN))/ledger-checker
 	@touch $@
 
-$(INTEGRATIONS): $(ENGINES) $(VARNISH) $(CLIENTS) $(VERIFIERS)
+$(ANVIL): $(DEV)
+	@echo "Installing anvil ..."
+	@$(NPM) --prefix $(VENV)/anvil @foundry-rs/anvil@1.7.1
+	@# The program itself, since its wrapper needs Node.js on the PATH.
+	@cp $(VENV)/anvil/node_modules/@foundry-rs/anvil-*/bin/anvil $@
+
+$(INTEGRATIONS): $(ENGINES) $(VARNISH) $(CLIENTS) $(VERIFIERS) $(ANVIL)
 	@echo "Installing Envoy, Ray, Hadoop, Spark and AWS's emulator of Lambda ..."
 	@$(PIP) -c constraints.txt --group integrations
 	@$(BIN)/coterie lab install ray lambda hadoop spark
