@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import NoReturn
 
 import msgspec
 
-from ...errors import CorruptData, InvalidArgument, Overloaded, Unavailable
+from ...errors import CorruptData, InvalidArgument, Overloaded, TooLarge, Unavailable
 from ...events import Topic
-from ...kernel.commits import EXECUTION_KEYS, fitting
+from ...kernel.commits import EXECUTION_KEYS, fitting, piece_bytes
 from ...node import App
 from ...state.coordination import Lease
 from ...state.strong import StrongMap, Transaction
@@ -87,14 +88,17 @@ class Follower:
                 await self._catch_up()
             except (Unavailable, Overloaded) as error:
                 _log.warning("the events of %s wait: %s", self._address, error)
-            except (CorruptData, InvalidArgument) as error:  # The latter: an event is too large.
+            except (
+                CorruptData,
+                InvalidArgument,
+                TooLarge,
+            ) as error:  # The latter two: an event is too large.
                 _log.error("the events of %s have stopped: %s", self._address, error)
             await asyncio.sleep(self._poll_s)
 
     async def _catch_up(self) -> None:
         saved, final = await self._cursors.get(_CURSOR), await self._rpc.final_height()
         cursor = saved or _Cursor(self._start)
-        most = fitting(binding_of(self._cursors).store, reserve=EXECUTION_KEYS + 2)
         while cursor.block <= final:
             block = await self._rpc.block(cursor.block)
             if cursor.parent not in {"", block.parent_hash} or cursor.hash not in {"", block.hash}:
@@ -104,7 +108,7 @@ class Follower:
                     "and with more confirmations",
                 )
             logs = [each for each in await self._logs(block) if each.position >= cursor.position]
-            while len(logs) > most:
+            while len(logs) > (most := self._fitting(logs)):
                 after = _Cursor(cursor.block, logs[most].position, block.parent_hash, block.hash)
                 await self._publish(saved, after, logs[:most])
                 saved, logs = after, logs[most:]
@@ -112,6 +116,12 @@ class Follower:
             if logs or cursor.block > final or cursor.block % _SAVE_BLOCKS == 0:
                 await self._publish(saved, cursor, logs)
                 saved = cursor
+
+    def _fitting(self, logs: Sequence[ChainLog]) -> int:
+        """Return how many of the first events one commit takes; at least one."""
+        store = binding_of(self._cursors).store
+        sizes = accumulate(len(each.data) for each in logs[: fitting(store, reserve=EXECUTION_KEYS + 2)])
+        return max(1, sum(size <= piece_bytes(store) for size in sizes))
 
     async def _logs(self, block: Block) -> list[ChainLog]:
         """Ask by hash. For a height, a server that lags would answer that there are none."""
