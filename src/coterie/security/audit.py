@@ -226,7 +226,7 @@ class AuditLog:
             raise self.tree.tampered("its latest checkpoint is unreadable") from None
 
     def _link(self, entry: Entry) -> Link:
-        if not (name := entry.key.removeprefix(self._keys.links)).isdecimal():
+        if not re.fullmatch("[0-9]{15}", name := entry.key.removeprefix(self._keys.links)):
             raise CorruptData(f"the audit log has a foreign entry {entry.key!r}", hint="delete it")
         try:
             events = msgspec.json.decode(entry.value, type=list[AuditEvent])

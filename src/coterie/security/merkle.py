@@ -21,6 +21,7 @@ __all__ = [
     "leaf_of",
     "root_from",
     "root_of",
+    "roots_from",
 ]
 
 HASH, WIDTH = 32, 256
@@ -127,6 +128,19 @@ def root_from(leaf: bytes, index: int, size: int, proof: Iterable[bytes]) -> byt
     for span, other in zip(spans, hashes, strict=True):
         leaf = _parent(leaf, other) if span.start > index else _parent(other, leaf)
     return leaf
+
+
+def roots_from(old: int, root: bytes, proof: Iterable[tuple[Span, bytes]]) -> tuple[bytes, bytes]:
+    """Return the old and the new root that a proof of consistency leads to. It may build on `root`."""
+    before = after = root
+    for span, other in proof:
+        if span.end == old:
+            before = after = other
+        elif span.start < old:
+            before, after = _parent(other, before), _parent(other, after)
+        else:
+            after = _parent(after, other)
+    return before, after
 
 
 def _halves(start: int, end: int) -> tuple[Span, Span]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping, Sequence
 
 from ..errors import CorruptData
-from .merkle import HASH, WIDTH, Edge, Span, Tile, root_of
+from .merkle import HASH, WIDTH, Edge, Span, Tile, consistency, root_of, roots_from
 
 __all__ = ["Tree", "key_of"]
 
@@ -50,6 +50,19 @@ class Tree:
 
     async def root(self, size: int) -> bytes:
         return (await self.edge(size)).root()
+
+    async def root_after(self, old: int, root: bytes, size: int) -> bytes:
+        """Return the root for `size`, with certainty that it continues the tree of `old` leaves with `root`.
+
+        Both come from the same hashes. Two roots that were read one by one could be of unrelated trees.
+        """
+        if not old:
+            return await self.root(size)
+        spans = consistency(old, size)
+        before, after = roots_from(old, root, zip(spans, await self.hashes(spans), strict=True))
+        if old > size or before != root:
+            raise self.tampered(f"it no longer has the {old:,} entries that were signed")
+        return after
 
     async def verify(
         self, start: int, leaves: AsyncIterable[bytes], roots: Iterable[tuple[int, bytes]]

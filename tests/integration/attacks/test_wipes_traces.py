@@ -58,6 +58,16 @@ async def test_every_way_to_wipe_shows(attack: str, caplog: pytest.LogCaptureFix
             assert "tamper" in [action for _, action, _, _ in await audited(node)]
 
 
+async def test_a_link_cannot_be_hidden_under_another_key() -> None:
+    async with app.connect("memory:") as connection:
+        log, store = AuditLog.of(connection.runtime), connection.runtime.ports.store
+        await write_aged(log, *[0] * 12)
+        link = await store.get("shop/audit/links/000000000000010")
+        await store.commit(Commit((Put(link.key[:-1], link.value),), (link.key,)))
+        with pytest.raises(CorruptData, match="foreign"):
+            await log.verify()
+
+
 async def write_aged(log: AuditLog, *ages_in_days: float) -> None:
     for age in ages_in_days:
         await log.write([AuditEvent(time.time() - age * 86400, "", "ada", "run", str(age))])

@@ -18,12 +18,25 @@ from msgspec.structs import replace
 from safeguards import fails_without
 from virtual import deploy, entries, simulate, until, virtual
 
-from coterie import App, EncryptionKeys, NotFound, Transaction, Unavailable, step, verify_receipt
-from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
+from coterie import (
+    App,
+    EncryptionKeys,
+    NotFound,
+    PermissionDenied,
+    Principal,
+    Role,
+    Transaction,
+    Unavailable,
+    acting_as,
+    step,
+    verify_receipt,
+)
+from coterie.errors import CorruptData, CoterieError, InvalidArgument, InvalidConfiguration
 from coterie.gateway.admin.doctor import doctor
 from coterie.ports.log import Record as LogRecord
 from coterie.ports.store import Commit, Put
 from coterie.security.ledger.receipts import Proof
+from coterie.security.ledger.records import id_key
 
 by_id = attrgetter("id")
 
@@ -164,7 +177,13 @@ async def tamper(it: Shop, attack: str) -> None:
         changes = {"edit": {"data": b"less"}, "rename": {"extra": records[7].extra + b"0"}}.get(attack)
         records[7:8] = [replace(records[7], **changes)] if changes else []
         await storage.pages.put(f"{last:016}", records)
+    elif attack == "shadow":
+        await storage.pages.put(f"{last:016}"[:-1].zfill(17), records)
+    elif attack in {"hide", "redirect"}:
+        await (storage.ids.delete(id_key("7")) if attack == "hide" else storage.ids.put(id_key("7"), 8))
     elif attack == "cut":
+        seal = replace(await storage.seal(ORIGIN), published="")
+        await storage.parts.put(storage.seal_key(ORIGIN), msgspec.msgpack.encode(seal))
         await storage.parts.put("head", msgspec.msgpack.encode([299, 299, 0.0]))
     else:
         await storage.parts.put(attack, bytes(32) + (await storage.parts.get(attack))[32:])
@@ -179,6 +198,9 @@ async def tamper(it: Shop, attack: str) -> None:
         ("entries/0", "entry 0, the event '0', was changed"),
         ("tiles/0/0", "entry 0 does not have its hash"),
         ("tiles/1/0", "tiles/1/0 does not have its hash"),
+        ("shadow", "stands among its records"),
+        ("hide", "entry 7 is no longer found by its id"),
+        ("redirect", "entry 7 is no longer found by its id"),
         ("cut", "it has 299 entries, and a checkpoint has 300"),
     ],
 )
@@ -190,8 +212,11 @@ async def test_each_change_is_named(tmp_path: Path, attack: str, complaint: str)
         await tamper(it, attack)
         with pytest.raises(CorruptData, match=complaint):
             await it.ledger.verify()
-        with pytest.raises(CorruptData) if attack in {"edit", "rename"} else suppress(NotFound, CorruptData):
+        with pytest.raises(CorruptData) if attack in {"edit", "rename"} else suppress(CoterieError):
             verify_receipt(await it.ledger.prove("7"), it.policy)
+        if attack == "redirect":
+            with pytest.raises(CorruptData, match="which has another"):
+                await it.ledger.erase("7", reason="it must not hit 8")
         await asyncio.sleep(400)
         assert "job_failed" in await findings(cluster)
 
@@ -253,6 +278,56 @@ async def test_a_restore_stops_the_sealing_until_there_is_a_new_origin(
             assert verify_receipt(await it.ledger.prove("other 4"), it.policy).position == 9
             assert verify_receipt(await it.ledger.prove("0"), it.policy).position == 0
             assert kept.size == await it.ledger.verify() == 10
+
+
+@virtual
+async def test_a_forged_tile_is_not_signed(tmp_path: Path) -> None:
+    """The tile below still gives the old root, and the one above is of another history."""
+    it = shop(tmp_path, id=by_id)
+    async with Cluster(it.app):
+        await sell(it, 0, 255)
+        parts, honest = it.ledger.storage.parts, await it.ledger.storage.parts.get("tiles/0/0")
+        await parts.put_many({"tiles/0/0": honest + bytes(32), "tiles/1/0": b"x" * 32})
+        await parts.put("head", msgspec.msgpack.encode([256, 255, 0.0]))
+        await asyncio.sleep(5)
+        signed = await it.ledger.checkpoint()
+        assert signed.size == 256
+        assert signed.root != b"x" * 32
+
+
+@virtual
+async def test_witnesses_that_are_added_or_think_again_are_asked(tmp_path: Path) -> None:
+    async with witnessing() as witnesses:
+        it = shop(tmp_path, id=by_id)
+        async with Cluster(it.app) as cluster:
+            await sell(it, 0, 3)
+            it, witnesses[0].mood, witnesses[1].mood = shop(tmp_path, witnesses, id=by_id), "hangs", "lies"
+            await deploy(cluster, it.app)
+            await asyncio.sleep(5)
+            witnesses[1].mood = "honest"
+            await asyncio.sleep(60)
+            verify_receipt(await it.ledger.prove("2"), it.policy)
+
+
+@virtual
+async def test_tenants_have_their_own_ids_and_readers_cannot_erase(tmp_path: Path) -> None:
+    clerk, auditor = Role("clerk"), Role("auditor")
+    it = shop(tmp_path, topic={"publish": clerk, "subscribe": auditor})
+    async with Cluster(it.app):
+        for tenant in ("acme", "bolt"):
+            with acting_as(Principal("user", "ann", tenant, roles=("clerk", "auditor"))):
+                await it.sales.publish(Sale(tenant), id="a")
+                assert tenant.encode() in (await it.ledger.prove("a")).data
+        with acting_as(Principal("user", "bob", roles=("auditor",))), pytest.raises(PermissionDenied):
+            await it.ledger.erase(0, reason="mine")
+        with acting_as(Principal("user", "cy", roles=("clerk",))), pytest.raises(PermissionDenied):
+            await it.ledger.prove(0)
+
+
+def test_two_ledgers_cannot_share_an_origin(tmp_path: Path) -> None:
+    app = shop(tmp_path).app
+    with pytest.raises(InvalidConfiguration, match="two ledgers"):
+        app.ledger(app.topic("other", Sale, partitions=1), origin=ORIGIN, key=app.secret("other"))
 
 
 @virtual

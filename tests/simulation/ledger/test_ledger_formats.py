@@ -53,6 +53,11 @@ def test_appends_from_any_edge_give_the_same_tree(size: int, counts: list[int]) 
 def test_proofs_hold_for_their_place_and_no_other(first: int, second: int) -> None:
     old, size = sorted((first, second))
     assert continues(old, root(old), size, root(size), hashes(merkle.consistency(old, size)))
+    spans = merkle.consistency(old, size)
+    assert merkle.roots_from(old, root(old), zip(spans, hashes(spans), strict=True)) == (
+        root(old),
+        root(size),
+    )
     leaf, proof = sha256(b"\0" + ENTRIES[old - 1]).digest(), hashes(merkle.inclusion(old - 1, size))
     assert merkle.root_from(leaf, old - 1, size, proof) == root(size)
     for other in (old - 2, old, size, 2**63):

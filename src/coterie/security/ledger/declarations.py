@@ -27,6 +27,9 @@ __all__ = ["LedgerBlock", "LedgerDeclarations"]
 
 E = TypeVar("E")
 
+_MAX_NAME = 56
+"""The names of its job and its leader contain it."""
+
 
 class LedgerDeclarations(CoordinationDeclarations, ScheduleDeclarations):
     """The method of an app that declares ledgers."""
@@ -41,6 +44,7 @@ class LedgerDeclarations(CoordinationDeclarations, ScheduleDeclarations):
         id: Callable[[E], str] | None = None,  # noqa: A002
         verify_s: float = DAY_S,
         allow: Who | None = None,
+        erase: Who | None = None,
     ) -> Ledger[E]:
         """Keep the events of `topic` for ever, in a Merkle tree by which others can check them.
 
@@ -48,18 +52,24 @@ class LedgerDeclarations(CoordinationDeclarations, ScheduleDeclarations):
         in its checkpoints, such as `shop.example/sales`. `key` signs them: see `coterie ledger key`. `policy`
         is the file that names the witnesses who cosign them. `id` returns the id of an event; by default
         that is the one given to `publish`. Every `verify_s` seconds a node reads and checks everything.
-        `allow` says who may fetch checkpoints and tiles, if `[gateway] ledgers` serves them.
+        `allow` says who may fetch checkpoints and tiles, if `[gateway] ledgers` serves them. Whoever may
+        subscribe to the topic may read the events. Erasing also needs `erase`, or else the right to publish.
 
         It needs the extra `security`, and an engine whose writes outlive a power loss.
         """
         _check(topic, key)
         check_plain_functions(f"the ledger of {topic!r}", id=id)
+        if any(each.origin == origin for each in self.declared(Ledger).values()):
+            raise InvalidConfiguration(
+                f"two ledgers have the origin {origin!r}", hint="each needs its own, and a key"
+            )
         ledger = self.declare("ledger", Ledger(topic, origin, key, policy, id))
         topic.max_bytes = MAX_EVENT_BYTES
         for mapping in (ledger.storage.parts, ledger.storage.pages, ledger.storage.ids):
             self.declare("map", mapping)
         self.declare("subscription", ledger.sequencer.subscription)
         self.restrict("read", ledger.storage.pages.name, self.rules.get(("subscribe", topic.name)))
+        self.restrict("write", ledger.storage.pages.name, erase or self.rules.get(("publish", topic.name)))
         self.restrict("view", f"ledger {topic.name}", allow)
         self.features.add("ledgers")
 
@@ -105,6 +115,8 @@ def _check(topic: Topic[E], key: object) -> None:
             f"a ledger has one order, and {topic!r} has {topic.declared_partitions} partitions",
             hint="declare it with partitions=1",
         )
+    if len(topic.name) > _MAX_NAME:
+        raise InvalidConfiguration(f"the topic of a ledger has a name of up to {_MAX_NAME} characters")
     if topic.at or topic.per_tenant:
         raise InvalidConfiguration(
             f"{topic!r} cannot have a ledger, since it is external or kept per tenant",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Generic, TypeVar
 
@@ -13,6 +14,7 @@ from ...errors import CorruptData, InvalidArgument, InvalidConfiguration, NotFou
 from ...events.topic import Topic
 from ...kernel.secrets import Secret
 from ...kernel.synchronous import Synchronous
+from ...kernel.tenancy import tenant_prefix
 from ...ports.background import backoff_s
 from ...ports.context import current
 from ...ports.entropy import Entropy
@@ -69,6 +71,7 @@ class Ledger(Synchronous, Generic[E]):
         self.sequencer: Sequencer = Sequencer(topic, self.storage, id_of)
         self._topic = topic
         self._key = key
+        self._has_own_ids = id_of is not None
         self._policy = policy
 
     def __repr__(self) -> str:
@@ -82,6 +85,7 @@ class Ledger(Synchronous, Generic[E]):
         """
         if type(id) not in {str, int} or id == "" or (isinstance(id, int) and not 0 <= id < 10**16):
             raise InvalidArgument(f"prove takes the id of an event or its position, not {id!r:.60}")
+        id = self._stored(id)  # noqa: A001
         position, checkpoint = await self._wait_sealed(id, Range(0, DAY_S).number("wait_s", wait_s))
         if (record := await self.storage.record_at(position)) is None or record.id is None:
             raise NotFound(f"entry {position} of {self!r} was erased, or records an erasure")
@@ -138,7 +142,7 @@ class Ledger(Synchronous, Generic[E]):
             raise InvalidArgument(
                 f"the reason of an erasure is one line of up to {_MAX_REASON_CHARACTERS:,} characters"
             )
-        if isinstance(id, str):
+        if isinstance(id := self._stored(id), str):  # noqa: A001
             positions = [each.value async for each in self.storage.ids.scan(id_key(id))]
         else:
             positions = [id] if type(id) is int and 0 <= id < (await self.storage.head()).size else []
@@ -147,7 +151,7 @@ class Ledger(Synchronous, Generic[E]):
                 f"{self!r} has no event {id!r:.60}", hint="if it was just published, await `prove`"
             )
         for position in positions:
-            await _erase(self.name, position, reason)
+            await _erase(self.name, position, id if isinstance(id, str) else None, reason)
 
     async def verify(self, *kept: Checkpoint | str) -> int:
         """Read everything, compute the tree again, and return how many entries were checked.
@@ -158,8 +162,7 @@ class Ledger(Synchronous, Generic[E]):
         storage, policy = self.storage, self.policy()
         seal = await storage.seal(self.origin)
         checkpoints = [Checkpoint.parse(each) if isinstance(each, str) else each for each in kept]
-        if seal.published:
-            checkpoints.append(Checkpoint.parse(seal.published))
+        checkpoints += [Checkpoint.parse(each) for each in (seal.published, seal.signed) if each]
         for each in checkpoints:
             if each.origin != self.origin or not each.signers([policy.log]):
                 raise CorruptData(f"a checkpoint of {each.origin!r:.80} is not signed by {policy.log}")
@@ -172,6 +175,10 @@ class Ledger(Synchronous, Generic[E]):
             gone &= earlier
         if gone:
             raise storage.tree.tampered(f"the record of entry {min(gone)} is gone, and was not erased")
+        if seal.alarm:
+            raise CorruptData(
+                f"all {size:,} entries of {self!r} are intact, but it is not sealed: {seal.alarm}"
+            )
         return size
 
     async def tile(self, level: int | None, number: int, width: int) -> bytes | None:
@@ -209,6 +216,13 @@ class Ledger(Synchronous, Generic[E]):
                 f"the policy of {self!r} cannot be read: {problem}", hint="policy= names a file"
             ) from None
 
+    def _stored(self, id_: str | int) -> str | int:
+        """An id that a tenant has given to `publish` is kept behind the tenant's name."""
+        who = current().principal
+        if isinstance(id_, str) and not self._has_own_ids and who is not None and who.tenant:
+            return tenant_prefix(self._topic) + id_
+        return id_
+
     async def _wait_sealed(self, id_: str | int, wait_s: float) -> tuple[int, Checkpoint]:
         loop, storage, looks = asyncio.get_running_loop(), self.storage, 0
         until = loop.time() + wait_s
@@ -237,7 +251,7 @@ class Ledger(Synchronous, Generic[E]):
 
     async def _leaves(self, start: int, end: int, gone: set[int]) -> AsyncIterator[bytes]:
         """Yield the leaves of entries that fit their records. Keep those without an erasure in `gone`."""
-        storage, entries = self.storage, list[bytes]()
+        storage, entries, checked = self.storage, list[bytes](), list[Record]()
         async for position, record in storage.records(start, end):
             number, at = divmod(position, WIDTH)
             if at == 0 or not entries:
@@ -248,16 +262,27 @@ class Ledger(Synchronous, Generic[E]):
             elif entry_of(record.extra, record.data) != entries[at]:
                 raise storage.tree.tampered(f"{_named(record)} was changed")
             elif record.id is None:
-                gone.discard(read_erasure(record.data).position)
+                gone.discard(self._erased_by(record))
+            else:
+                checked.append(record)
+            if at == WIDTH - 1 or position == end - 1:
+                await storage.verify_ids(checked)
+                checked.clear()
             yield leaf_of(entries[at])
+
+    def _erased_by(self, record: Record) -> int:
+        with suppress(msgspec.DecodeError, UnicodeError):
+            if record.extra[SALT_BYTES:] == ERASURE:
+                return read_erasure(record.data).position
+        raise self.storage.tree.tampered(f"entry {record.position} is neither an event nor an erasure")
 
 
 @Transactional
-async def _erase(txn: Transaction, ledger: str, position: int, reason: str) -> None:
+async def _erase(txn: Transaction, ledger: str, position: int, id_: str | None, reason: str) -> None:
     bindings = current().bindings
     storage: Storage = bindings[Storage, ledger]
     head = await storage.head(txn)
-    if await storage.remove(txn, position):
+    if await storage.remove(txn, position, id_):
         extra = bindings[Entropy].secret(SALT_BYTES) + ERASURE
         await storage.append(
             txn, head, [Record(head.size, extra, msgspec.json.encode(Erasure(position, reason)))]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+import math
+import re
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
 from hashlib import sha256
 
@@ -112,7 +114,7 @@ class Storage:
         found, _ = await binding.page(binding.locate_prefix(""), after, 1)
         if not found:
             return None
-        if not (last := found[0].key.removeprefix(binding.prefix)).isdecimal():
+        if not re.fullmatch("[0-9]{16}", last := found[0].key.removeprefix(binding.prefix)):
             raise self.tree.tampered(f"{last!r:.60} stands among its records")
         return int(last), self.pages.decode(found[0])
 
@@ -129,6 +131,16 @@ class Storage:
                 yield position, found.get(position)
             start = max(start, last) + 1
 
+    async def verify_ids(self, records: Iterable[Record]) -> None:
+        """Raise `CorruptData` unless each record is found by its id, perhaps behind an earlier one."""
+        keys = {each.position: id_key(id_) for each in records if (id_ := each.id)}
+        firsts = await self.ids.get_many(keys.values())
+        for position, key in keys.items():
+            if (first := firsts.get(key, math.inf)) != position and (
+                first > position or await self.ids.get(f"{key}/{position}") != position
+            ):
+                raise self.tree.tampered(f"entry {position} is no longer found by its id")
+
     async def append(self, txn: Transaction, head: Head, records: Sequence[Record]) -> None:
         """Add records to the tree. `head` is the one that `txn` has read, but for its place in the topic."""
         entries = [entry_of(each.extra, each.data) for each in records]
@@ -143,10 +155,12 @@ class Storage:
             txn.put(self.pages, _page_key(edge.size - 1), list(records))
         txn.put(self.parts, HEAD, msgspec.msgpack.encode(Head(edge.size, head.offset, head.time)))
 
-    async def remove(self, txn: Transaction, position: int) -> bool:
+    async def remove(self, txn: Transaction, position: int, id_: str | None) -> bool:
         """Delete the record of an event, and return whether it was there. `txn` must have read the head."""
         last, records = await self.page_at(position) or (0, [])
         kept = [each for each in records if each.position != position or each.id is None]
+        if id_ is not None and any(each.position == position and each.id != id_ for each in records):
+            raise self.tree.tampered(f"the id {id_!r:.60} leads to entry {position}, which has another")
         if len(kept) < len(records):
             txn.put(self.pages, _page_key(last), kept)
         return len(kept) < len(records)

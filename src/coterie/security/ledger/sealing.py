@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
 from typing import NoReturn
 
@@ -88,13 +88,13 @@ class Sealer:
         seal, size = await storage.seal(self._origin), (await storage.head()).size
         signed = await self._last_signed(seal, size, lease)
         if signed.size < size and signed == self._signed and self._is_cosigned():
-            signed = self._signer.sign(size, await storage.tree.root(size))
+            signed = self._signer.sign(size, await storage.tree.root_after(signed.size, signed.root, size))
         if signed.text != seal.signed:
             await self._store(lease, signed=signed.text, signed_at=self._clock.time())
         if signed != self._signed:
             self._signed, self._answers = signed, {}
         cosignatures = await self._wait_for_quorum()
-        if seal.alarm or not seal.published.startswith(signed.text):
+        if seal.alarm or not self._is_published(signed, seal.published):
             await self._store(lease, published=signed.text + cosignatures, alarm="")
         return signed.size < size
 
@@ -111,13 +111,18 @@ class Sealer:
                 raise tree.tampered(f"it no longer has the {each.size:,} entries that were signed")
         return known[-1]
 
+    def _is_published(self, signed: Checkpoint, published: str) -> bool:
+        """The policy may have gained witnesses since."""
+        with suppress(CorruptData):
+            return published.startswith(signed.text) and self._policy.verify(published).size == signed.size
+        return False
+
     def _is_cosigned(self) -> bool:
         return self._policy.is_met([key for key, answer in self._answers.items() if isinstance(answer, str)])
 
     async def _wait_for_quorum(self) -> str:
         """Return the lines of the witnesses. A few that refuse may be lying, and so stop nothing."""
-        for due in self._asking:
-            due.set()
+        self._ask_all()
         while not self._is_cosigned():
             refusals = {key: each for key, each in self._answers.items() if isinstance(each, Conflict)}
             willing = [each.key for each in self._policy.witnesses.values() if each.url]
@@ -128,8 +133,16 @@ class Sealer:
                     hint="see docs/ledger.md#after-an-alarm",
                 )
             self._has_answer.clear()
-            await self._has_answer.wait()
+            await wait_at_most(self._has_answer, _ALARM_S)
+            if not self._has_answer.is_set():  # They may have thought better of it.
+                for key in refusals:
+                    del self._answers[key]
+                self._ask_all()
         return "".join(sorted(each for each in self._answers.values() if isinstance(each, str)))
+
+    def _ask_all(self) -> None:
+        for due in self._asking:
+            due.set()
 
     async def _keep_asking(self, client: WitnessClient, due: asyncio.Event) -> NoReturn:
         """Each witness goes at its own pace, and is always shown the latest checkpoint."""

@@ -53,7 +53,7 @@ class Sequencer:
             position, key = head.size + len(records), keys.get(id_)
             if key is not None and (first := firsts.setdefault(key, position)) != position:
                 earlier = records[first - head.size] if first >= head.size else await storage.record_at(first)
-                if earlier is not None and earlier.data == data:
+                if earlier is not None and (earlier.id, earlier.data) == (id_, data):
                     continue
                 key = f"{key}/{position}"
             if key is not None:
@@ -86,6 +86,10 @@ class Sequencer:
 def _check_size(events: Iterable[Stored]) -> None:
     size = 0
     for count, event in enumerate(events):
-        size += len(event.record.value) + _MAX_ID_CHARACTERS
+        size += (
+            len(event.record.value)
+            + len(header(event.record, ID).encode(errors="replace"))
+            + _MAX_ID_CHARACTERS
+        )
         if count and size > MAX_EVENT_BYTES:
             raise Shorter(count, is_usual=True)
