@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import aiohttp
-from eth_account import Account
 from free_ports import free_ports
 
 from coterie import App
 from coterie.integrations.ethereum import Ethereum
+from coterie.integrations.ethereum.sending import _accounts
 
 T = TypeVar("T")
 
@@ -26,7 +26,8 @@ FINAL = 4
 """A block is final below so many others: two epochs."""
 GWEI, ETHER = 10**9, 10**18
 KEY, NEW_KEY = "0x" + "a1b2" * 16, "c3d4" * 16
-ACCOUNT, NEW_ACCOUNT = (Account.from_key(each).address for each in (KEY, NEW_KEY))
+WALLET, NEW_WALLET = _accounts((KEY, NEW_KEY))  # Importing the library here would raise the recursion limit.
+ACCOUNT, NEW_ACCOUNT = WALLET.address, NEW_WALLET.address
 BOB, STRANGER, EMITTER, REVERTER = ("0x" + each * 20 for each in ("b0", "57", "e1", "fd"))
 REVERTS = "0x5f5ffd"
 EMITS = "0x6020355f525f5b8060205fa1600101805f351160065700"

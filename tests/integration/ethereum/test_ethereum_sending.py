@@ -6,7 +6,6 @@ import asyncio
 from hashlib import sha256
 
 import pytest
-from eth_account import Account
 from ethereum_kit import (
     ACCOUNT,
     BOB,
@@ -21,6 +20,7 @@ from ethereum_kit import (
     REVERTER,
     REVERTS,
     STRANGER,
+    WALLET,
     Anvil,
     until,
 )
@@ -92,8 +92,8 @@ async def test_a_single_step_pays_twice(anvil: Anvil) -> None:
     app, has_sent = App("shop"), asyncio.Event()
 
     async def send() -> None:
-        fields = {"to": Account.from_key(NEW_KEY).address, "value": 1000, "gas": 21_000, "gasPrice": 9 * GWEI}
-        signed = Account.sign_transaction(fields | {"nonce": await anvil.count(), "chainId": CHAIN_ID}, KEY)
+        fields = {"to": NEW_ACCOUNT, "value": 1000, "gas": 21_000, "gasPrice": 9 * GWEI}
+        signed = WALLET.sign_transaction(fields | {"nonce": await anvil.count(), "chainId": CHAIN_ID})
         await anvil.ask("eth_sendRawTransaction", signed.raw_transaction.to_0x_hex())
         await anvil.mine()
         if not has_sent.is_set():

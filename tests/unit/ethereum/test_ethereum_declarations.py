@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import traceback
 from pathlib import Path
 from typing import Any
@@ -101,3 +103,10 @@ async def test_a_node_does_not_start_with_a_bad_secret(tmp_path: Path, url: str,
     told = "".join(traceback.format_exception(refused.value))
     assert "t0ken" not in told
     assert key not in told
+
+
+def test_loading_a_key_leaves_the_recursion_limit() -> None:
+    """With the limit that py_ecc sets, deeply nested input overflows the stack of Python 3.11."""
+    load = "from coterie.integrations.ethereum.sending import _accounts; _accounts(('1' * 64,))"
+    program = f"{load}; import sys; print(sys.getrecursionlimit())"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "1000\n"

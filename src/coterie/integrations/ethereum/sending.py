@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache
@@ -289,8 +290,12 @@ def _raised(fee: int) -> int:
 
 @lru_cache(maxsize=16)
 def _accounts(keys: tuple[str, ...]) -> list[LocalAccount]:
-    from eth_account import Account
-
+    # Its dependency py_ecc raises the limit so far that deeply nested input would crash the process.
+    limit = sys.getrecursionlimit()
+    try:
+        from eth_account import Account
+    finally:
+        sys.setrecursionlimit(limit)
     if all(re.fullmatch(r"(0x)?[0-9a-fA-F]{64}", each) for each in keys):
         with suppress(ValueError):  # It is not on the curve. The library's error quotes it.
             return [Account.from_key(each) for each in keys]
