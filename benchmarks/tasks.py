@@ -9,7 +9,8 @@ transaction of SQLAlchemy, one after the other, as Celery and DBOS send theirs; 
 
 `an idle worker starts a job`: the time from before the sender's call to the first line of the function.
 `calls of a worker process`: `task.local` with `process=True`, beside the pool of the standard library, and
-beside Dask if that is installed. `a map`: a million inputs, stored on SQLite, until their sum is known.
+beside Dask and Ray if those are installed. `a map`: a million inputs, stored on SQLite, until their sum is
+known.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import asyncio
 import multiprocessing
 import operator
 import statistics
+import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterable
@@ -130,6 +132,15 @@ def stored_jobs(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
     return rows + compare("an idle worker starts a job", waits, unit="ms", goals=soon)
 
 
+def ray_rates(rounds: int) -> list[Sample]:
+    """Measure calls on Ray. It listens on all addresses, and so gets a network namespace of its own."""
+    isolated = ["unshare", "--net", "--map-root-user", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+    settings = ["env", "RAY_USAGE_STATS_ENABLED=0", "RAY_AUTH_MODE=disabled"]
+    command = [*isolated, *settings, sys.executable, "-m", f"{__package__}._ray_calls", str(rounds)]
+    said = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=600).stdout
+    return [Sample(float(rate)) for rate in said.splitlines()[-1].split()]
+
+
 async def process_calls(*, quick: bool) -> list[Row]:
     """Measure calls of a function in two other processes."""
 
@@ -152,8 +163,11 @@ async def process_calls(*, quick: bool) -> list[Row]:
         async with distributed.Client(asynchronous=True, **local) as dask:
             on_dask = partial(dask.submit, calls.nothing, 1, pure=False)
             samples["Dask"] = [await rate(on_dask, 300) for _ in samples["coterie"]]
+    if find_spec("ray"):
+        samples["Ray"] = ray_rates(len(samples["coterie"]))
     warm = {name: each[1:] for name, each in samples.items()}
-    goals = [Goal("coterie", at_least=15_000)] + [Goal("coterie", of="Dask", at_least=5)] * ("Dask" in warm)
+    goals = [Goal("coterie", of=peer, at_least=5) for peer in ("Dask", "Ray") if peer in warm]
+    goals.append(Goal("coterie", at_least=15_000))
     return compare("calls of a worker process", warm, in_flight=IN_FLIGHT, unit=UNIT, goals=goals)
 
 
