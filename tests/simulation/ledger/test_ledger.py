@@ -25,6 +25,7 @@ from coterie import (
     PermissionDenied,
     Principal,
     Role,
+    Topic,
     Transaction,
     Unavailable,
     acting_as,
@@ -32,6 +33,7 @@ from coterie import (
     verify_receipt,
 )
 from coterie.errors import CorruptData, CoterieError, InvalidArgument, InvalidConfiguration
+from coterie.events.facts import facts_of
 from coterie.gateway.admin.doctor import doctor
 from coterie.ports.log import Record as LogRecord
 from coterie.ports.store import Commit, Put
@@ -322,6 +324,35 @@ async def test_tenants_have_their_own_ids_and_readers_cannot_erase(tmp_path: Pat
             await it.ledger.erase(0, reason="mine")
         with acting_as(Principal("user", "cy", roles=("clerk",))), pytest.raises(PermissionDenied):
             await it.ledger.prove(0)
+
+
+def wider_shop() -> tuple[App, Topic[Sale]]:
+    app = App("shop")
+    return app, app.topic("sales", Sale, key=by_id, partitions=8)
+
+
+@virtual
+async def test_a_topic_that_once_had_several_partitions_gets_no_ledger(tmp_path: Path) -> None:
+    app, sales = wider_shop()
+    async with Cluster(app, nodes=1) as cluster:
+        await sales.publish_many(Sale(str(number)) for number in range(64))
+        with pytest.raises(InvalidConfiguration, match="several partitions"):
+            await deploy(cluster, shop(tmp_path).app)
+
+
+@virtual
+async def test_the_events_of_added_partitions_wait_and_are_not_skipped(tmp_path: Path) -> None:
+    it, (app, _) = shop(tmp_path, topic={"key": by_id}, id=by_id), wider_shop()
+    async with Cluster(it.app, nodes=1) as cluster:
+        cluster.app = app
+        await cluster.add()
+        await asyncio.sleep(60)
+        with cluster.on(cluster.nodes[0]):
+            await it.sales.publish_many(Sale(str(number)) for number in range(64))
+            await asyncio.sleep(60)
+            [group] = (await facts_of(cluster.nodes[0].runtime, it.sales)).groups
+            assert group.lag > 0
+            assert len(await values(it)) + group.lag == 64
 
 
 def test_two_ledgers_cannot_share_an_origin(tmp_path: Path) -> None:

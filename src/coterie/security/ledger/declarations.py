@@ -85,7 +85,7 @@ class LedgerDeclarations(CoordinationDeclarations, ScheduleDeclarations):
 
 
 class LedgerBlock(Block):
-    """A node does not start with a key or a policy that could never seal."""
+    """A node does not start with a key or a policy that could never seal, or a topic without one order."""
 
     name = "ledgers"
 
@@ -107,6 +107,10 @@ class LedgerBlock(Block):
             runtime.bindings[Sealer, ledger] = Sealer(
                 ledger.storage, signer, policy, ports.clock, ports.entropy
             )
+
+    async def prepare(self) -> None:
+        for ledger in self.runtime.app.declared(Ledger).values():
+            await self.runtime.with_engine(ledger.sequencer.check_partitions)
 
 
 def _check(topic: Topic[E], key: object) -> None:

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from ...errors import InvalidConfiguration
 from ...events.events import ID, header
 from ...events.handling import Shorter, Stretch
 from ...events.retention import LEDGER
@@ -39,7 +40,20 @@ class Sequencer:
             topic, LEDGER, self._append, gives="stretch", most=_MOST, dead_letter=False, decodes=False
         )
 
+    async def check_partitions(self) -> None:
+        """Raise `InvalidConfiguration` if another version of the program gave the topic several."""
+        if (await self._topic.binding().routing.current()).partitions > 1:
+            raise self._has_no_order()
+
+    def _has_no_order(self) -> InvalidConfiguration:
+        return InvalidConfiguration(
+            f"a ledger has one order, and the engine has several partitions of {self._topic!r}",
+            hint="a topic never loses partitions: give the ledger a new topic with partitions=1",
+        )
+
     async def _append(self, stretch: Stretch, txn: Transaction) -> None:
+        if stretch.partition:  # The head has one offset. These events wait, and are not lost.
+            raise self._has_no_order()
         storage, last = self._storage, stretch.events[-1]
         _check_size(stretch.events)
         head = await storage.head(txn)
