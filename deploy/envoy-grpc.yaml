@@ -1,5 +1,5 @@
 # Envoy in front of the gRPC ports of the shop's nodes, which it learns from a file:
-#   coterie endpoints shop.py --grpc --to /var/lib/envoy/shop-grpc.json --watch
+#   coterie services endpoints shop.py --grpc --to /var/lib/envoy/shop-grpc.json --watch
 node: {id: front, cluster: front}
 static_resources:
   listeners:

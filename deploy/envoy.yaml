@@ -1,5 +1,5 @@
 # Envoy in front of the shop's nodes, which it learns from a file:
-#   coterie endpoints shop.py --to /var/lib/envoy/shop.json --watch
+#   coterie services endpoints shop.py --to /var/lib/envoy/shop.json --watch
 node: {id: front, cluster: front}
 static_resources:
   listeners:

@@ -2,7 +2,7 @@
 
 python examples/auction.py                       a short demonstration on three nodes in this process
 coterie up examples/auction.py                   three processes
-coterie call examples/auction.py Auction.bid '{"actor_key": "vase", "bidder": "ann", "amount": 10}'
+coterie services call examples/auction.py Auction.bid '{"actor_key": "vase", "bidder": "ann", "amount": 10}'
 coterie actors examples/auction.py               where the actors live
 coterie sim examples/auction.py --universes 20   the same under crashes, pauses and partitions
 """

@@ -1,8 +1,8 @@
 """Trips: a flight, a hotel and a car, paid at a bank that sometimes charges and then does not answer.
 
     coterie run examples/booking.py
-    coterie call examples/booking.py Agency.book '{"trip": "rome", "days": 3}'
-    coterie call examples/booking.py Agency.follow '{"trip": "rome"}'
+    coterie services call examples/booking.py Agency.book '{"trip": "rome", "days": 3}'
+    coterie services call examples/booking.py Agency.follow '{"trip": "rome"}'
     coterie workflows examples/booking.py                  trips that are under way
     coterie sim examples/booking.py --universes 200        nobody pays without a trip, whatever happens
 

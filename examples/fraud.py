@@ -3,7 +3,7 @@
     python examples/fraud.py                         a short demonstration on three nodes in this process
     coterie run examples/fraud.py                    one node
     coterie topics examples/fraud.py                 the lag of the views
-    coterie map scan examples/fraud.py flagged
+    coterie maps scan examples/fraud.py flagged
     coterie sim examples/fraud.py --universes 20     the same under crashes, pauses and partitions
 
 Orders are partitioned by article, so those of one customer reach different nodes in any order. The window

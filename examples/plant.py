@@ -6,8 +6,8 @@ Or with real processes, each in its own terminal. Stop the centre for a while, a
 
     coterie run examples/plant.py --edge-maps hours
     coterie run examples/plant.py --name hall-7 --edge ws://127.0.0.1:8000 --sync hours=hall-7/
-    coterie call examples/plant.py Plant.parts
-    coterie edges examples/plant.py
+    coterie services call examples/plant.py Plant.parts
+    coterie maps edges examples/plant.py
 
 Or under simulated faults:
 

@@ -2,8 +2,8 @@
 
     coterie run examples/shop.py                            one node, http://127.0.0.1:8000
     coterie up examples/shop.py --nodes 3                   three nodes on this machine
-    coterie call examples/shop.py Shop.restock '{"sku": "tea", "quantity": 10}'
-    coterie map scan examples/shop.py stock
+    coterie services call examples/shop.py Shop.restock '{"sku": "tea", "quantity": 10}'
+    coterie maps scan examples/shop.py stock
     coterie workflows examples/shop.py                      orders that are under way
     coterie topics examples/shop.py                         orders that wait to be shipped
     coterie sim examples/shop.py --universes 200            its promises, held to in 200 universes of faults

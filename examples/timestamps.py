@@ -3,7 +3,7 @@
     pip install 'coterie[security]' opentimestamps
     coterie ledger key shop.example/records records.key
     COTERIE_SECRET_LEDGER_FILE=records.key coterie run examples/timestamps.py
-    coterie call examples/timestamps.py Books.write '{"record": "sold: 1 bicycle"}'
+    coterie services call examples/timestamps.py Books.write '{"record": "sold: 1 bicycle"}'
     coterie workflows examples/timestamps.py         checkpoints that wait for a block
 
 A calendar puts many digests into one transaction, which takes hours. It sees only the digest, and need not be

@@ -37,7 +37,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.service }} will use up its error budget within two days."
-          description: "Run `coterie errors APP`."
+          description: "Run `coterie logs errors APP`."
       - alert: CoterieErrorBudgetSlowBurn
         expr: |
           service:coterie_call_errors:ratio_rate6h > 6 * 0.001
@@ -46,7 +46,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.service }} will use up its error budget within five days."
-          description: "Run `coterie errors APP`."
+          description: "Run `coterie logs errors APP`."
       - alert: CoterieLatencyBudgetBurn
         expr: |
           service:coterie_slow_calls:ratio_rate1h > 14.4 * 0.01
@@ -97,7 +97,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} has transactions in doubt."
-          description: "They hold locks in their databases. Run `coterie in-doubt APP`."
+          description: "They hold locks in their databases. Run `coterie data in-doubt APP`."
 
   - name: coterie-nodes
     rules:
@@ -128,7 +128,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Changes of {{ $labels.map }} have waited {{ $value | humanizeDuration }} for the engine."
-          description: "Keep the disks of the nodes until they are delivered. Run `coterie maps APP`."
+          description: "Keep the disks of the nodes until they are delivered. Run `coterie maps copies APP`."
       - alert: CoterieReplicaDiskFailing
         expr: coterie_replication_disk_failing > 0
         for: 1m

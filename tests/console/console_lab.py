@@ -27,7 +27,7 @@ VIEWS = (
     "state",
     "maps",
     "actors",
-    "jobs",
+    "schedules",
     "config",
     "errors",
     "chaos",
@@ -109,8 +109,8 @@ def chromium() -> Iterator[Browser]:
 
 @contextmanager
 def running_demo() -> Iterator[tuple[dict[str, str], Callable[[int], None]]]:
-    """Play the first scene of `coterie demo cap`. Yield the consoles, and a function to play more."""
-    command = [sys.executable, "-m", "coterie", "demo", "cap", "--step", "--json"]
+    """Play the first scene of `coterie lab cap`. Yield the consoles, and a function to play more."""
+    command = [sys.executable, "-m", "coterie", "lab", "cap", "--step", "--json"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as demo:
 
         def play(scenes: int) -> None:

@@ -92,7 +92,7 @@ def test_a_stuck_workflow_is_found_and_resumed(page: Page, shop: Shop) -> None:
     act(run, "Resume", Reason="the mail server is back")
     expect(run.locator("header")).to_contain_text("Done")
     wait_until(lambda: shop.call("shipped", order="stuck"))
-    assert "the mail server is back" in shop.shell("coterie audit shop.py --json")
+    assert "the mail server is back" in shop.shell("coterie security audit shop.py --json")
     act(run, "Fork")
     page.goto("#workflows?search=stuck.")
     expect(row(page, "checkout/stuck.")).to_be_visible()
@@ -194,10 +194,13 @@ def test_a_slow_link_delays_calls_between_nodes(page: Page, shop: Shop) -> None:
 
 
 def test_a_job_is_paused_and_resumed(page: Page, shop: Shop) -> None:
-    page.goto("#jobs")
+    page.goto("#schedules")
     for label, paused in (("Pause", True), ("Resume", False)):
         act(panel(page, "close_the_year"), label)
-        assert bool(json.loads(shop.shell("coterie jobs shop.py --json"))["jobs"][0]["paused"]) is paused
+        assert (
+            bool(json.loads(shop.shell("coterie schedules shop.py --json"))["schedules"][0]["paused"])
+            is paused
+        )
 
 
 def test_a_call_keeps_every_digit_and_its_command_does_the_same(page: Page, shop: Shop) -> None:
@@ -429,7 +432,7 @@ def test_an_observer_logs_in_gets_no_buttons_and_is_told_when_the_node_hangs(
         page.goto(f"{shop.url()}/console#topics")
         page.get_by_label("Token").press_sequentially("wrong\n")
         expect(page.get_by_role("alert")).to_be_visible()
-        page.goto(shop.shell("coterie login shop.py ada --role coterie-observer").strip())
+        page.goto(shop.shell("coterie security login shop.py ada --role coterie-observer").strip())
         button(page, "Log in with this link").click()
         page.get_by_role("link", name="console").first.click()
         expect(page.locator("nav")).to_contain_text("Read-only access")
@@ -477,11 +480,11 @@ def test_the_demo_shows_each_side_of_its_partition_and_then_agreement(page: Page
 
 def test_an_unreachable_copy_is_shown_until_its_links_are_back(page: Page, shop: Shop) -> None:
     page.goto("#maps")
-    shop.shell("coterie chaos partition shop.py shop-2 --for 300")
+    shop.shell("coterie lab chaos partition shop.py shop-2 --for 300")
     cut_off = row(panel(page, "Copies of postcodes"), "shop-2")
     expect(cut_off).to_contain_text("Unreachable")
     shop.call("move", user="bob", postcode="75001")
-    shop.shell("coterie chaos heal shop.py")
+    shop.shell("coterie lab chaos heal shop.py")
     expect(cut_off).to_contain_text("Up")
     expect(page.locator("h1")).to_have_text("All copies agree with the engine.")
 

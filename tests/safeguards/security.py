@@ -426,7 +426,7 @@ def take_a_missing_key_for_damage(patch: pytest.MonkeyPatch) -> None:
 
 @safeguard("checks of rekey")
 def rekey_blindly(patch: pytest.MonkeyPatch) -> None:
-    """`coterie rekey` overwrites what was written since it has read an entry."""
+    """`coterie security rekey` overwrites what was written since it has read an entry."""
 
     def init(original: Any, rekeying: Any, *arguments: Any, **options: Any) -> None:
         original(rekeying, *arguments, **options)

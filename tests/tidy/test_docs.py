@@ -7,7 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import click
+
 import coterie.errors
+from coterie.cli.main import _cli
+from coterie.cli.options import REMOVED_COMMANDS
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
@@ -28,6 +32,34 @@ def test_the_tables_and_the_types_of_sync_are_what_the_code_says() -> None:
         [sys.executable, "docs/generate.py", "--check"], cwd=ROOT, capture_output=True, text=True, check=False
     )
     assert ran.returncode == 0, ran.stderr
+
+
+def is_command(words: list[str]) -> bool:
+    found: click.Command | None = _cli
+    for word in words:
+        if isinstance(found, click.Group):
+            found = found.get_command(click.Context(found), word)
+    return found is not None
+
+
+def test_every_command_that_is_shown_exists() -> None:
+    shown = re.compile(
+        r"(?:^ *|[`\"(/]|[$:;|#] +|manage.py )coterie((?: [a-z][a-z-]*(?![\w/:-]|\.\w))+)", re.MULTILINE
+    )
+    kinds = {".py", ".js", ".md", ".yml", ".yaml", ".toml", ".service", ".sh"}
+    files = [path for top in ("docs", "src", "examples", "deploy") for path in (ROOT / top).rglob("*")]
+    found = {
+        (str(path.relative_to(ROOT)), f"coterie{words}")
+        for path in (ROOT / "README.md", *files)
+        if path.suffix in kinds and "decisions" not in path.parts
+        for words in shown.findall(path.read_text())
+    }
+    assert len(found) > 200
+    assert not [
+        (file, line)
+        for file, line in sorted(found)
+        if not is_command(line.split()[1:]) and not (line in REMOVED_COMMANDS and file.endswith("options.py"))
+    ]
 
 
 def test_every_guide_is_in_the_index() -> None:

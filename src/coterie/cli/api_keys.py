@@ -1,4 +1,4 @@
-"""`coterie api-keys` and `coterie login`: the credentials of programs and of people."""
+"""`coterie security api-keys` and `coterie security login`: the credentials of programs and of people."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def checked_roles(app: App, names: tuple[str, ...]) -> tuple[str, ...]:
     return names
 
 
-@command("api-keys create")
+@command("security api-keys create")
 def create(
     program: Program,
     name: str,
@@ -52,19 +52,19 @@ def create(
         --days: Its lifetime.
 
     Examples:
-        coterie api-keys create shop:app billing --role clerk --days 30
+        coterie security api-keys create shop:app billing --role clerk --days 30
     """
     who = Principal("service", checked_name("a key", name), tenant, roles=checked_roles(program.app, roles))
     key = program.run(lambda runtime: ApiKeys(runtime).create(who, days * 86400))
     program.report(key, id=key.split("_")[1], key=key)
 
 
-@command("api-keys list")
+@command("security api-keys list")
 def list_keys(program: Program, *, sessions: _Sessions = False) -> None:
     """List the keys. Times are UTC; the last use may be an hour behind.
 
     Examples:
-        coterie api-keys shop:app
+        coterie security api-keys shop:app
     """
     keys = program.run(lambda runtime: ApiKeys(runtime, "session" if sessions else "API key").all())
     if program.json:
@@ -82,18 +82,18 @@ def list_keys(program: Program, *, sessions: _Sessions = False) -> None:
     print_rows(rows, "There are no sessions." if sessions else "There are no keys.")
 
 
-@command("api-keys revoke")
+@command("security api-keys revoke")
 def revoke(program: Program, id: _KeyId, *, sessions: _Sessions = False) -> None:  # noqa: A002
     """Revoke a key. All nodes refuse it from the next request on.
 
     Examples:
-        coterie api-keys revoke shop:app 3f9c2a7d1e6b8045
+        coterie security api-keys revoke shop:app 3f9c2a7d1e6b8045
     """
     program.run(lambda runtime: ApiKeys(runtime, "session" if sessions else "API key").revoke(id))
     program.report(f"revoked {id}", revoked=id)
 
 
-@command("login")
+@command("security login")
 def login(program: Program, name: str, *, roles: Roles = (), url: str = "") -> None:
     """Print a link that logs a browser in as user:NAME. It works once, within ten minutes.
 
@@ -104,8 +104,8 @@ def login(program: Program, name: str, *, roles: Roles = (), url: str = "") -> N
         --url: Where browsers reach the gateway; by default, the address of a node.
 
     Examples:
-        coterie login shop:app ada
-        coterie login shop:app ada --role clerk --url https://shop.example
+        coterie security login shop:app ada
+        coterie security login shop:app ada --role clerk --url https://shop.example
     """
     who = Principal("user", name, roles=(VIEWER.name, *checked_roles(program.app, roles)))
 

@@ -1,4 +1,4 @@
-"""`coterie audit`: shows and verifies the audit log."""
+"""`coterie security audit`: shows and verifies the audit log."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from .output import moment, print_json, print_table
 __all__ = ["list_events", "verify"]
 
 
-@command("audit list")
+@command("security audit list")
 def list_events(program: Program, *, who: str = "", last: Annotated[int, Meta(ge=1)] = 50) -> None:
     """List the latest events, the oldest first. Times are UTC.
 
@@ -24,7 +24,7 @@ def list_events(program: Program, *, who: str = "", last: Annotated[int, Meta(ge
         --last: How many events.
 
     Examples:
-        coterie audit shop:app --who user:ada --last 10
+        coterie security audit shop:app --who user:ada --last 10
     """
 
     async def read(runtime: Runtime) -> list[AuditEvent]:
@@ -46,7 +46,7 @@ def list_events(program: Program, *, who: str = "", last: Annotated[int, Meta(ge
     print_table(("time", "who", "what", "denied", "detail"), rows)
 
 
-@command("audit verify")
+@command("security audit verify")
 def verify(program: Program, *, texts: Annotated[tuple[str, ...], Cli("--checkpoint")] = ()) -> None:
     """Check all hashes, and print a checkpoint to keep somewhere else. Exits with 1 if it is broken.
 
@@ -56,7 +56,7 @@ def verify(program: Program, *, texts: Annotated[tuple[str, ...], Cli("--checkpo
         --checkpoint: From an earlier run or a node's log. Repeatable.
 
     Examples:
-        coterie audit verify shop:app --checkpoint 17:9f86d0...
+        coterie security audit verify shop:app --checkpoint 17:9f86d0...
     """
     checkpoints = [Checkpoint.parse(each) for each in texts]
     head = program.run(lambda runtime: AuditLog.of(runtime).verify(checkpoints))

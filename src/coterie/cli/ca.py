@@ -1,4 +1,4 @@
-"""`coterie ca`: a small certificate authority for the nodes of an app.
+"""`coterie security ca`: a small certificate authority for the nodes of an app.
 
 The commands import `security.pki` when they run, so that `--help` works without the extra `security`.
 """
@@ -75,7 +75,7 @@ def _report_certificate(program: Program, directory: Path, **facts: object) -> N
     program.report(text, identity=made.identity, expires=made.not_after, directory=str(directory), **facts)
 
 
-@command("ca init")
+@command("security ca init")
 def init(
     program: Program,
     *,
@@ -93,8 +93,8 @@ def init(
         --from-key: Begin with the cluster key's root, to move without a stop.
 
     Examples:
-        coterie ca init shop:app
-        coterie ca init shop:app --cluster prod.example.org --for 8h
+        coterie security ca init shop:app
+        coterie security ca init shop:app --cluster prod.example.org --for 8h
     """
     from ..security.pki.authority import Authority
 
@@ -102,7 +102,9 @@ def init(
     directory = config.certificate_directory(app.name)
     for path in (file, directory / CHAIN_FILE):
         if path.exists():
-            raise AlreadyExists(f"{path} exists already", hint="`coterie ca roll` replaces the root of a CA")
+            raise AlreadyExists(
+                f"{path} exists already", hint="`coterie security ca roll` replaces the root of a CA"
+            )
     if from_key and (not config.cluster_key or cluster != DEFAULT_CLUSTER):
         raise InvalidArgument("--from-key needs COTERIE_CLUSTER_KEY, and cannot be combined with --cluster")
     now, entropy, key = time.time(), SystemEntropy(), config.cluster_key if from_key else ""
@@ -114,10 +116,13 @@ def init(
     _report_certificate(program, directory, ca=str(file))
     if not program.json:
         echo(f"{file} holds the CA's key. Back it up, and keep it secret.")
-        echo(f"Next: `coterie run {target}` here, and `coterie ca issue {target} NAME` for each other host.")
+        echo(
+            f"Next: `coterie run {target}` here, "
+            f"and `coterie security ca issue {target} NAME` for each other host."
+        )
 
 
-@command("ca issue")
+@command("security ca issue")
 def issue(
     program: Program,
     name: str,
@@ -132,8 +137,8 @@ def issue(
         --out: The directory; by default NAME.tls.
 
     Examples:
-        coterie ca issue shop:app web-1
-        coterie ca issue shop:app laptop --for 30d --out certs
+        coterie security ca issue shop:app web-1
+        coterie security ca issue shop:app laptop --for 30d --out certs
     """
     app, authority, directory = program.app, _authority(_file(program, ca)), out or Path(f"{name}.tls")
 
@@ -147,7 +152,7 @@ def issue(
     _report_certificate(program, directory)
 
 
-@command("ca deny")
+@command("security ca deny")
 def deny(program: Program, name: str, *, undo: bool = False, exact: bool = False, ca: _Ca = None) -> None:
     """Revoke the host or SPIFFE ID NAME: close its connections, and refuse new ones.
 
@@ -156,8 +161,8 @@ def deny(program: Program, name: str, *, undo: bool = False, exact: bool = False
         --exact: NAME is an identity of another PKI, or issuer:COMMON-NAME.
 
     Examples:
-        coterie ca deny shop:app web-3
-        coterie ca deny shop:app spiffe://example.org/web --undo
+        coterie security ca deny shop:app web-3
+        coterie security ca deny shop:app spiffe://example.org/web --undo
     """
     from ..security.pki.authority import check_name
 
@@ -184,7 +189,7 @@ def deny(program: Program, name: str, *, undo: bool = False, exact: bool = False
         echo(f"warning: {warning}", err=True)
 
 
-@command("ca roll")
+@command("security ca roll")
 def roll(program: Program, *, finish: bool = False, force: bool = False, ca: _Ca = None) -> None:
     """Replace the root while the nodes run: add a new one, issue all certificates again, then --finish.
 
@@ -193,8 +198,8 @@ def roll(program: Program, *, finish: bool = False, force: bool = False, ca: _Ca
         --force: With --finish: shut out the nodes that still need it.
 
     Examples:
-        coterie ca roll shop:app
-        coterie ca roll shop:app --finish
+        coterie security ca roll shop:app
+        coterie security ca roll shop:app --finish
     """
     app, config, file = program.app, program.config, _file(program, ca)
     old = _authority(file)
@@ -204,7 +209,7 @@ def roll(program: Program, *, finish: bool = False, force: bool = False, ca: _Ca
         if finish and not force and (behind := await _behind(app, config, old)):
             raise Conflict(
                 f"these nodes do not answer, or still need the old root: {', '.join(behind)}",
-                hint="give their hosts new files with `coterie ca issue`",
+                hint="give their hosts new files with `coterie security ca issue`",
             )
         new.save(file)
 
@@ -213,10 +218,10 @@ def roll(program: Program, *, finish: bool = False, force: bool = False, ca: _Ca
     then = (
         "until then, it trusts the old root"
         if finish
-        else f"then run `coterie ca roll {program.target} --finish`"
+        else f"then run `coterie security ca roll {program.target} --finish`"
     )
-    text = f"The CA has {' and '.join(names)}. Give each host new files with `coterie ca issue`; {then}."
-    program.report(text, roots=names)
+    text = f"The CA has {' and '.join(names)}. Give each host new files with `coterie security ca issue`"
+    program.report(f"{text}; {then}.", roots=names)
 
 
 async def _behind(app: App, config: NodeConfig, authority: Authority) -> list[str]:

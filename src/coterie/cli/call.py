@@ -1,4 +1,4 @@
-"""`coterie call`: one call to a service of a running cluster."""
+"""`coterie services call`: one call to a service of a running cluster."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .output import declared, echo, print_json, print_line, print_table
 __all__ = ["call"]
 
 
-@command("call", (tenant, engine_options, as_json))
+@command("services call", (tenant, engine_options, as_json))
 def call(
     program: Program,
     method: str | None = None,
@@ -35,11 +35,11 @@ def call(
         --timeout SECONDS: How long to wait at most. [default: 5 for a result, no end for a stream]
 
     Examples:
-        coterie call examples/shop.py                                    # lists the methods
-        coterie call examples/shop.py Shop.available '{"sku": "tea"}'
-        coterie call examples/shop.py Shop.restock '{"sku": "tea", "quantity": 10}'
-        coterie call examples/shop.py Shop.follow '{"sku": "tea"}'        # streams until Ctrl-C
-        coterie call examples/shop.py Shop.buy - < order.json
+        coterie services call examples/shop.py                                    # lists the methods
+        coterie services call examples/shop.py Shop.available '{"sku": "tea"}'
+        coterie services call examples/shop.py Shop.restock '{"sku": "tea", "quantity": 10}'
+        coterie services call examples/shop.py Shop.follow '{"sku": "tea"}'        # streams until Ctrl-C
+        coterie services call examples/shop.py Shop.buy - < order.json
     """
     app = program.app
     if method is None:

@@ -1,4 +1,4 @@
-"""`coterie can`: what a principal may do, and why."""
+"""`coterie security can`: what a principal may do, and why."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .output import echo, print_json, print_table
 __all__ = ["can"]
 
 
-@command("can", (as_json,))
+@command("security can", (as_json,))
 def can(
     program: Program,
     principal: str,
@@ -39,9 +39,9 @@ def can(
         --group: A group that its token names. Repeatable.
 
     Examples:
-        coterie can shop:app user:ada@example.org Shop.buy
-        coterie can shop:app user:ada write stock --group staff
-        coterie can shop:app anonymous
+        coterie security can shop:app user:ada@example.org Shop.buy
+        coterie security can shop:app user:ada write stock --group staff
+        coterie security can shop:app anonymous
     """
     app = program.app
     kind, _, name = principal.partition(":")

@@ -1,4 +1,4 @@
-"""`coterie chaos`: the two commands that do without the engine, since a paused node may block it."""
+"""`coterie lab chaos`: the two commands that do without the engine, since a paused node may block it."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from .output import print_json
 __all__ = ["heal", "list_faults"]
 
 
-@command("chaos list")
+@command("lab chaos list")
 def list_faults(program: Program) -> None:
     """List the active faults and the latest ones that are over, the newest first.
 
     Examples:
-        coterie chaos list shop.py --json
+        coterie lab chaos list shop.py --json
     """
     _send(program, FaultRequest("list"))
 
 
-@command("chaos heal")
+@command("lab chaos heal")
 def heal(program: Program, node: str = "") -> None:
     """End all faults, or those of NODE.
 
     Examples:
-        coterie chaos heal shop.py shop-2
+        coterie lab chaos heal shop.py shop-2
     """
     _send(program, FaultRequest("heal", node))
 

@@ -1,4 +1,4 @@
-"""`coterie check-history`: judge a recorded history of anyone's system."""
+"""`coterie lab history`: judge a recorded history of anyone's system."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ def _options(options: dict[str, Any]) -> str:
 
 
 @click.command(
-    "check-history",
+    "history",
     cls=Command,
     epilog=epilog(
-        "coterie check-history history.jsonl --model register",
-        "coterie check-history history.jsonl --model append -o isolation=serializable",
-        "coterie check-history --list-models",
+        "coterie lab history history.jsonl --model register",
+        "coterie lab history history.jsonl --model append -o isolation=serializable",
+        "coterie lab history --list-models",
     ),
 )
 @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))

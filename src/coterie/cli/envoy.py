@@ -1,4 +1,4 @@
-"""`coterie endpoints`: the nodes as a file that Envoy watches (EDS, a `ClusterLoadAssignment`)."""
+"""`coterie services endpoints`: the nodes as a file that Envoy watches (EDS, a `ClusterLoadAssignment`)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Address = tuple[str, int]
 _TYPE = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
 
 
-@command("endpoints")
+@command("services endpoints")
 def write_endpoints(
     program: Program,
     *,
@@ -52,8 +52,8 @@ def write_endpoints(
             each release that runs; together they make 100.
 
     Examples:
-        coterie endpoints shop.py --to eds.json --watch
-        coterie endpoints shop.py --to eds.json --watch --zone a --share 1.4=90 --share 1.5=10
+        coterie services endpoints shop.py --to eds.json --watch
+        coterie services endpoints shop.py --to eds.json --watch --zone a --share 1.4=90 --share 1.5=10
     """
     shares = parse_shares(share or {})
 

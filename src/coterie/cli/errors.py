@@ -1,4 +1,4 @@
-"""`coterie errors` and `coterie log-level`: what the nodes have logged, and what they are to log."""
+"""`coterie logs errors` and `coterie logs level`: what the nodes have logged, and what they are to log."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from .output import Row, echo, moment, note, pick, print_json, print_rows, span,
 __all__ = ["log_level", "recent_errors"]
 
 
-@command("errors")
+@command("logs errors")
 def recent_errors(
     program: Program,
     id_: str = "",
@@ -35,9 +35,9 @@ def recent_errors(
         --since: Only groups that occurred within this time.
 
     Examples:
-        coterie errors examples/shop.py
-        coterie errors shop:app 5d41402a        # one group, with its traceback and traces
-        coterie errors shop:app --since 7d --json
+        coterie logs errors examples/shop.py
+        coterie logs errors shop:app 5d41402a        # one group, with its traceback and traces
+        coterie logs errors shop:app --since 7d --json
     """
     found, target = program.ask(partial(errors, since_s=since), via=via), program.target
     if found.silent:
@@ -47,7 +47,7 @@ def recent_errors(
     groups = [each for each in found.groups if id_ in {"", each.id, *each.requests, *each.traces}]
     if id_ and not groups:
         raise NotFound(
-            f"no error of the last {span(since)} has the id {id_!r}", hint=f"coterie errors {target}"
+            f"no error of the last {span(since)} has the id {id_!r}", hint=f"coterie logs errors {target}"
         )
     if program.json:
         print_json(msgspec.structs.replace(found, groups=groups))
@@ -56,7 +56,7 @@ def recent_errors(
             _show(group, target)
     elif groups:
         print_rows(map(_row, groups))
-        echo("For a traceback: " + click.style(f"coterie errors {target} {groups[0].id}", fg="cyan"))
+        echo("For a traceback: " + click.style(f"coterie logs errors {target} {groups[0].id}", fg="cyan"))
     else:
         echo(f"No errors in the last {span(since)}.")
 
@@ -82,7 +82,7 @@ def _show(group: ErrorGroup, target: str) -> None:
         echo(f"  | {visible(line)}")
 
 
-@command("log-level")
+@command("logs level")
 def log_level(program: Program, levels: str = "", *, for_s: For = 900, node: str = "") -> None:
     """Show the log levels of the running nodes, or change them to LEVELS for a while.
 
@@ -93,13 +93,13 @@ def log_level(program: Program, levels: str = "", *, for_s: For = 900, node: str
         --node NAME: Change only this node.
 
     Examples:
-        coterie log-level shop:app
-        coterie log-level shop:app info
-        coterie log-level shop:app coterie.topics=debug,shop=info --node shop-2 --for 5m
-        coterie log-level shop:app reset
+        coterie logs level shop:app
+        coterie logs level shop:app info
+        coterie logs level shop:app coterie.topics=debug,shop=info --node shop-2 --for 5m
+        coterie logs level shop:app reset
     """
     if node and not levels:
-        hint = f"coterie log-level {program.target} debug --node {node}"
+        hint = f"coterie logs level {program.target} debug --node {node}"
         raise InvalidArgument("--node needs the levels to set", hint=hint)
     found = program.ask(
         partial(set_log_level, levels=levels, for_s=for_s, node=node) if levels else log_levels

@@ -242,6 +242,8 @@ def _build(
 
     examples = options.epilog(*map(str.strip, sections.get("Examples", "").splitlines()))
     params = [click.Argument(["target"]), *own] if loads else own
+    if params and params[0].name == "target":
+        params[0].type = click.Path(readable=False)  # A shell then completes the names of files.
     for add in reversed(shared):
         add(callback)
     return click.command(words, cls=Generated, params=params, help=text, epilog=examples)(callback)

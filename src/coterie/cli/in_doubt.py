@@ -1,4 +1,4 @@
-"""`coterie in-doubt`: the transactions over several databases that have not ended everywhere."""
+"""`coterie data in-doubt`: the transactions over several databases that have not ended everywhere."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ def _run(program: Program, body: Callable[[Coordinator], Awaitable[T]]) -> T:
     return program.run(lambda runtime: body(runtime.bindings[Coordinator]))
 
 
-@command("in-doubt list")
+@command("data in-doubt list")
 def list_transactions(program: Program) -> None:
     """List the transactions in doubt, and what keeps them. Times are UTC.
 
     It also asks the databases for transactions of this app that nobody here knows.
 
     Examples:
-        coterie in-doubt shop:app
-        coterie in-doubt shop:app --json
+        coterie data in-doubt shop:app
+        coterie data in-doubt shop:app --json
     """
 
     async def read(here: Coordinator) -> tuple[dict[str, GlobalTransaction], list[tuple[str, str]]]:
@@ -66,12 +66,12 @@ def _row(id_: str, record: GlobalTransaction) -> Row:
     }
 
 
-@command("in-doubt forget")
+@command("data in-doubt forget")
 def forget(program: Program, id: str) -> None:  # noqa: A002 - the audit log names it so
     """Forget the transaction ID, which somebody had ended by hand in one database. Mend the data before.
 
     Examples:
-        coterie in-doubt forget shop:app 01MABFWRTYXP62SPAEH31JZ3SV
+        coterie data in-doubt forget shop:app 01MABFWRTYXP62SPAEH31JZ3SV
     """
     _run(program, lambda here: here.forget(id))
     program.report(f"{id} is forgotten.", forgotten=id)

@@ -31,7 +31,9 @@ if __name__ == "__main__":
 '''
 
 _SETTINGS = """\
-# `coterie config tasks.py` shows all settings. Without an engine, the data is in SQLite, in .coterie/.
+program = "tasks.py"
+
+# `coterie config` shows all settings. Without an engine, the data is in SQLite, in .coterie/.
 # engine = "postgresql://localhost/{name}"
 
 [gateway.workflows]  # The tasks that clients can start over HTTP.
@@ -55,9 +57,9 @@ def test_greet(cluster):
 _FILES = {"tasks.py": _PROGRAM, "coterie.toml": _SETTINGS, "test_tasks.py": _TEST}
 
 _NEXT = """\
-  coterie up tasks.py --nodes 1 --reload    # runs the tasks, and prints the address of the console
-  python tasks.py                           # in another terminal: starts one, and prints its result
-  python -m pytest                          # tests it; needs `pip install pytest`"""
+  coterie up --nodes 1 --reload    # runs the tasks, and prints the address of the console
+  python tasks.py                  # in another terminal: starts one, and prints its result
+  python -m pytest                 # tests it; needs `pip install pytest`"""
 
 
 @generator.command("init", (as_json,))

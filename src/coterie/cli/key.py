@@ -1,4 +1,4 @@
-"""`coterie key`: makes a cluster key."""
+"""`coterie security cluster-key`: makes a cluster key."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from .options import as_json
 __all__ = ["command"]
 
 
-@generator.command("key", (as_json,))
+@generator.command("security cluster-key", (as_json,))
 def command(terminal: Terminal) -> None:
     """Print a new cluster key of 256 random bits. Nodes that share it connect by mutual TLS.
 
     Examples:
-        (umask 077; coterie key > cluster.key)
+        (umask 077; coterie security cluster-key > cluster.key)
         COTERIE_CLUSTER_KEY=$(cat cluster.key) coterie run shop:app --listen 10.0.0.1:7400
     """
     key = f"cluster1_{secrets.token_hex(32)}"

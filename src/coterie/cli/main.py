@@ -11,7 +11,7 @@ import click
 
 from ..errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome
 from ..node.settings import refuse_removed
-from .options import Group, ListGroup
+from .options import Group
 from .output import fail, tolerate_console, usage_error
 from .program import ProgramError, program_error
 
@@ -28,19 +28,16 @@ EXIT_CODES = {
 _NO_ROOM = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 """Errors of writing, which do not name the file."""
 
-_MODULES = {
-    "init": "init",
-    "run": "run",
-    "up": "up",
-    "sim": "sim",
-    "check": "check",
-    "check-history": "check_history",
-    "verify": "verify",
-    "lab": "lab",
-    "demo": "demo.command",
-    "key": "key",
-    "proto": "proto",
+_SECTIONS = {
+    "Develop": ("init", "run", "up", "sim", "check"),
+    "Look": ("doctor", "status", "top", "trace", "logs"),
+    "Manage": (
+        *("services", "workflows", "schedules", "topics", "maps", "actors", "locks"),
+        *("config", "security", "ledger"),
+    ),
+    "Engines": ("lab", "verify", "data"),
 }
+_MODULES = (*_SECTIONS["Develop"], "lab", "verify")
 """The modules of all commands but the operators'. Each is imported when used: a node needs no simulator."""
 
 
@@ -59,17 +56,17 @@ class _Root(Group):
             raise
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return [*_MODULES, *sorted(_operators())]
+        return [name for names in _SECTIONS.values() for name in names]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in _MODULES:
             return _operators().get(cmd_name)
-        module = importlib.import_module(f".{_MODULES[cmd_name]}", __package__)
+        module = importlib.import_module(f".{cmd_name}", __package__)
         command: click.Command = module.command
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        for title, names in (("Commands", [*_MODULES]), ("Commands for operators", sorted(_operators()))):
+        for title, names in _SECTIONS.items():
             commands = {name: self.get_command(ctx, name) for name in names}
             with formatter.section(title):
                 formatter.write_dl(
@@ -86,7 +83,7 @@ _EXAMPLES = """Examples:
   coterie init
   coterie run examples/shop.py
   coterie up examples/shop.py --nodes 3
-  coterie call examples/shop.py Shop.restock '{"sku": "tea", "quantity": 10}'
+  coterie services call examples/shop.py Shop.restock '{"sku": "tea", "quantity": 10}'
   coterie status examples/shop.py --json
   coterie sim examples/shop.py --universes 200
 """
@@ -100,32 +97,18 @@ _EXAMPLES = """Examples:
 def _cli() -> None:
     """Run, call and look at distributed programs.
 
-    TARGET is module:attribute or path/to/file.py:attribute; `:app` may be left out.
+    TARGET is module:attribute or path/to/file.py:attribute; `:app` may be left out. So may all of TARGET,
+    if coterie.toml has a line such as program = "shop.py".
     """
-
-
-def _with_target(words: list[str], target: str) -> list[str]:
-    """Return `words` with `target` after the name of their command, if that takes one."""
-    command: click.Command | None = _cli
-    context, at = click.Context(_cli), 0
-    while isinstance(command, click.Group):
-        below = command.get_command(context, words[at]) if at < len(words) else None
-        if below is None and isinstance(command, ListGroup) and words[at:] not in (["-h"], ["--help"]):
-            command = command.get_command(context, "list")
-        else:
-            command, at = below, at + 1
-    takes_it = command is not None and any(each.name == "target" for each in command.params)
-    return [*words[:at], target, *words[at:]] if takes_it else words
 
 
 def main(arguments: Sequence[str] | None = None, *, target: str = "") -> None:
     """Run the command line and exit with one of `EXIT_CODES`. With a `target`, the arguments lack theirs."""
     words = list(sys.argv[1:] if arguments is None else arguments)
-    words = _with_target(words, target) if target else words
     as_json = "--json" in words
     tolerate_console()
     try:
-        _cli.main(words, prog_name="coterie", standalone_mode=False)
+        _cli.main(words, prog_name="coterie", standalone_mode=False, obj=target)
     except click.exceptions.Exit as error:
         sys.exit(error.exit_code)
     except click.Abort:

@@ -1,4 +1,4 @@
-"""`coterie map`: read and write maps from the shell."""
+"""`coterie maps`: read and write maps from the shell."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ _Limit = Annotated[int, Meta(ge=1)] | None
 _OF_A_TENANT = (tenant, engine_options, as_json)
 
 
-@command("map get", _OF_A_TENANT)
+@command("maps get", _OF_A_TENANT)
 def get(program: Program, name: str, key: str) -> None:
     """Print the value of KEY in the map NAME; exit with 1 if a strong map does not have it.
 
     Examples:
-        coterie map get examples/shop.py stock tea
+        coterie maps get examples/shop.py stock tea
     """
     if (counter := program.app.declared(StrongCounter).get(name)) is not None:
         total = program.run(lambda _: counter.get(key))
@@ -76,7 +76,7 @@ def put(version: int, _: SimpleNamespace) -> None:
         print_json(version)
 
 
-@command("map scan", _OF_A_TENANT)
+@command("maps scan", _OF_A_TENANT)
 def scan(program: Program, name: str, *, prefix: _Prefix = "", limit: _Limit = None) -> None:
     """List the entries of the map NAME in the order of their keys; with --json one object a line.
 
@@ -84,8 +84,8 @@ def scan(program: Program, name: str, *, prefix: _Prefix = "", limit: _Limit = N
         --limit: At most so many entries.
 
     Examples:
-        coterie map scan examples/shop.py stock
-        coterie map scan examples/shop.py sales --prefix 2026- --limit 20 --json
+        coterie maps scan examples/shop.py stock
+        coterie maps scan examples/shop.py sales --prefix 2026- --limit 20 --json
     """
     rows: list[tuple[str, ...]] = []
 
@@ -115,7 +115,7 @@ async def _sums(counter: StrongCounter, prefix: str, limit: int | None) -> Async
                 return
 
 
-@command("map watch", _OF_A_TENANT)
+@command("maps watch", _OF_A_TENANT)
 def watch(
     program: Program, name: str, *, prefix: _Prefix = "", new: bool = False, limit: _Limit = None
 ) -> None:
@@ -126,8 +126,8 @@ def watch(
         --limit: Stop after so many lines.
 
     Examples:
-        coterie map watch shop.py carts
-        coterie map watch shop.py carts --prefix ada --new --json
+        coterie maps watch shop.py carts
+        coterie maps watch shop.py carts --prefix ada --new --json
     """
 
     async def follow(runtime: Runtime) -> None:
@@ -145,12 +145,12 @@ def watch(
     program.run(follow)
 
 
-@command("map indexes")
+@command("maps indexes")
 def list_indexes(program: Program) -> None:
     """List the secondary indexes, and whether they are ready.
 
     Examples:
-        coterie map indexes examples/shop.py
+        coterie maps indexes examples/shop.py
     """
     found = program.run(indexes)
     shared = program.run(duplicates) if any(each.duplicates for each in found) else {}

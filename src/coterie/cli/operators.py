@@ -21,13 +21,15 @@ from . import (
     envoy,
     errors,
     in_doubt,
-    jobs,
+    key,
     ledger,
     locks,
     maps,
     policies,
+    proto,
     rekey,
     replicas,
+    schedules,
     status,
     top,
     topics,
@@ -41,45 +43,33 @@ from .options import Group, ListGroup, epilog
 __all__ = ["commands"]
 
 _MODULES = (
-    *(actors, api_keys, audit, ca, call, can, chaos, config, data, doctor, envoy, errors, in_doubt, jobs),
-    *(
-        ledger,
-        locks,
-        maps,
-        policies,
-        rekey,
-        replicas,
-        status,
-        top,
-        topics,
-        trace,
-        workflow_replays,
-        workflows,
-    ),
+    *(actors, api_keys, audit, ca, call, can, chaos, config, data, doctor, envoy, errors, in_doubt, key),
+    *(ledger, locks, maps, policies, proto, rekey, replicas, schedules, status, top, topics, trace),
+    *(workflow_replays, workflows),
 )
 _GROUPS = {
     "actors": "Show where actors live, which are hot, and their reminders.",
-    "api-keys": "Create, list and revoke the keys with which programs call over HTTP.\n\n"
-    "Nodes accept them if coterie.toml has api_keys = true in [gateway].",
-    "audit": "Show who did what, and check that nobody has changed the record.",
-    "ca": "Run a certificate authority that gives each host a name of its own.\n\n"
-    "Begin with `coterie ca init TARGET`. Then `coterie ca issue` writes the files for each host.",
-    "chaos": "Inject faults into the nodes of `coterie up --chaos`, and watch them recover.\n\n"
-    "Each fault ends by itself. Name nodes as shop-1, as shop-1,shop-2, or as zone:a.",
     "config": "Show the settings of a node, and change the configuration that all nodes share.",
     "data": "Move the data of an app to another engine, or keep it in a file.\n\n"
     "That is all that its maps, sequences, schedules and configurations hold, the replies of idempotent "
     "calls, and topics. Locks and memberships end with the nodes that hold them. Eventual and causal maps "
     "are not in the engine: they go between a file and the nodes' folder, --data.",
-    "in-doubt": "Show the transactions over several databases that have yet to end.",
-    "jobs": "Show what is scheduled, pause it, and start runs of workflows for past ticks.",
+    "data in-doubt": "Show the transactions over several databases that have yet to end.",
+    "lab chaos": "Inject faults into the nodes of `coterie up --chaos`, and watch them recover.\n\n"
+    "Each fault ends by itself. Name nodes as shop-1, as shop-1,shop-2, or as zone:a.",
     "ledger": "Show ledgers, prove an event, and check that nothing was rewritten.",
     "locks": "Show who holds and waits for locks, and take one away by force.",
-    "map": "Read, write and watch the entries of a map.\n\n"
-    "Values are JSON of the map's type. Eventual and causal maps need a running node and have no versions; "
-    "`coterie maps` shows their copies.",
-    "maps": "Show all maps, and whether the engine has their changes.\n\n"
-    "The commands that read and write entries are those of `coterie map`.",
+    "logs": "Show the errors of all nodes, and change what they log.",
+    "maps": "Read, write and watch the entries of maps, and show their copies and indexes.\n\n"
+    "Values are JSON of the map's type. Eventual and causal maps need a running node and have no versions.",
+    "schedules": "Show what is scheduled, pause it, and start runs of workflows for past ticks.",
+    "security": "Manage keys, certificates and logins, explain permissions, and read the audit log.",
+    "security api-keys": "Create, list and revoke the keys with which programs call over HTTP.\n\n"
+    "Nodes accept them if coterie.toml has api_keys = true in [gateway].",
+    "security audit": "Show who did what, and check that nobody has changed the record.",
+    "security ca": "Run a certificate authority that gives each host a name of its own.\n\n"
+    "Begin with `coterie security ca init`. Then `coterie security ca issue` writes the files for each host.",
+    "services": "Call services, show their policies and breakers, and describe them for gRPC and Envoy.",
     "topics": "Show the lag of groups; follow, publish and replay events; resolve dead letters.",
     "topics dead-letters": "Show, replay or drop the events that groups have given up.",
     "workflows": "Show the runs of workflows, and cancel, resume or retry them.\n\n"
@@ -89,14 +79,13 @@ _GROUPS = {
 
 @functools.cache
 def commands() -> dict[str, click.Command]:
-    """Return the commands and groups that follow `coterie`."""
+    """Return the commands and groups that follow `coterie`, and `lab chaos`, which `lab` takes in."""
     drawn = (each for module in _MODULES for each in vars(module).values() if isinstance(each, Generated))
     found: dict[str, click.Command] = {each.words: each for each in drawn}
     for endpoint in endpoints().values():
         # A query with neither a table nor a view only serves the console.
         if endpoint.words not in found and (endpoint.acts or endpoint.table):
             found[endpoint.words] = generate(endpoint)
-    found |= {f"maps {name}": found[f"map {name}"] for name in ("get", "put", "delete", "scan", "watch")}
     for words in sorted(_GROUPS, reverse=True):  # The inner ones first.
         below = [found.pop(each) for each in sorted(found) if each.rpartition(" ")[0] == words]
         found[words] = _group(words, below)
@@ -107,7 +96,7 @@ def _group(words: str, below: list[click.Command]) -> click.Group:
     """Return a group, with the first example of each of its commands."""
     name, text = words.rpartition(" ")[2], _GROUPS[words]
     examples = epilog(*(line.strip() for each in below for line in str(each.epilog).splitlines()[1:2]))
-    if words == "map" or all(each.name != "list" for each in below):
+    if all(each.name != "list" for each in below):
         return Group(name, below, help=text, epilog=examples)
     text += f"\n\n`coterie {words} TARGET` is short for `coterie {words} list TARGET`."
     return ListGroup(name, below, help=text, epilog=examples)

@@ -28,9 +28,11 @@ from ..ports.system import SystemClock, SystemEntropy
 from ..security.audit import START, AuditLog
 from .output import note
 from .program import program_error
+from .target import is_target, named_program, omitted_target
 
 __all__ = [
     "REMOVED_COMMANDS",
+    "RENAMED_COMMANDS",
     "SOURCE_VARIABLE",
     "Command",
     "Group",
@@ -61,8 +63,8 @@ SOURCE_VARIABLE = "COTERIE_SOURCE"
 _CONNECT_S = 15.0
 """How long a command tries to read which nodes there are. An engine may elect a leader meanwhile."""
 
-_ON_EDGES = ("run", "status", "call", "config", "top", "trace", "errors", "log-level")
-_UNAUDITED = {"doctor", "errors", "list", "status", "verify"}
+_ON_EDGES = ("run", "status", "services call", "config", "top", "trace", "logs")
+_UNAUDITED = {"copies", "doctor", "errors", "list", "status", "verify"}
 _AUDIT_DETAILS = "coterie.audit"
 _AUDITED_PARAMETERS = (
     "undo",
@@ -149,47 +151,89 @@ def epilog(*examples: str) -> str:
 
 
 class Command(click.Command):
-    """A command whose examples are shown as they were written, neither indented nor wrapped."""
+    """A command whose examples are shown as they were written, neither indented nor wrapped.
+
+    Its TARGET may be left out if the program is named in a file, and must be if `ctx.obj` names it.
+    """
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        arguments = [each for each in self.params if isinstance(each, click.Argument)]
+        if arguments and arguments[0].name == "target" and not ctx.resilient_parsing:
+            found, extra, _ = self.make_parser(ctx).parse_args(list(args))
+            values = (found[str(each.name)] for each in arguments)
+            given = [word for each in values for word in (each if isinstance(each, tuple) else [each])]
+            words = [word for word in given if isinstance(word, str)] + extra
+            if "help" not in found and (target := ctx.obj or omitted_target(ctx, arguments, words)):
+                args = [target, *args]
+        return super().parse_args(ctx, args)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         if self.epilog:
             formatter.write(f"\n{self.epilog}\n")
 
 
-_ISSUE_INSTEAD = "run `coterie ca issue` where the CA is, and copy the files to the host"
+_ISSUE_INSTEAD = "run `coterie security ca issue` where the CA is, and copy the files to the host"
 REMOVED_COMMANDS = {
-    "coterie splits": "keep all strong maps in one database, which `coterie map` shows",
+    "coterie splits": "keep all strong maps in one database, which `coterie maps` shows",
     "coterie join": _ISSUE_INSTEAD,
-    "coterie ca token": _ISSUE_INSTEAD,
-    "coterie ca tokens": _ISSUE_INSTEAD,
-    "coterie ca revoke": "there are no join tokens; `coterie ca deny` revokes a host",
+    "coterie security ca token": _ISSUE_INSTEAD,
+    "coterie security ca tokens": _ISSUE_INSTEAD,
+    "coterie security ca revoke": "there are no join tokens; `coterie security ca deny` revokes a host",
 }
 """The commands that no longer exist, each with what to use instead."""
+RENAMED_COMMANDS = {
+    **{name: f"services {name}" for name in ("call", "proto", "breakers", "policies", "endpoints")},
+    **{name: f"security {name}" for name in ("api-keys", "audit", "ca", "can", "login", "rekey")},
+    "key": "security cluster-key",
+    "jobs": "schedules",
+    "map": "maps",
+    "edges": "maps edges",
+    "errors": "logs errors",
+    "log-level": "logs level",
+    "in-doubt": "data in-doubt",
+    "check-history": "lab history",
+    "demo": "lab cap",
+    "chaos": "lab chaos",
+}
+"""The words that used to follow `coterie`, each with those that do now."""
 
 
 class Group(click.Group, Command):
-    """A group of commands that knows what a mistyped one may have been."""
+    """A group of commands that knows what an old or a mistyped one may have been."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if (command := f"{ctx.command_path} {args[0]}") in REMOVED_COMMANDS:
+        word, renamed = args[0], {} if ctx.parent else RENAMED_COMMANDS
+        if ctx.resilient_parsing or word.startswith("-") or self.get_command(ctx, word):
+            return super().resolve_command(ctx, args)
+        if (command := f"{ctx.command_path} {word}") in REMOVED_COMMANDS:
             raise InvalidArgument(f"`{command}` was removed", hint=REMOVED_COMMANDS[command])
-        if self.get_command(ctx, args[0]) is None and not args[0].startswith("-"):
-            names = self.list_commands(ctx)
-            near = most_similar(args[0], names)
-            hint = f"Did you mean {near!r}?" if near else f"There are: {', '.join(names)}."
-            raise click.UsageError(f"No such command {args[0]!r}. {hint}", ctx)
-        return super().resolve_command(ctx, args)
+        if word in renamed:
+            raise InvalidArgument(f"`{command}` was renamed", hint=f"coterie {renamed[word]}")
+        names, known = self.list_commands(ctx), dict[str, str]()
+        for name in reversed(names):
+            known |= {each: f"{name} {each}" for each in getattr(self.get_command(ctx, name), "commands", ())}
+        known |= renamed | {name: name for name in names}
+        near = most_similar(word, known)
+        hint = f"Did you mean {known[near]!r}?" if near else f"There are: {', '.join(names)}."
+        raise click.UsageError(f"No such command {word!r}. {hint}", ctx)
 
 
-class ListGroup(click.Group, Command):
+class ListGroup(Group):
     """A group whose command `list` may be left out: `coterie locks TARGET`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        if args and args[0] not in {*self.commands, "-h", "--help"}:
-            args = ["list", *args]
-        return super().parse_args(ctx, args)
+        return super().parse_args(ctx, ["list", *args] if self._lists(ctx, args) else args)
+
+    def _lists(self, ctx: click.Context, args: list[str]) -> bool:
+        if not args:
+            return not ctx.resilient_parsing and bool(ctx.obj or named_program())
+        if args[0] in {*self.commands, "-h", "--help"}:
+            return False
+        takes_name = any(each.name == "name" for each in self.commands["list"].params)
+        is_name = takes_name and all(each.startswith("-") for each in args[1:2])
+        return args[0].startswith("-") or is_name or is_target(args[0])
 
 
 def load(target: str, options: dict[str, Any]) -> tuple[App, NodeConfig, list[Setting]]:
@@ -200,7 +244,8 @@ def load(target: str, options: dict[str, Any]) -> tuple[App, NodeConfig, list[Se
     """
     config, settings = resolve(options, os.environ)
     context = click.get_current_context(silent=True)
-    if config.edge and context and (name := context.find_root().invoked_subcommand) not in {None, *_ON_EDGES}:
+    name = context.command_path.partition(" ")[2] if context else ""
+    if config.edge and name and not any(f"{name} ".startswith(f"{each} ") for each in _ON_EDGES):
         hint = f"run it in the centre; on an edge there are: {', '.join(_ON_EDGES)}"
         raise InvalidConfiguration(f"`coterie {name}` does not work on an edge node", hint=hint)
     where = target.partition(":")[0]

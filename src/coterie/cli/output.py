@@ -157,7 +157,7 @@ def _print(text: str) -> None:
         sys.stdout.write(text + "\n")
         sys.stdout.flush()
     except BrokenPipeError:
-        # The reader has seen enough (`coterie map scan ... | head`), so the command is done.
+        # The reader has seen enough (`coterie maps scan ... | head`), so the command is done.
         forget_reader()
         raise click.exceptions.Exit(0) from None
     except OSError:
@@ -276,7 +276,8 @@ def usage_error(error: click.ClickException) -> InvalidArgument:
     if isinstance(error, click.MissingParameter) and error.param is not None and error.param.name == "target":
         return InvalidArgument(
             "which program? TARGET is missing",
-            hint=f"name it as module:attribute or path/to/file.py, as in: {path} shop.py",
+            hint=f"name it first, as module:attribute or path/to/file.py: {path} shop.py; "
+            'or once, in coterie.toml: program = "shop.py"',
         )
     return InvalidArgument(f"{message[:1].lower()}{message[1:]}", hint=f"{path} --help")
 

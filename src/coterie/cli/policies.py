@@ -1,4 +1,4 @@
-"""`coterie policies`: what the calls of each method survive, and where that comes from."""
+"""`coterie services policies`: what the calls of each method survive, and where that comes from."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .output import print_json, print_table
 __all__ = ["policies"]
 
 
-@command("policies", (as_json,))
+@command("services policies", (as_json,))
 def policies(program: Program, method: str | None = None) -> None:
     """Show the policy under which each method is called, or each value of one METHOD's.
 
@@ -25,9 +25,9 @@ def policies(program: Program, method: str | None = None) -> None:
     policy stands how much a node takes on: of the service, of the method, and the method's priority.
 
     Examples:
-        coterie policies examples/shop.py
-        coterie policies shop:app Shop.buy
-        coterie policies shop:app --json
+        coterie services policies examples/shop.py
+        coterie services policies shop:app Shop.buy
+        coterie services policies shop:app --json
     """
     found = policies_of(program.app, program.config, method)
     if program.json:

@@ -1,4 +1,4 @@
-"""`coterie proto`: the schema for gRPC clients."""
+"""`coterie services proto`: the schema for gRPC clients."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from .options import as_json
 __all__ = ["command"]
 
 
-@generator.command("proto", (as_json,))
+@generator.command("services proto", (as_json,))
 def command(program: Program) -> None:
     """Print the .proto file of what `coterie run --grpc` serves. No node needs to run.
 
     Examples:
-        coterie proto shop.py > shop.proto
+        coterie services proto shop.py > shop.proto
     """
     with needs_extra():
         from ..gateway.grpc.schema import ProtoSchema

@@ -1,4 +1,4 @@
-"""`coterie rekey`: finish the rotation of an encryption key."""
+"""`coterie security rekey`: finish the rotation of an encryption key."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .output import echo, pick, print_json, print_rows
 __all__ = ["rekey_values"]
 
 
-@command("rekey")
+@command("security rekey")
 def rekey_values(program: Program, *, dry_run: bool = False) -> None:
     """Re-encrypt maps and schedules with their current keys, and show what still needs an old key.
 
@@ -23,8 +23,8 @@ def rekey_values(program: Program, *, dry_run: bool = False) -> None:
         --dry-run: Only count the values; rewrite none.
 
     Examples:
-        coterie rekey clinic:app
-        coterie rekey clinic:app --dry-run --json
+        coterie security rekey clinic:app
+        coterie security rekey clinic:app --dry-run --json
     """
     if not keys_of(program.app):
         raise InvalidConfiguration(

@@ -1,4 +1,4 @@
-"""`coterie maps` and `coterie edges`: all maps of an app, and how their copies are doing."""
+"""`coterie maps copies` and `coterie maps edges`: all maps of an app, and how their copies are doing."""
 
 from __future__ import annotations
 
@@ -25,22 +25,22 @@ from .generator import Generated, Program, command, view
 from .options import run_async
 from .output import Cell, echo, note, on_terminal, print_json, print_rows, visible
 
-__all__ = ["list_edges", "list_maps"]
+__all__ = ["list_copies", "list_edges"]
 
 _MAX_EDGES = 20
 
 
-@command("maps list")
-def list_maps(program: Program, name: str | None = None) -> None:
-    """Show the maps of TARGET and the nodes that copy them, or each copy of the map NAME.
+@command("maps copies")
+def list_copies(program: Program, name: str | None = None) -> None:
+    """Show the nodes that copy maps and whether the engine has their changes, or each copy of the map NAME.
 
     "undelivered" counts the changes that a node has and the engine lacks, and "behind" the records that it
     has yet to read. "conflicts" counts keys with concurrent values.
 
     Examples:
-        coterie maps shop.py
-        coterie maps shop.py carts                # each copy of one map
-        coterie maps shop.py --json | jq .healthy
+        coterie maps copies shop.py
+        coterie maps copies shop.py carts                # each copy of one map
+        coterie maps copies shop.py --json | jq .healthy
     """
     app, config, target = program.app, program.config, program.target
     try:
@@ -63,7 +63,7 @@ def list_maps(program: Program, name: str | None = None) -> None:
     if far := [each for each in far if name in {None, *(part.partition("=")[0] for part in each.sync)}]:
         _print_edges(far[:_MAX_EDGES])
         if len(far) > _MAX_EDGES:
-            echo(f"and {len(far) - _MAX_EDGES:,} more: coterie edges {target}")
+            echo(f"and {len(far) - _MAX_EDGES:,} more: coterie maps edges {target}")
     summary = click.style(visible(found.summary), fg="green" if found.healthy else "yellow", bold=True)
     echo(f"{summary}\n{visible(found.detail)}".rstrip())
 

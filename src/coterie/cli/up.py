@@ -71,7 +71,7 @@ def command(
         --members: How many members of an engine that is started here; by default 3 if they elect a leader,
             else 1.
         --zones A,B,C: Spread the nodes over these zones.
-        --chaos: Let `coterie chaos` and the console inject faults.
+        --chaos: Let `coterie lab chaos` and the console inject faults.
         --console: Serve the console without a login. Never behind a proxy.
 
     Examples:

@@ -426,7 +426,7 @@ def _why_no_console(config: GatewayConfig, runtime: Runtime | None, *, mounted: 
         return "it needs a node, and [gateway] must not have console = false"
     if config.has_principals:
         return ""
-    login = "set login = true in [gateway], and use `coterie login`"
+    login = "set login = true in [gateway], and use `coterie security login`"
     if config.token or (mounted and runtime.app.rules):  # Whoever may call methods is not yet an operator.
         return login
     # A proxy on loopback can look exactly like a local browser, so somebody has to say that there is none.

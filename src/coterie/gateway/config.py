@@ -77,7 +77,7 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     oidc: OidcConfig | None = None
     """The identity provider whose bearer tokens are accepted."""
     api_keys: bool = False
-    """Whether the keys of `coterie api-keys` are accepted."""
+    """Whether the keys of `coterie security api-keys` are accepted."""
     login: bool = False
     """Whether browsers can log in at `/login`."""
     console: bool | None = None

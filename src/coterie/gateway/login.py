@@ -84,7 +84,9 @@ class Login:
             parts.append(element("a", "Log in with your identity provider", href="login/oidc"))
         if cookie(exchange.headers, SESSION):
             parts.append(element("button", "Log out", id="out"))
-        parts.append(element("span", element("code", "coterie login"), " prints a link that works once."))
+        parts.append(
+            element("span", element("code", "coterie security login"), " prints a link that works once.")
+        )
         parts.append(element("strong", "", id="error", role="alert"))
         await self._page(exchange, _FORM, *(element("p", part) for part in parts))
 

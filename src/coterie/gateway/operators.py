@@ -137,7 +137,9 @@ class Console:
         self._access.authorize(exchange, "view", "console")
         who = exchange.principal
         if self._config.has_principals and who is None:
-            raise PermissionDenied("the http_token does not open the console", hint="use `coterie login`")
+            raise PermissionDenied(
+                "the http_token does not open the console", hint="use `coterie security login`"
+            )
         if who is not None and who.tenant:
             reason = "it shows all tenants, so it is closed to their users"
             self._runtime.block(PermissionBlock).denied(who, "view", "console", reason)
@@ -245,7 +247,7 @@ def _require_local(exchange: Exchange) -> None:
     if host not in LOOPBACK_HOSTS or not local or proxied:
         raise PermissionDenied(
             "without a login, the console answers only a browser on this machine, and no proxy",
-            hint="open it at 127.0.0.1; or set login = true in [gateway], and use `coterie login`",
+            hint="open it at 127.0.0.1; or set login = true in [gateway], and use `coterie security login`",
         )
 
 

@@ -193,7 +193,7 @@ def internal_problem(identifier: str) -> Problem:
         detail="The service failed with an error that it does not declare.",
         code="internal",
         outcome=Outcome.UNKNOWN.value,
-        hint=f"look for {identifier} in the log of the node, or with `coterie errors`",
+        hint=f"look for {identifier} in the log of the node, or with `coterie logs errors`",
         instance=f"urn:coterie:log:{identifier}",
     )
 

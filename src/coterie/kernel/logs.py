@@ -50,7 +50,7 @@ SET_LEVELS = Question[LevelChange, NodeLevels]("set_log_levels")
 
 
 class LogBlock(Block):
-    """Answers `coterie errors` and `coterie log-level`."""
+    """Answers `coterie logs errors` and `coterie logs level`."""
 
     name = "logs"
 

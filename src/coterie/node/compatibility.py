@@ -145,7 +145,7 @@ def _maps(old: App, new: App) -> Iterator[Change]:
             )
             if index.unique and not (now and now.unique):
                 reason = (
-                    f"it is unique until you run `coterie map drop-index TARGET {index.path} --only-unique`"
+                    f"it is unique until you run `coterie maps drop-index TARGET {index.path} --only-unique`"
                 )
                 yield Change(Verdict.TWO_STEPS, what, f"{reason}; otherwise new nodes cannot put entries")
             elif now and now.id != index.id:
@@ -179,7 +179,9 @@ def _encryption(what: str, old: EncryptionKeys | None, new: EncryptionKeys | Non
     if old is None and new is not None and not new.decrypt_only:
         yield Change(Verdict.TWO_STEPS, what, f"old nodes cannot read what is encrypted: {first}")
     elif new is None and old is not None and not old.decrypt_only:
-        yield Change(Verdict.TWO_STEPS, what, f"its values are encrypted: {first}, and run `coterie rekey`")
+        yield Change(
+            Verdict.TWO_STEPS, what, f"its values are encrypted: {first}, and run `coterie security rekey`"
+        )
     elif old and new and any(a.decrypt_only and not b.accept_plaintext for a, b in ((old, new), (new, old))):
         between = "first release a version with EncryptionKeys(..., accept_plaintext=True)"
         yield Change(Verdict.TWO_STEPS, what, f"one version refuses the other's plaintext: {between}")

@@ -74,7 +74,8 @@ def open_credentials(app: str, config: NodeConfig, *, clock: Clock, entropy: Ent
         return KeyCredentials(config.cluster_key, app, name, clock=clock, entropy=entropy)
     if config.tls == "always":
         raise InvalidConfiguration(
-            "tls=always needs a cluster key or certificates", hint="run `coterie key` or `coterie ca init`"
+            "tls=always needs a cluster key or certificates",
+            hint="run `coterie security cluster-key` or `coterie security ca init`",
         )
     return None
 

@@ -152,5 +152,5 @@ def _read_file(path: Path) -> Mapping[str, Any]:
         raise InvalidConfiguration(f"{path} cannot be read: {error}") from error
     for key in content:
         refuse_removed(key, str(path))
-        check_known(key, (*KEYS, *_TABLES), f"{path} has an unknown key {key!r}")
+        check_known(key, ("program", *KEYS, *_TABLES), f"{path} has an unknown key {key!r}")
     return content

@@ -132,6 +132,6 @@ def _load_module(name: str) -> ModuleType:
         hint = (
             f"did you mean {name}.py?"
             if Path(f"{name}.py").is_file()
-            else "is it on the path? run from its folder"
+            else "is it on the path? run from its folder. Name the program first, or in coterie.toml"
         )
         raise InvalidConfiguration(f"there is no module {name!r}", hint=hint) from None

@@ -107,7 +107,9 @@ class ApiKeys:
     async def revoke(self, id_: str) -> None:
         """Delete a key, or raise `NotFound`."""
         if await self._store.get(self._keys.prefix + id_) is None:
-            raise NotFound(f"there is no {self._kind} with this id", hint="`coterie api-keys` lists them")
+            raise NotFound(
+                f"there is no {self._kind} with this id", hint="`coterie security api-keys` lists them"
+            )
         await self._store.commit(self._keys.delete(id_))
 
 

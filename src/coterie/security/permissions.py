@@ -192,5 +192,5 @@ class Permissions:
         if self._recorder is not None:
             self._recorder.denied(who, action, target, reason)
         raise PermissionDenied(
-            f"{who} may not {action} {target}: {reason}", hint="`coterie can` explains why"
+            f"{who} may not {action} {target}: {reason}", hint="`coterie security can` explains why"
         )

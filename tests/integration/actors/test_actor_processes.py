@@ -149,7 +149,7 @@ def test_commands_http_and_moving_the_data(tmp_path: Path) -> None:
 
     with start(tmp_path) as node:
         assert add_once(node) == 1
-        assert run("call", PROGRAM, "Diary.add", '{"actor_key": "a", "number": 1}') == "2\n"
+        assert run("services", "call", PROGRAM, "Diary.add", '{"actor_key": "a", "number": 1}') == "2\n"
         assert "Diary[a]" in run("actors", PROGRAM)
     other = ("--engine", f"sqlite:///{tmp_path}/other.db")
     run("data", "export", PROGRAM, "dump")

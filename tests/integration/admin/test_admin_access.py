@@ -120,8 +120,8 @@ async def test_actions_and_reads_of_data_are_audited_without_their_values() -> N
         events = [each async for link in AuditLog.of(node.runtime).newest_first() for each in link.events]
         assert [(each.who, each.target, each.detail) for each in events if each.action == "console"] == [
             ("service:ada", "coterie workflows list desk --arguments", ""),
-            ("service:ada", "coterie map scan desk stock", ""),
-            ("service:ada", "coterie map put desk stock tea ...", "recount"),
+            ("service:ada", "coterie maps scan desk stock", ""),
+            ("service:ada", "coterie maps put desk stock tea ...", "recount"),
         ]
 
 

@@ -135,10 +135,10 @@ async def test_locks() -> None:
 
 async def test_a_paused_job_runs_on_request_and_stays_paused() -> None:
     async with serving() as (_, api):
-        await api("pause_job", name="close")
-        await api("run_job", name="close")
-        found = await api.until("jobs", lambda found: found["jobs"][0]["ticks"] == {"done": 1})
-        assert found["jobs"][0]["paused"]
+        await api("pause_schedule", name="close")
+        await api("run_schedule", name="close")
+        found = await api.until("schedules", lambda found: found["schedules"][0]["ticks"] == {"done": 1})
+        assert found["schedules"][0]["paused"]
         assert await stock.get("closed") == 1
 
 

@@ -42,7 +42,7 @@ async def test_each_fault_is_real_and_ends(tmp_path: Path) -> None:
         return await asyncio.create_subprocess_exec(*line, cwd=tmp_path, stdout=asyncio.subprocess.PIPE)
 
     async def chaos(command: str, words: str = "") -> Any:
-        return json.loads((await (await start(f"chaos {command}", words)).communicate())[0])
+        return json.loads((await (await start(f"lab chaos {command}", words)).communicate())[0])
 
     async def ready() -> Any:
         assert up.stdout is not None

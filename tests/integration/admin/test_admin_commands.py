@@ -83,7 +83,7 @@ def test_docstrings_give_each_option_its_help_and_each_command_examples(name: st
         assert [
             each.opts for each in command.params if isinstance(each, click.Option) and not each.help
         ] == []
-        assert f"coterie {name.removesuffix('s')}" in str(command.epilog)
+        assert f"coterie {name}" in str(command.epilog)
         assert "Options:" not in str(command.help)
 
 
@@ -102,5 +102,5 @@ def test_configuration_from_the_command_line(
     _, second, first, _ = run("config history").splitlines()
     assert '"most":5' in second
     assert first.split()[-2:] == ['{"most":9,"least":1}', "sale"]
-    assert "cards" in run("map list")
-    assert run("breakers") == "No breaker is open.\n"
+    assert "cards" in run("maps list")
+    assert run("services breakers") == "No breaker is open.\n"

@@ -66,17 +66,19 @@ class Hosts:
         return process
 
     async def deposit(self, what: str, host: str = "client", **settings: str) -> Any:
-        return await self.coterie(host, "call", "Vault.deposit", json.dumps({"what": what}), **settings)
+        return await self.coterie(
+            host, "services call", "Vault.deposit", json.dumps({"what": what}), **settings
+        )
 
     async def issue(self, *hosts: str) -> None:
         """Give each of `hosts` a new certificate from the CA on `one`."""
         for host in hosts:
             out = f"../{host}/.coterie/vault.tls"
-            assert "identity" in await self.coterie("one", "ca issue", host, "--out", out)
+            assert "identity" in await self.coterie("one", "security ca issue", host, "--out", out)
 
     async def certify(self, *hosts: str) -> None:
         """Start a node with a new CA on `one`, and give certificates to `hosts`."""
-        await self.coterie("one", "ca init", "--name", "one")
+        await self.coterie("one", "security ca init", "--name", "one")
         await self.node("one")
         await self.issue(*hosts)
 

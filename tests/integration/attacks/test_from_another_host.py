@@ -214,7 +214,7 @@ async def test_a_stolen_backup_and_wiped_traces(site: Site) -> None:
     await store.commit(Commit((Put("bank/map/boxes/acme/lovelace", b"\xa4lead"),)))
     assert (await site.call("acme", "all")).json() == {}  # A scan skips what it cannot read.
 
-    await hosts.coterie("attacker", "api-keys create", "backdoor", "--role", "customer")
+    await hosts.coterie("attacker", "security api-keys create", "backdoor", "--role", "customer")
     await site.hosts.logged("one", "name=backdoor")
     await store.commit(Commit(deletes=tuple(each.key for each in (await store.scan("bank/audit/")).entries)))
     await site.hosts.logged("one", "tampered with")

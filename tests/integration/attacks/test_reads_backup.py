@@ -281,15 +281,15 @@ def test_the_command(
 
     monkeypatch.setattr("coterie.cli.options.load_app", lambda _: clinic.app)
     clinic.app.map("ages", int, encrypt=clinic.keys, per_tenant=True)
-    assert run("map put clinic ages ada 36")[0] == 1
-    assert run("map put clinic ages ada 36 --tenant acme")[0] == 0
+    assert run("maps put clinic ages ada 36")[0] == 1
+    assert run("maps put clinic ages ada 36 --tenant acme")[0] == 0
     clinic.use(NEW, OLD)
-    code, out = run("rekey clinic --dry-run --json")
+    code, out = run("security rekey clinic --dry-run --json")
     assert (code, json.loads(out)[0]["state"]) == (1, "remaining")
-    code, out = run("rekey clinic")
+    code, out = run("security rekey clinic")
     assert (code, "rewritten" in out) == (0, True)
     clinic.use(NEW)
-    assert run("map get clinic ages ada --tenant acme") == (0, "36\n")
+    assert run("maps get clinic ages ada --tenant acme") == (0, "36\n")
 
 
 @pytest.mark.parametrize(

@@ -42,7 +42,7 @@ async def test_a_stolen_node_is_shut_out_when_denied_or_expired(hosts: Hosts) ->
     admitted = asyncio.Event()
     staying = asyncio.ensure_future(intrude(hosts, admitted))
     await admitted.wait()
-    await hosts.coterie("one", "ca deny", "two")
+    await hosts.coterie("one", "security ca deny", "two")
     assert "node/two was revoked" in await staying
 
     admitted.clear()
@@ -57,14 +57,14 @@ async def test_a_stolen_node_is_shut_out_when_denied_or_expired(hosts: Hosts) ->
 
 async def test_the_old_key_is_worthless_after_a_move_to_the_ca(hosts: Hosts) -> None:
     old = await hosts.node("two", cluster_key=KEY)
-    await hosts.coterie("one", "ca init", "--from-key", "--name", "one", cluster_key=KEY)
+    await hosts.coterie("one", "security ca init", "--from-key", "--name", "one", cluster_key=KEY)
     await hosts.node("one")
-    await hosts.coterie("one", "ca roll")
-    assert "two" in (await hosts.coterie("one", "ca roll", "--finish"))["error"]["message"]
+    await hosts.coterie("one", "security ca roll")
+    assert "two" in (await hosts.coterie("one", "security ca roll", "--finish"))["error"]["message"]
     await asyncio.to_thread(old.communicate)
     assert await hosts.deposit("gold", cluster_key=KEY) == ["gold"]
     await hosts.issue("one")
-    while "error" in await hosts.coterie("one", "ca roll", "--finish"):
+    while "error" in await hosts.coterie("one", "security ca roll", "--finish"):
         pass
     await hosts.issue("one")
     while "error" not in (answer := await hosts.deposit("lead", "attacker", cluster_key=KEY)):

@@ -165,20 +165,20 @@ def coterie(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capt
 
 def test_the_ca_records_its_commands(coterie: Any) -> None:
     Path("plain_shop.py").write_text("from coterie import App\napp = App('shop')")
-    coterie("ca init plain_shop.py --name one")
-    coterie("ca issue plain_shop.py laptop")
-    coterie("ca deny plain_shop.py laptop")
-    assert [(each["target"], each["detail"]) for each in coterie("audit plain_shop.py")] == [
-        ("coterie ca issue", "name=laptop lifetime_s=7776000.0"),
-        ("coterie ca deny", "name=laptop"),
+    coterie("security ca init plain_shop.py --name one")
+    coterie("security ca issue plain_shop.py laptop")
+    coterie("security ca deny plain_shop.py laptop")
+    assert [(each["target"], each["detail"]) for each in coterie("security audit plain_shop.py")] == [
+        ("coterie security ca issue", "name=laptop lifetime_s=7776000.0"),
+        ("coterie security ca deny", "name=laptop"),
     ]
 
 
 def test_restoring_an_export_does_not_roll_the_log_back(coterie: Any) -> None:
-    coterie("map put guarded_shop stock tea 7")
+    coterie("maps put guarded_shop stock tea 7")
     coterie("data export guarded_shop before.data")
-    coterie("map put guarded_shop stock tea 0")
-    coterie("map put guarded_shop stock tea 1 --data unrelated")
+    coterie("maps put guarded_shop stock tea 0")
+    coterie("maps put guarded_shop stock tea 1 --data unrelated")
     for data, commands in (
         (".coterie", ["put", "export", "put", "import"]),
         ("empty", ["put", "export", "import"]),
@@ -186,9 +186,9 @@ def test_restoring_an_export_does_not_roll_the_log_back(coterie: Any) -> None:
     ):
         coterie(f"data import guarded_shop before.data --replace --data {data}")
         coterie(f"data compare guarded_shop before.data --data {data}")
-        coterie(f"audit verify guarded_shop --data {data}")
+        coterie(f"security audit verify guarded_shop --data {data}")
         assert [
-            each["target"].split()[-1] for each in coterie(f"audit guarded_shop --data {data}")
+            each["target"].split()[-1] for each in coterie(f"security audit guarded_shop --data {data}")
         ] == commands
 
 
@@ -199,24 +199,27 @@ def test_commands_are_recorded_first_even_from_a_program_without_rules(
         raise Unavailable("the log cannot be written")
 
     Path("bare_shop.py").write_text("from coterie import App\napp = App('shop')\napp.map('stock', int)")
-    coterie("api-keys create guarded_shop billing --role clerc", 2)
-    key = coterie("api-keys create guarded_shop billing --role clerk")["key"]
+    coterie("security api-keys create guarded_shop billing --role clerc", 2)
+    key = coterie("security api-keys create guarded_shop billing --role clerk")["key"]
     with monkeypatch.context() as broken:
         broken.setattr(AuditLog, "write", refuse)
-        coterie(f"api-keys revoke guarded_shop {key}", 1)
-    assert [each["name"] for each in coterie("api-keys guarded_shop")] == ["billing"]
-    coterie(f"api-keys revoke guarded_shop {key}")
-    assert coterie("api-keys guarded_shop") == []
-    coterie("map put bare_shop.py stock tea 7")
-    assert "/login#cl_" in coterie("login guarded_shop ada --url https://shop.example")["link"]
-    assert [(each["target"], each["detail"]) for each in coterie("audit guarded_shop --who operator:")] == [
-        ("coterie api-keys create", "name=billing roles=clerk"),
-        ("coterie api-keys revoke", f"id={key[3:19]}"),
-        ("coterie map put", "name=stock key=tea"),
-        ("coterie login", "name=ada"),
+        coterie(f"security api-keys revoke guarded_shop {key}", 1)
+    assert [each["name"] for each in coterie("security api-keys guarded_shop")] == ["billing"]
+    coterie(f"security api-keys revoke guarded_shop {key}")
+    assert coterie("security api-keys guarded_shop") == []
+    coterie("maps put bare_shop.py stock tea 7")
+    assert "/login#cl_" in coterie("security login guarded_shop ada --url https://shop.example")["link"]
+    assert [
+        (each["target"], each["detail"]) for each in coterie("security audit guarded_shop --who operator:")
+    ] == [
+        ("coterie security api-keys create", "name=billing roles=clerk"),
+        ("coterie security api-keys revoke", f"id={key[3:19]}"),
+        ("coterie maps put", "name=stock key=tea"),
+        ("coterie security login", "name=ada"),
     ]
-    coterie(f"audit verify guarded_shop --checkpoint {coterie('audit verify guarded_shop')['checkpoint']}")
-    coterie(f"audit verify guarded_shop --checkpoint 2:{'0' * 64}", 1)
+    checkpoint = coterie("security audit verify guarded_shop")["checkpoint"]
+    coterie(f"security audit verify guarded_shop --checkpoint {checkpoint}")
+    coterie(f"security audit verify guarded_shop --checkpoint 2:{'0' * 64}", 1)
 
 
 @pytest.mark.parametrize(

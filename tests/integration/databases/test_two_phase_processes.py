@@ -1,4 +1,4 @@
-"""Real nodes, killed while databases wait for their decision; and what `coterie in-doubt` shows."""
+"""Real nodes, killed while databases wait for their decision; and what `coterie data in-doubt` shows."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ async def test_a_command_shows_what_is_in_doubt(
 
     async def in_doubt(*words: str) -> Any:
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "coterie", "in-doubt", *words, "--engine", url,
+            sys.executable, "-m", "coterie", "data", "in-doubt", *words, "--engine", url,
             cwd=tmp_path, stdout=asyncio.subprocess.PIPE,
         )  # fmt: skip
         out, _ = await process.communicate()

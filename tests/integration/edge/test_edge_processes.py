@@ -63,10 +63,10 @@ def test_an_edge_syncs_over_wss(tmp_path_factory: pytest.TempPathFactory) -> Non
         assert any(text in run(f"status plant.py {as_edge}") for _ in range(100)), text
 
     with ExitStack() as stack:
-        key = run("api-keys create plant.py hall-7").split()[0]
+        key = run("security api-keys create plant.py hall-7").split()[0]
         sensor, serving = f"{as_edge} --sync hours=hall-7/", f"--http 127.0.0.1:{port} --edge-maps hours"
         edge = start(sensor, COTERIE_EDGE_TOKEN=key)
-        assert run(f"call plant.py Hall.add {as_edge}") == "1"
+        assert run(f"services call plant.py Hall.add {as_edge}") == "1"
         assert not [each for each in psutil.Process(edge.pid).net_connections() if each.status == "LISTEN"]
         centre = start(serving)
         wait_for("CERTIFICATE_VERIFY_FAILED")
@@ -74,17 +74,17 @@ def test_an_edge_syncs_over_wss(tmp_path_factory: pytest.TempPathFactory) -> Non
         edge = start(f"{sensor} --edge-ca ca.pem", COTERIE_EDGE_TOKEN=key)
         wait_for("pending keys 0")
         kill(centre)
-        assert run(f"call plant.py Hall.add {as_edge}") == "2"
+        assert run(f"services call plant.py Hall.add {as_edge}") == "2"
         start(serving)
         wait_for("pending keys 0")
-        assert run("call plant.py Hall.add") == "3"
+        assert run("services call plant.py Hall.add") == "3"
         start(f"{sensor} --name second --edge-ca ca.pem --edge-certificate both.pem")
-        listings = (json.loads(run("edges plant.py --json")) for _ in range(100))
+        listings = (json.loads(run("maps edges plant.py --json")) for _ in range(100))
         expected = {"service:hall-7", "cert:localhost"}
         assert any(
             {each["principal"] for each in found if each["connected"]} == expected for found in listings
         )
-        assert "hours=hall-7/" in run("maps plant.py")
+        assert "hours=hall-7/" in run("maps copies plant.py")
 
 
 @pytest.mark.engines

@@ -1,4 +1,4 @@
-"""A node that serves gRPC, and a client that knows it only from `coterie proto`, compiled by protoc."""
+"""A node that serves gRPC, and a client that knows it only from `coterie services proto` and protoc."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The schema: what `coterie proto` writes is what the server speaks, and no value changes on the way."""
+"""What `coterie services proto` writes is what the server speaks, and no value changes on the way."""
 
 from __future__ import annotations
 
@@ -234,7 +234,7 @@ def test_the_command_describes_the_services_and_the_served_workflows(tmp_path: P
         "from coterie import App\napp = App('shop')\n@app.workflow\nasync def ship(sku: str) -> int: ..."
     )
     (tmp_path / "coterie.toml").write_text("[gateway.workflows]\nship = []")
-    command = [sys.executable, "-m", "coterie", "proto", "shop.py"]
+    command = [sys.executable, "-m", "coterie", "services", "proto", "shop.py"]
     text = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout
     [service] = compiled(text, tmp_path).service
     assert service.name == "WorkflowsShip"

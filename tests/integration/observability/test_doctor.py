@@ -222,13 +222,13 @@ async def test_work_that_has_stopped(caplog: pytest.LogCaptureFixture) -> None:
         parked = await clinic.finds("parked_workflows", "ZeroDivisionError")
         assert parked.command == "coterie workflows resume TARGET checkout/o-1"
         await clinic.finds("dead_letters", "1 dead letter. The group shipping failed with KeyError: 7")
-        await clinic.finds("job_failed", "no paper")
+        await clinic.finds("schedule_failed", "no paper")
         assert not {"lag", "errors"} & {*await clinic.checks()}
         clinic.clock.ahead_s = 600
         await clinic.finds("lag", "The group mail is 1 event and 10 min behind on orders")
         go.set()
         await clinic.recovers("lag")
-        await clinic.recovers("job_failed")
+        await clinic.recovers("schedule_failed")
     assert [each.exc_info[0] for each in caplog.records if each.exc_info].count(ZeroDivisionError) == 1
 
 
@@ -277,7 +277,7 @@ async def test_errors_that_are_sent_or_stored_hold_no_secret(monkeypatch: pytest
     async with Clinic(app) as clinic:
         await orders.publish(1)
         await flow.start(1)
-        for check in ("dead_letters", "parked_workflows", "job_failed"):
+        for check in ("dead_letters", "parked_workflows", "schedule_failed"):
             await clinic.finds(check)
         facts = await gather(clinic.nodes[0].runtime)
     failure = app.errors.to_failure(ValueError(secret.reveal()))

@@ -50,7 +50,7 @@ class Site:
 
     def watch(self, *options: str, to: str = "shop.json") -> Coterie:
         """Keep a file for Envoy up to date."""
-        return self.start("endpoints", TILL, "--to", to, "--watch", "--json", *options)
+        return self.start("services", "endpoints", TILL, "--to", to, "--watch", "--json", *options)
 
     def envoy(self, file: str = "envoy.yaml", changes: Mapping[str, str] | None = None) -> str:
         """Start Envoy with a file of deploy/, and return its address."""

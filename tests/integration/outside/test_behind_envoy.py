@@ -1,4 +1,4 @@
-"""A real Envoy with the files of deploy/, which `coterie endpoints` keeps informed. Clients never retry."""
+"""A real Envoy as in deploy/, informed by `coterie services endpoints`. Clients never retry."""
 
 from __future__ import annotations
 

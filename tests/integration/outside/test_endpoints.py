@@ -1,4 +1,4 @@
-"""`coterie endpoints` keeps its file true to the members, and never takes the last list away."""
+"""`coterie services endpoints` keeps its file true to the members, and never takes the last list away."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_with_grpc_it_lists_those_ports_and_only_the_nodes_that_have_one(site: S
 
 def test_what_cannot_be_right_is_refused_and_leaves_the_file_alone(site: Site) -> None:
     def refusal(*options: str, to: str = "shop.json") -> tuple[int, str]:
-        done = command("endpoints", TILL, "--to", to, "--json", *options, folder=site.folder)
+        done = command("services", "endpoints", TILL, "--to", to, "--json", *options, folder=site.folder)
         assert (site.folder / "shop.json").read_text() == "before"
         return done.returncode, done.stdout + done.stderr
 

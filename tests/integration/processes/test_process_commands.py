@@ -18,13 +18,13 @@ TARGET = str(SAMPLE)
 
 
 def call(shared: Any, *words: str, **options: Any) -> subprocess.CompletedProcess[str]:
-    return command("call", TARGET, *words, folder=shared.folder, **options)
+    return command("services", "call", TARGET, *words, folder=shared.folder, **options)
 
 
 def test_a_call_prints_its_result(shared: Any) -> None:
     done = call(shared, "Work.count", '{"key": "printed"}')
     assert (done.returncode, done.stdout, done.stderr) == (0, "1\n", "")
-    assert command("map", "get", TARGET, "counts", "printed", folder=shared.folder).stdout == "1\n"
+    assert command("maps", "get", TARGET, "counts", "printed", folder=shared.folder).stdout == "1\n"
 
 
 def test_a_call_reads_its_arguments_from_a_pipe(shared: Any) -> None:
@@ -92,7 +92,7 @@ def test_asking_for_the_status_is_no_call(shared: Any) -> None:
 
 def test_a_call_ends_with_ctrl_c(shared: Any) -> None:
     process = subprocess.Popen(
-        (*COTERIE, "call", TARGET, "Work.hold", '{"mark": "ctrl-c"}', "--timeout", "60"),
+        (*COTERIE, "services", "call", TARGET, "Work.hold", '{"mark": "ctrl-c"}', "--timeout", "60"),
         cwd=shared.folder, env=clean_environment(shared.folder),
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
     )  # fmt: skip
@@ -106,7 +106,7 @@ def test_a_call_ends_with_ctrl_c(shared: Any) -> None:
 
 def test_a_reader_that_leaves_is_no_error(shared: Any) -> None:
     process = subprocess.Popen(
-        (*COTERIE, "call", TARGET, "Work.numbers", '{"to": 1000000}'),
+        (*COTERIE, "services", "call", TARGET, "Work.numbers", '{"to": 1000000}'),
         cwd=shared.folder, env=clean_environment(shared.folder),
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
     )  # fmt: skip

@@ -93,7 +93,7 @@ async def test_commands_ask_the_nodes_while_the_engine_has_no_connection_or_is_d
         config = NodeConfig(engine=url, http="off", data=str(tmp_path / ".coterie"), name="a-1", lease_s=3)
 
         async def ask(name: str, *options: str, engine: str = url) -> Any:
-            words = (name, "a.py", "--engine", engine, "--json", *options)
+            words = (*name.split(), "a.py", "--engine", engine, "--json", *options)
             return json.loads((await asyncio.to_thread(command, *words, folder=tmp_path)).stdout)
 
         async with running(App("a"), config) as node, App("a").connect(server.url) as operator:
@@ -113,7 +113,7 @@ async def test_commands_ask_the_nodes_while_the_engine_has_no_connection_or_is_d
             )
             assert [each["name"] for each in (await ask("top"))["nodes"]] == ["a-1"]
             assert (await ask("trace"))["unreachable"] == []
-            assert (await ask("errors", "--data", "other", "--via", node.wire_address))["silent"] == []
+            assert (await ask("logs errors", "--data", "other", "--via", node.wire_address))["silent"] == []
 
 
 async def test_one_address_leads_to_all_nodes_but_only_with_the_key(tmp_path: Path) -> None:

@@ -102,7 +102,9 @@ def test_it_tells_how_other_commands_find_the_engine(start: Start, tmp_path: Pat
     up.wait_line("sample-1 (pid ")  # It is ready.
     found = dict(setting.split("=", 1) for setting in told)
     assert list(found) == ["COTERIE_ENGINE"]
-    called = command("call", str(SAMPLE), "Work.count", '{"key": "k"}', environment=found, folder=tmp_path)
+    called = command(
+        "services", "call", str(SAMPLE), "Work.count", '{"key": "k"}', environment=found, folder=tmp_path
+    )
     assert (called.returncode, called.stdout) == (0, "1\n"), called.stderr
     up.signal(signal.SIGTERM)
     assert up.wait() == 0

@@ -39,13 +39,13 @@ class Hosts:
 
     def ask(self, host: str, verb: str, *words: str) -> str:
         with self.on(host):
-            done = command(verb, str(SAMPLE), *words, folder=self._folder, environment=KEY)
+            done = command(*verb.split(), str(SAMPLE), *words, folder=self._folder, environment=KEY)
         assert done.returncode == 0, done.stderr
         return done.stdout
 
     def call(self, host: str, *words: str) -> int:
         return json.loads(
-            self.ask(host, "call", "Work.do", '{"mark": "x"}', "--json", "--timeout", "120", *words)
+            self.ask(host, "services call", "Work.do", '{"mark": "x"}', "--json", "--timeout", "120", *words)
         )
 
 

@@ -22,11 +22,9 @@ def python(folder: Path, *words: str) -> str:
 
 
 def test_the_project_runs_and_passes_its_test(start: Callable[..., Coterie], tmp_path: Path) -> None:
-    assert (
-        "coterie up tasks.py --nodes 1 --reload" in command("init", "--name", "shop", folder=tmp_path).stdout
-    )
+    assert "coterie up --nodes 1 --reload" in command("init", "--name", "shop", folder=tmp_path).stdout
     assert "1 passed" in python(tmp_path, "-m", "pytest")
-    up = start("up", "tasks.py", "--nodes", "1", "--reload", "--http", "127.0.0.1:0", "--json")
+    up = start("up", "--nodes", "1", "--reload", "--http", "127.0.0.1:0", "--json")
     node = up.wait_event("ready", node="shop-1")
     assert python(tmp_path, "tasks.py") == "Hello, Ada!\n"
     with httpx.Client(base_url=node["http"], headers={"Coterie-Timeout": "300"}, timeout=None) as web:

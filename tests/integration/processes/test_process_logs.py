@@ -1,4 +1,4 @@
-"""Logs, `coterie errors`, `coterie log-level` and `coterie doctor` with real processes and real pipes."""
+"""Logs, `coterie logs errors`, `coterie logs level` and `coterie doctor` with real processes and pipes."""
 
 from __future__ import annotations
 
@@ -51,17 +51,17 @@ def test_from_a_500_to_its_traceback(start: Callable[..., Coterie], tmp_path: Pa
     line = json.loads(up.wait_line("{"))
     assert (line["node"], line["request_id"], line["trace_id"]) == ("shop-1", request, "a" * 32)
     assert "raise KeyError(sku)" in line["traceback"]
-    assert "shop=debug" in command("log-level", "shop.py", "shop=debug", folder=tmp_path).stdout
+    assert "shop=debug" in command("logs", "level", "shop.py", "shop=debug", folder=tmp_path).stdout
     buy(ready[1], "r-1")
     assert [json.loads(up.wait_line("{"))["logger"] for _ in range(2)] == ["coterie.logs", "shop"]
 
-    shown = command("errors", "shop.py", request, folder=tmp_path).stdout
+    shown = command("logs", "errors", "shop.py", request, folder=tmp_path).stdout
     assert "2 on shop-1" in shown
     assert f"coterie trace shop.py {'a' * 32}" in shown
     assert "raise KeyError(sku)" in shown
     sick = command("doctor", "shop.py", folder=tmp_path)
     assert sick.returncode == 1
-    assert f"coterie errors shop.py {line['error_id']}" in sick.stdout
+    assert f"coterie logs errors shop.py {line['error_id']}" in sick.stdout
 
 
 def test_a_node_whose_log_nobody_reads_answers_says_so_and_exits(tmp_path: Path) -> None:

@@ -104,7 +104,7 @@ def test_a_second_signal_goes_on_to_the_nodes(start: Start, tmp_path: Path) -> N
     nodes = ready(up, 2)
     held = [
         subprocess.Popen(
-            (*COTERIE, "call", str(SAMPLE), "Work.hold", f'{{"mark": "{n}"}}', "--timeout", "300"),
+            (*COTERIE, "services", "call", str(SAMPLE), "Work.hold", f'{{"mark": "{n}"}}', "--timeout=300"),
             cwd=tmp_path, env=clean_environment(tmp_path), stderr=subprocess.PIPE, text=True,
         )
         for n in range(4)

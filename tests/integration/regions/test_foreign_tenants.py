@@ -246,8 +246,8 @@ def test_a_command_refuses_a_foreign_tenant_and_records_nothing_of_it(tmp_path: 
         command = [sys.executable, "-m", "coterie", *words.split(), "--region", "eu"]
         return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
 
-    assert coterie("map put shop.py notes ada 1 --tenant eu-acme").returncode == 0
-    for words in ("map put shop.py notes bob 1", "api-keys create shop.py till"):
+    assert coterie("maps put shop.py notes ada 1 --tenant eu-acme").returncode == 0
+    for words in ("maps put shop.py notes bob 1", "security api-keys create shop.py till"):
         ended = coterie(f"{words} --tenant us-globex")
         assert ended.returncode
         assert US in ended.stderr

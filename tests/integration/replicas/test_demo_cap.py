@@ -1,4 +1,4 @@
-"""`coterie demo cap`: from a wheel, on a terminal, interrupted, and with programs that break its promises."""
+"""`coterie lab cap`: from a wheel, on a terminal, interrupted, and with programs that break its promises."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from zipfile import ZipFile
 import pytest
 from hatchling.builders.wheel import WheelBuilder
 
-DEMO = [sys.executable, "-m", "coterie", "demo", "cap"]
+DEMO = [sys.executable, "-m", "coterie", "lab", "cap"]
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""`coterie maps`, `coterie map` and `coterie data` against nodes that are processes."""
+"""`coterie maps` and `coterie data` against nodes that are processes."""
 
 from __future__ import annotations
 
@@ -68,15 +68,15 @@ class Shell:
         return " ".join(done.stderr.split())
 
     def values(self) -> dict[str, Any]:
-        rows = {name: map(json.loads, self("map scan", name, "--json").splitlines()) for name in VALUES}
+        rows = {name: map(json.loads, self("maps scan", name, "--json").splitlines()) for name in VALUES}
         return {name: {each["key"]: each["value"] for each in rows[name]} for name in VALUES}
 
     def fill(self) -> None:
-        self("map put", "stock", "tea", "5")
+        self("maps put", "stock", "tea", "5")
         for name, entries in VALUES.items():
             for key, value in entries.items():
-                self("map put", name, key, json.dumps(value))
-        while AGREED not in self("maps"):
+                self("maps put", name, key, json.dumps(value))
+        while AGREED not in self("maps copies"):
             time.sleep(0.1)
 
     def change(self, old: str, new: str) -> None:
@@ -102,17 +102,17 @@ def stop(*nodes: subprocess.Popen[bytes]) -> None:
 
 
 def test_entries_are_read_written_and_watched(shell: Shell) -> None:
-    assert "No node answers" in shell("maps")
+    assert "No node answers" in shell("maps copies")
     shell.node("a")
-    shell("map put", "carts", "ada", '["tea"]')
-    assert shell("map get", "carts", "ada") == '["tea"]\n'
-    assert "Expected `str`" in shell("map put", "carts", "ada", "[1]", code=2)
-    assert "only strong maps" in shell("map put", "carts", "ada", "[]", "--expect=1", code=2)
-    assert "did you mean carts" in shell("maps", "cart", code=2)
+    shell("maps put", "carts", "ada", '["tea"]')
+    assert shell("maps get", "carts", "ada") == '["tea"]\n'
+    assert "Expected `str`" in shell("maps put", "carts", "ada", "[1]", code=2)
+    assert "only strong maps" in shell("maps put", "carts", "ada", "[]", "--expect=1", code=2)
+    assert "did you mean carts" in shell("maps copies", "cart", code=2)
     watch = shell.spawn("maps watch", "carts", "--limit=2")
-    shell("map delete", "carts", "ada")
+    shell("maps delete", "carts", "ada")
     assert json.loads(watch.stdout.read()) == {"key": "ada", "value": None, "deleted": True}
-    without_engine = shell("maps", "--engine=redis://127.0.0.1:1")
+    without_engine = shell("maps copies", "--engine=redis://127.0.0.1:1")
     assert "note: " in without_engine
     assert AGREED in without_engine
 
@@ -120,7 +120,7 @@ def test_entries_are_read_written_and_watched(shell: Shell) -> None:
 def test_the_engine_alone_survives_the_loss_of_all_disks(shell: Shell) -> None:
     nodes = shell.node("a"), shell.node("b")
     shell.fill()
-    assert [each["name"] for each in json.loads(shell("maps", "--json"))["nodes"]] == ["a", "b"]
+    assert [each["name"] for each in json.loads(shell("maps copies", "--json"))["nodes"]] == ["a", "b"]
     for node in nodes:
         node.kill()
         node.wait()
@@ -142,7 +142,7 @@ def test_an_export_has_all_maps_and_keeps_them_encrypted(shell: Shell) -> None:
     shutil.rmtree(".coterie")
     shell("data import", "all.data")
     c = shell.node("c")
-    assert (shell.values(), shell("map get", "stock", "tea")) == (VALUES, "5\n")
+    assert (shell.values(), shell("maps get", "stock", "tea")) == (VALUES, "5\n")
     stop(c)
     shell.change("AddWinsSet[str]", "Counter")
     assert "incompatible" in shell.refusal(2)
@@ -156,8 +156,8 @@ def test_an_import_that_replaces_the_data_wins_against_the_disks_of_nodes(shell:
     stop(node)
     shell("data export", "all.data")
     node = shell.node("a")
-    shell("map delete", "carts", "ada")
-    shell("map put", "likes", "1", "100")
+    shell("maps delete", "carts", "ada")
+    shell("maps put", "likes", "1", "100")
     stop(node)
     shell("data compare", "all.data", code=1)
     shell("data import", "all.data", "--replace")

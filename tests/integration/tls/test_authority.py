@@ -66,7 +66,7 @@ async def test_any_host_can_deny_and_learns_when_it_hit_nobody(
 ) -> None:
     async def deny(name: str, data: Path) -> Any:
         options = ["--data", str(data), "--certificates", str(site.issue("laptop").directory), "--json"]
-        await asyncio.to_thread(main, ["ca", "deny", "shop", name, *options])
+        await asyncio.to_thread(main, ["security", "ca", "deny", "shop", name, *options])
         return json.loads(capsys.readouterr().out)["warning"]
 
     site.issue("web")
@@ -80,8 +80,8 @@ async def test_any_host_can_deny_and_learns_when_it_hit_nobody(
 def test_git_ignores_an_issued_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("coterie.cli.options.load_app", lambda _: app)
-    main(["ca", "init", "shop"])
-    main(["ca", "issue", "shop", "web"])
+    main(["security", "ca", "init", "shop"])
+    main(["security", "ca", "issue", "shop", "web"])
     assert Path("web.tls/tls.key").exists()
     assert Path("web.tls/.gitignore").read_text() == "*\n"
 

@@ -30,7 +30,7 @@ def test_people_are_told_what_was_found_and_where_it_is(tmp_path: Path) -> None:
         "memory, as it runs, seed 4",
         "left out: kill, pause, partition, restart: cannot be done to memory",
         "no element lost",
-        "coterie check-history .coterie/verify/memory-4/set.jsonl --model set",
+        "coterie lab history .coterie/verify/memory-4/set.jsonl --model set",
         "coterie verify memory: --workload set,bank --time 1s --seed 4",
         "Every promise was kept.",
     ):

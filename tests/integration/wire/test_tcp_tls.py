@@ -285,4 +285,4 @@ async def test_beyond_loopback_needs_protection(wires: Wires, address: str) -> N
     for options in ({}, {"mesh": True}):
         with pytest.raises(InvalidConfiguration, match="needs a cluster key or mutual TLS") as caught:
             await wires.listen(address, **options)
-        assert "coterie key" in str(caught.value)
+        assert "coterie security cluster-key" in str(caught.value)

@@ -10,7 +10,7 @@ from virtual import FaultyCluster, entries, until, virtual
 
 from coterie import App, JobPolicy, NotFound, Tick
 from coterie.gateway.admin.diagnosis import Facts, diagnose
-from coterie.gateway.admin.jobs import jobs, unpark_tick
+from coterie.gateway.admin.schedules import schedules, unpark_tick
 from coterie.state.coordination import Coordination
 from coterie.work.schedules import Run, machine
 from coterie.work.schedules.inspection import job_states
@@ -62,12 +62,12 @@ async def test_a_parked_tick_stays_until_a_person_settles_it(how: Any, status: s
         await until(lambda: len(c.dues) > 55, within_s=600)
         await c.job.pause()
         runtime = c.nodes[0].runtime
-        assert (await jobs(runtime)).jobs[0].ticks["parked"] == 1
+        assert (await schedules(runtime)).schedules[0].ticks["parked"] == 1
         facts = Facts(
-            now=0, members=[], engines={}, jobs=await job_states(runtime.bindings[Coordination], [c.job])
+            now=0, members=[], engines={}, schedules=await job_states(runtime.bindings[Coordination], [c.job])
         )
-        [command] = [each.command for each in diagnose(facts) if each.area == "jobs"]
-        assert command == f"coterie jobs unpark TARGET close {parked.tick}"
+        [command] = [each.command for each in diagnose(facts) if each.area == "schedules"]
+        assert command == f"coterie schedules unpark TARGET close {parked.tick}"
         c.failing = 0
         await unpark_tick(runtime, "close", parked.tick, how=how)
         await c.first_becomes(status)

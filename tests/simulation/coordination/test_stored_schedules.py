@@ -27,7 +27,7 @@ from coterie import (
 )
 from coterie.errors import InvalidConfiguration, TooLarge
 from coterie.gateway.admin.doctor import doctor
-from coterie.gateway.admin.jobs import jobs, pause_job
+from coterie.gateway.admin.schedules import pause_schedule, schedules
 from coterie.security.rekey import rekey
 
 EVERY_TICK = JobPolicy(missed="all", overlap="queue")
@@ -94,8 +94,8 @@ async def test_many_schedules_share_one_watch(monkeypatch: pytest.MonkeyPatch) -
         await asyncio.gather(*(job.trigger() for job in await c.letters.list()))
         await until(lambda: len(c.readers()) == 60)
         assert [prefix for prefix in watched if "schedule" in prefix] == ["post/schedules/letter/"]
-        assert len((await jobs(c.nodes[0].runtime)).jobs) == 60
-        assert (await jobs(c.nodes[0].runtime, "letter:7")).jobs[0].schedule.tz == "Asia/Kolkata"
+        assert len((await schedules(c.nodes[0].runtime)).schedules) == 60
+        assert (await schedules(c.nodes[0].runtime, "letter:7")).schedules[0].when.tz == "Asia/Kolkata"
 
 
 @virtual
@@ -137,7 +137,7 @@ async def test_a_replay_changes_no_schedule_again() -> None:
         await change.resume()
         await asyncio.sleep(20)
         assert (seen, c.readers()) == ([["old"], ["old"]], {"ada": 1})
-        shown = (await jobs(c.nodes[0].runtime)).jobs
+        shown = (await schedules(c.nodes[0].runtime)).schedules
         assert [(job.name, job.paused, job.ticks) for job in shown] == [
             ("change", False, {"done": 1}),
             ("letter:old", False, {}),
@@ -170,11 +170,11 @@ async def test_the_doctor_reports_a_failing_one_among_many() -> None:
             await c.letters.add("the last", "nobody", every_s=10)
         await asyncio.sleep(15)
         runtime, name = c.nodes[0].runtime, "letter:acme/the last"
-        [found] = [each for each in (await doctor(runtime)).findings if each.check == "job_failed"]
-        assert found.command == f"coterie jobs TARGET '{name}'"
+        [found] = [each for each in (await doctor(runtime)).findings if each.check == "schedule_failed"]
+        assert found.command == f"coterie schedules TARGET '{name}'"
         assert "Undeliverable" in found.summary
-        await pause_job(runtime, name)
-        assert "job_failed" not in {each.check for each in (await doctor(runtime)).findings}
+        await pause_schedule(runtime, name)
+        assert "schedule_failed" not in {each.check for each in (await doctor(runtime)).findings}
 
 
 @virtual

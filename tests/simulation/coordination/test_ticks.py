@@ -13,7 +13,7 @@ from virtual import Fault, FaultyCluster, simulate, until, virtual
 
 from coterie import App, Fenced, JobPolicy, Tick
 from coterie.errors import InvalidConfiguration
-from coterie.gateway.admin.jobs import JobSummary, jobs
+from coterie.gateway.admin.schedules import ScheduleSummary, schedules
 
 PERIOD_S = 10
 EVERY_TICK = JobPolicy(missed="all", overlap="queue", crashed="again")
@@ -37,9 +37,9 @@ class Ticking(FaultyCluster):
 
         super().__init__(app, nodes)
 
-    async def shown(self) -> JobSummary:
-        """Return what `coterie jobs` shows."""
-        return (await jobs(self.nodes[0].runtime)).jobs[0]
+    async def shown(self) -> ScheduleSummary:
+        """Return what `coterie schedules` shows."""
+        return (await schedules(self.nodes[0].runtime)).schedules[0]
 
     async def outcomes(self) -> list[tuple[str, int]]:
         return [(each.outcome, each.ticks) for each in (await self.shown()).history]
@@ -131,7 +131,7 @@ async def test_a_run_whose_node_has_died_is_shown_as_that_and_may_be_left() -> N
             assert (running.node, running.node_gone) == ("ticking-1", False)
             await c.kill(0)
             await asyncio.sleep(2)
-            [orphan] = (await jobs(operator.runtime)).jobs[0].running
+            [orphan] = (await schedules(operator.runtime)).schedules[0].running
             assert (orphan.tick, orphan.node_gone) == (running.tick, True)
         await c.add()
         await asyncio.sleep(2)

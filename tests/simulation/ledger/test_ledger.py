@@ -218,7 +218,7 @@ async def test_each_change_is_named(tmp_path: Path, attack: str, complaint: str)
             with pytest.raises(CorruptData, match="which has another"):
                 await it.ledger.erase("7", reason="it must not hit 8")
         await asyncio.sleep(400)
-        assert "job_failed" in await findings(cluster)
+        assert "schedule_failed" in await findings(cluster)
 
 
 @pytest.mark.parametrize("mood", ["hangs", "floods", "forges", "lies"])

@@ -351,7 +351,7 @@ async def rolling_upgrade(u: Universe) -> None:
         u.world.kill("new")
         await asyncio.sleep(15)
         found = diagnose(Facts(0, [], {}, indexes=await indexes(runtime())))
-        assert f"coterie map drop-index TARGET {new.index.path}" in [each.command for each in found]
+        assert f"coterie maps drop-index TARGET {new.index.path}" in [each.command for each in found]
         await drop_index(runtime(), new.index.path)
         assert not [key for key in await u.keys("") if new.index.id in key]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -13,6 +14,8 @@ from typing import Any
 import pytest
 
 from coterie.cli import main
+from coterie.cli.operators import commands
+from coterie.cli.options import RENAMED_COMMANDS
 from coterie.engines.sqlite.lock import WriterLock
 
 PROGRAM = '''
@@ -63,9 +66,10 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
 
 
 COMMANDS = (
-    "run", "up", "call", "status", "config", "policies", "jobs pause", "jobs backfill", "check",
-    "map indexes", "map reindex", "map drop-index",
-    "map get", "map put", "map delete", "map scan", "data export", "data import", "data compare",
+    "run", "up", "services call", "status", "config", "services policies", "check",
+    "schedules pause", "schedules backfill",
+    "maps indexes", "maps reindex", "maps drop-index",
+    "maps get", "maps put", "maps delete", "maps scan", "data export", "data import", "data compare",
 )  # fmt: skip
 
 
@@ -92,8 +96,57 @@ main(["--help"])
 def test_the_help_lists_commands_and_exit_codes(run: Run) -> None:
     ran = run("--help")
     assert ran.code == 0
-    for word in ("run", "up", "call", "status", "map", "config", "Exit codes:", "130"):
+    for word in ("Exit codes:", "130"):
         assert word in ran.out
+    sections = dict(re.findall(r"^(\w+):\n((?:  .*\n)+)", ran.out, re.MULTILINE))
+    listed = {
+        title: " ".join(re.findall(r"^  (\w+)  ", text, re.MULTILINE)) for title, text in sections.items()
+    }
+    assert {title: names for title, names in listed.items() if names} == {
+        "Develop": "init run up sim check",
+        "Look": "doctor status top trace logs",
+        "Manage": "services workflows schedules topics maps actors locks config security ledger",
+        "Engines": "lab verify data",
+    }
+    assert set(commands()) - {"lab chaos"} <= set(" ".join(listed.values()).split())
+
+
+@pytest.mark.parametrize(("old", "new"), RENAMED_COMMANDS.items())
+def test_an_old_command_is_refused_with_its_new_name(run: Run, old: str, new: str) -> None:
+    ran = run(old, "APP", "--json")
+    assert (ran.code, ran.json["error"]["hint"]) == (2, f"coterie {new}")
+    assert run(*new.split(), "--help").out.startswith(f"Usage: coterie {new} ")
+
+
+def test_an_edge_takes_only_some_commands_of_a_group(run: Run) -> None:
+    Path("coterie.toml").write_text('program = "sample_for_commands.py"')
+    edge = ("--edge", "wss://centre.invalid")
+    assert "Sums.add" in run("services", "call", *edge).out
+    assert "`coterie services breakers` does not work on an edge" in run("services", "breakers", *edge).err
+
+
+@pytest.mark.parametrize(
+    ("shell", "line", "offered"),
+    [
+        ("bash", "coterie se", "plain,services plain,security"),
+        ("bash", "coterie maps co", "plain,copies"),
+        ("bash", "coterie maps get sample", "file,sample"),
+        ("bash", "coterie jobs x", ""),
+        ("zsh", "coterie security ca ro", "plain roll"),
+        ("fish", "coterie locks list --js", "plain,--json"),
+    ],
+)
+def test_a_shell_completes_commands_options_and_files(
+    run: Run, monkeypatch: pytest.MonkeyPatch, shell: str, line: str, offered: str
+) -> None:
+    monkeypatch.setenv("_COTERIE_COMPLETE", f"{shell}_source")
+    assert f"_COTERIE_COMPLETE={shell}_complete" in run().out
+    monkeypatch.setenv("_COTERIE_COMPLETE", f"{shell}_complete")
+    monkeypatch.setenv("COMP_WORDS", line)
+    monkeypatch.setenv("COMP_CWORD", line.split()[-1] if shell == "fish" else str(line.count(" ")))
+    ran = run()
+    assert (ran.code, ran.err) == (0, "")
+    assert ran.out.split()[:2] == offered.split()
 
 
 def test_policies_say_where_each_value_comes_from(
@@ -109,18 +162,18 @@ def test_policies_say_where_each_value_comes_from(
     )
     (tmp_path / "coterie.toml").write_text('[policy."Shop.buy".retry]\nattempts = 7\n')
     monkeypatch.chdir(tmp_path)
-    listed = [line.split() for line in run("policies", "quick.py").out.splitlines()]
+    listed = [line.split() for line in run("services", "policies", "quick.py").out.splitlines()]
     assert ["Shop.buy", "yes", "2", "7", "off", "50%", "off", "9", "off", "3", "App(policy=...),"] in [
         line[:11] for line in listed
     ]
     assert ["Shop.buy", "(client", "1)", "yes", "off"] in [line[:5] for line in listed]
-    as_json = json.loads(run("policies", "quick.py", "--json").out)["Shop.buy"]
+    as_json = json.loads(run("services", "policies", "quick.py", "--json").out)["Shop.buy"]
     assert (as_json["limit_at_a_node"], as_json["priority"], as_json["idempotent"]) == (9, 3, True)
     assert as_json["admission"]["service"]["limit"] == {
         "value": 9,
         "source": "@app.service(limit=...) of Shop",
     }
-    lines = run("policies", "quick.py", "Shop.buy").out.splitlines()
+    lines = run("services", "policies", "quick.py", "Shop.buy").out.splitlines()
     told = [line.split(None, 2) for line in lines]
     assert ["timeout_s", "2", "App(policy=...)"] in told
     assert ["retry.attempts", "7", 'coterie.toml [policy."Shop.buy"]'] in told
@@ -129,7 +182,7 @@ def test_policies_say_where_each_value_comes_from(
         "[admission]\nlimit = 7\nqueue.length = 5\n"
         '[admission."Shop.buy"]\nlimit = { highest = 64 }\npriority = 0\n'
     )
-    lines = run("policies", "quick.py", "Shop.buy").out.splitlines()
+    lines = run("services", "policies", "quick.py", "Shop.buy").out.splitlines()
     told = [line.split(None, 2) for line in lines]
     assert ["service.limit", "7", "coterie.toml [admission]"] in told
     assert ["service.queue.length", "5", "coterie.toml [admission]"] in told
@@ -137,19 +190,19 @@ def test_policies_say_where_each_value_comes_from(
     assert ["method.limit.highest", "64", 'coterie.toml [admission."Shop.buy"]'] in told
     assert ["method.priority", "0", 'coterie.toml [admission."Shop.buy"]'] in told
     (tmp_path / "coterie.toml").write_text("[admission.Shop]\nlimit = 0\n")
-    ran = run("policies", "quick.py")
+    ran = run("services", "policies", "quick.py")
     assert ran.code == 2
     assert "coterie.toml [admission.Shop]: limit must be between 1 and 1,000,000, not 0" in ran.err
     (tmp_path / "coterie.toml").write_text("[policy.Shpo]\n")
-    ran = run("policies", "quick.py")
+    ran = run("services", "policies", "quick.py")
     assert ran.code == 2
     assert "did you mean 'Shop'?" in ran.err
 
 
-def test_jobs_are_listed_without_a_node(run: Run, tmp_path: Path) -> None:
-    assert run("jobs", "APP").out == "The app 'sample' schedules nothing.\n"
-    assert run("jobs", "APP", "--json").json["jobs"] == []
-    ran = run("jobs", "APP", "sweep")
+def test_schedules_are_listed_without_a_node(run: Run, tmp_path: Path) -> None:
+    assert run("schedules", "APP").out == "The app 'sample' schedules nothing.\n"
+    assert run("schedules", "APP", "--json").json["schedules"] == []
+    ran = run("schedules", "APP", "sweep")
     assert (ran.code, "schedules nothing called 'sweep'" in ran.err) == (1, True)
     assert "it declares none: @app.every" in ran.err
     (tmp_path / "ticking_for_commands.py").write_text(
@@ -158,19 +211,19 @@ def test_jobs_are_listed_without_a_node(run: Run, tmp_path: Path) -> None:
         "@app.cron('0 3 * * *', tz='Europe/Berlin')\nasync def close_the_day() -> None: ...\n"
         "@app.every(60)\nasync def sweep() -> None: ...\n"
     )
-    lines = run("jobs", "ticking_for_commands.py").out.splitlines()
-    assert [line.split()[0] for line in lines] == ["job", "close_the_day", "sweep"]
+    lines = run("schedules", "ticking_for_commands.py").out.splitlines()
+    assert [line.split()[0] for line in lines] == ["schedule", "close_the_day", "sweep"]
     assert "at 03:00, Europe/Berlin" in lines[1]
     assert "never" in lines[1]
-    lines = run("jobs", "ticking_for_commands.py", "close_the_day").out.splitlines()
+    lines = run("schedules", "ticking_for_commands.py", "close_the_day").out.splitlines()
     assert lines[0] == "close_the_day: at 03:00, Europe/Berlin  (0 3 * * *)"
     assert lines[-1] == "No node of the app has run yet."
-    ran = run("jobs", "ticking_for_commands.py", "close_day")
+    ran = run("schedules", "ticking_for_commands.py", "close_day")
     assert (ran.code, "did you mean close_the_day?" in ran.err) == (1, True)
-    ran = run("jobs", "ticking_for_commands.py", "zzz", "--json")
+    ran = run("schedules", "ticking_for_commands.py", "zzz", "--json")
     assert (ran.code, ran.json["error"]["hint"]) == (1, "there are: close_the_day, sweep")
-    ran = run("jobs", "ticking_for_commands.py", "--history", "0")
-    assert (ran.code, "coterie jobs list --help" in ran.err) == (2, True)
+    ran = run("schedules", "ticking_for_commands.py", "--history", "0")
+    assert (ran.code, "coterie schedules list --help" in ran.err) == (2, True)
 
 
 def test_a_schedule_is_paused_resumed_and_filled_up_without_a_node(run: Run, tmp_path: Path) -> None:
@@ -181,24 +234,34 @@ def test_a_schedule_is_paused_resumed_and_filled_up_without_a_node(run: Run, tmp
         "@app.cron('0 3 * * *')\n@app.workflow\nasync def report() -> None: ...\n"
     )
     program = "daily_for_commands.py"
-    assert run("jobs", "pause", program, "report").out == "report is paused.\n"
-    assert "next: paused" in run("jobs", program, "report").out
-    assert [job["paused"] for job in run("jobs", program, "--json").json["jobs"]] == [False, True]
-    assert run("jobs", "resume", program, "report", "--json").json == {"job": "report", "paused": False}
-    assert "next: paused" not in run("jobs", program, "report").out
+    assert run("schedules", "pause", program, "report").out == "report is paused.\n"
+    assert "next: paused" in run("schedules", program, "report").out
+    assert [each["paused"] for each in run("schedules", program, "--json").json["schedules"]] == [False, True]
+    assert run("schedules", "resume", program, "report", "--json").json == {
+        "schedule": "report",
+        "paused": False,
+    }
+    assert "next: paused" not in run("schedules", program, "report").out
     week = ("--since", "2025-12-01", "--until", "2025-12-08")
     for _ in range(2):
-        ran = run("jobs", "backfill", program, "report", *week)
+        ran = run("schedules", "backfill", program, "report", *week)
         assert ran.out == "report has a run for each of these 7 ticks\n", ran.err
     assert run("workflows", program).out.count("report/2025-12-0") == 7
-    ran = run("jobs", "backfill", program, "sweep", *week)
+    ran = run("schedules", "backfill", program, "sweep", *week)
     assert (ran.code, "declare the function with @app.workflow" in ran.err) == (2, True)
-    ran = run("jobs", "pause", program, "reprot")
+    ran = run("schedules", "pause", program, "reprot")
     assert (ran.code, "did you mean report?" in ran.err) == (1, True)
 
 
+CALL = ("services", "call", "APP")
 WRONG = [
     (("statsu", "APP"), "no such command 'statsu'. Did you mean 'status'?", "coterie --help"),
+    (("brekers", "APP"), "Did you mean 'services breakers'?", "coterie --help"),
+    (("unprak", "APP"), "Did you mean 'schedules unpark'?", "coterie --help"),
+    (("log-levl", "APP"), "Did you mean 'logs level'?", "coterie --help"),
+    (("schedules", "puase", "APP", "sweep"), "Did you mean 'pause'?", "coterie schedules --help"),
+    (("maps", "get", "numbers", "x"), "TARGET is missing", 'program = "shop.py"'),
+    (("services", "call", "Sums.add"), "there is no module 'Sums.add'", "first, or in coterie.toml"),
     (("zzz",), "no such command 'zzz'. There are: init, run, up,", "coterie --help"),
     (("run",), "TARGET is missing", "coterie run shop.py"),
     (("run", "APP", "--htp", "x"), "no such option '--htp'", "coterie run --help"),
@@ -215,27 +278,27 @@ WRONG = [
     (("run", "./"), "is a folder, not a program", "sample_for_commands.py"),
     (("run", "APP:numbers"), "is a StrongMap, not a coterie.App", "APP:app"),
     (("run", "APP:ap"), "has no attribute 'ap'", "APP:app"),
-    (("call", "APP", "Sums.ad"), "no method 'Sums.ad'", "did you mean Sums.add?"),
-    (("call", "APP", "Sum.add"), "no method 'Sum.add'", "did you mean Sums.add?"),
-    (("call", "APP", "add"), "no method 'add'", "did you mean Sums.add?"),
-    (("call", "APP", "qqq"), "no method 'qqq'", "there are: Sums.add"),
-    (("call", "APP", "Sums.add", "{a: 1}"), "ARGUMENTS is not JSON", """'{"a": ..., "b": ...}'"""),
-    (("call", "APP", "Sums.add", "3"), "expected `object`, got `int`", "it takes (a: int, b: int)"),
-    (("call", "APP", "Sums.add", '{"b": 1}'), "missing required field `a`", "it takes"),
-    (("call", "APP", "Sums.add", '{"a": "1"}'), "expected `int`, got `str` at parameter `a`", "it takes"),
-    (("call", "APP", "Sums.add", '{"a": 1, "c": 1}'), "unknown field `c`", "it takes"),
-    (("call", "APP", "Sums.add", '{"a": 1}', "--timeout", "0"), "0.0 is not in the range", "--help"),
-    (("policies", "APP", "Sums.ad"), "no service or method 'Sums.ad'", "did you mean Sums.add?"),
-    (("policies", "APP", "qqq"), "no service or method 'qqq'", "there are: Sums, Sums.add"),
-    (("map", "gett"), "no such command 'gett'. Did you mean 'get'?", "coterie map --help"),
-    (("map", "follow"), "no such command 'follow'. There are: delete, drop-index", "coterie map --help"),
-    (("lab", "start"), "no such command 'start'. There are: install, list, up", "coterie lab --help"),
-    (("map", "get", "APP", "number", "x"), "no map 'number'", "did you mean numbers?"),
-    (("map", "get", "APP", "qqq", "x"), "no map 'qqq'", "there are: notes, numbers"),
-    (("map", "put", "APP", "numbers", "x", "ten"), "VALUE is not JSON", "quotes"),
-    (("map", "put", "APP", "numbers", "x", '"ten"'), "numbers: not a valid int", ""),
-    (("map", "put", "APP", "numbers", "", "1"), "key", ""),
-    (("map", "scan", "APP", "numbers", "--limit", "0"), "0 is not in the range", "--help"),
+    ((*CALL, "Sums.ad"), "no method 'Sums.ad'", "did you mean Sums.add?"),
+    ((*CALL, "Sum.add"), "no method 'Sum.add'", "did you mean Sums.add?"),
+    ((*CALL, "add"), "no method 'add'", "did you mean Sums.add?"),
+    ((*CALL, "qqq"), "no method 'qqq'", "there are: Sums.add"),
+    ((*CALL, "Sums.add", "{a: 1}"), "ARGUMENTS is not JSON", """'{"a": ..., "b": ...}'"""),
+    ((*CALL, "Sums.add", "3"), "expected `object`, got `int`", "it takes (a: int, b: int)"),
+    ((*CALL, "Sums.add", '{"b": 1}'), "missing required field `a`", "it takes"),
+    ((*CALL, "Sums.add", '{"a": "1"}'), "expected `int`, got `str` at parameter `a`", "it takes"),
+    ((*CALL, "Sums.add", '{"a": 1, "c": 1}'), "unknown field `c`", "it takes"),
+    ((*CALL, "Sums.add", '{"a": 1}', "--timeout", "0"), "0.0 is not in the range", "--help"),
+    (("services", "policies", "APP", "Sums.ad"), "no service or method 'Sums.ad'", "did you mean Sums.add?"),
+    (("services", "policies", "APP", "qqq"), "no service or method 'qqq'", "there are: Sums, Sums.add"),
+    (("maps", "gett"), "no such command 'gett'. Did you mean 'get'?", "coterie maps --help"),
+    (("maps", "follow"), "no such command 'follow'. There are: copies, delete", "coterie maps --help"),
+    (("lab", "start"), "no such command 'start'. There are: cap, chaos, history,", "coterie lab --help"),
+    (("maps", "get", "APP", "number", "x"), "no map 'number'", "did you mean numbers?"),
+    (("maps", "get", "APP", "qqq", "x"), "no map 'qqq'", "there are: notes, numbers"),
+    (("maps", "put", "APP", "numbers", "x", "ten"), "VALUE is not JSON", "quotes"),
+    (("maps", "put", "APP", "numbers", "x", '"ten"'), "numbers: not a valid int", ""),
+    (("maps", "put", "APP", "numbers", "", "1"), "key", ""),
+    (("maps", "scan", "APP", "numbers", "--limit", "0"), "0 is not in the range", "--help"),
 ]  # fmt: skip
 
 
@@ -251,7 +314,7 @@ def test_what_is_wrong_is_told_to_people_and_machines(
     assert message in first
     assert hint in "\n".join(rest)
     assert "\x1b" not in ran.err
-    if words[0] in {"map", "lab"} and len(words) == 2:
+    if words[0] in {"maps", "lab"} and len(words) == 2:
         return  # There is no command yet that could know --json.
     ran = run(*words, "--json")
     assert (ran.code, ran.err) == (2, "")
@@ -261,7 +324,7 @@ def test_what_is_wrong_is_told_to_people_and_machines(
     assert error["outcome"] == "not_applied"
 
 
-@pytest.mark.parametrize("words", [(), ("map",), ("lab",)], ids=["coterie", "map", "lab"])
+@pytest.mark.parametrize("words", [(), ("maps",), ("lab",)], ids=["coterie", "maps", "lab"])
 def test_a_group_alone_shows_its_help(run: Run, words: tuple[str, ...]) -> None:
     ran = run(*words)
     assert (ran.code, ran.out) == (2, "")
@@ -269,82 +332,92 @@ def test_a_group_alone_shows_its_help(run: Run, words: tuple[str, ...]) -> None:
 
 
 def test_a_call_says_where_it_found_nobody(run: Run) -> None:
-    ran = run("call", "APP", "Sums.add", '{"a": 1}', "--engine", "sqlite:///other.db", "--timeout", "0.1")
+    ran = run(
+        "services",
+        "call",
+        "APP",
+        "Sums.add",
+        '{"a": 1}',
+        "--engine",
+        "sqlite:///other.db",
+        "--timeout",
+        "0.1",
+    )
     assert ran.code == 1
     assert ran.err.startswith("error: no node of sample runs on sqlite:///other.db\n")
     assert "name the engine of the nodes that run: --engine or COTERIE_ENGINE" in ran.err
 
 
 @pytest.mark.parametrize(
-    "words", [("map", "get", "APP", "numbers", "a"), ("map", "scan", "APP", "numbers"), ("locks", "APP")]
+    "words", [("maps", "get", "APP", "numbers", "a"), ("maps", "scan", "APP", "numbers"), ("locks", "APP")]
 )
 def test_a_command_that_looks_where_nothing_is_stored_says_so(run: Run, words: tuple[str, ...]) -> None:
     place = "sqlite:///other.db"
     assert f"note:  nothing is stored on {place}; is it the right" in run(*words, "--engine", place).err
-    assert run("map", "put", "APP", "numbers", "b", "1", "--engine", place).err == ""
+    assert run("maps", "put", "APP", "numbers", "b", "1", "--engine", place).err == ""
     assert "note:" not in run(*words, "--engine", place).err
 
 
 def test_maps_are_read_and_written(run: Run) -> None:
-    put = run("map", "put", "APP", "numbers", "a", "1", "--json").json
+    put = run("maps", "put", "APP", "numbers", "a", "1", "--json").json
     assert put["key"] == "a"
-    assert run("map", "get", "APP", "numbers", "a").out == "1\n"
-    assert run("map", "get", "APP", "numbers", "a", "--json").json == {**put, "value": 1}
-    assert run("map", "put", "APP", "notes", "a", '"x"').code == 0  # Maps are apart.
-    assert run("map", "put", "APP", "numbers", "b", "2", "--expect", "0").code == 0
-    scanned = run("map", "scan", "APP", "numbers").out.splitlines()
+    assert run("maps", "get", "APP", "numbers", "a").out == "1\n"
+    assert run("maps", "get", "APP", "numbers", "a", "--json").json == {**put, "value": 1}
+    assert run("maps", "put", "APP", "notes", "a", '"x"').code == 0  # Maps are apart.
+    assert run("maps", "put", "APP", "numbers", "b", "2", "--expect", "0").code == 0
+    scanned = run("maps", "scan", "APP", "numbers").out.splitlines()
     assert [line.split()[:2] for line in scanned] == [["key", "value"], ["a", "1"], ["b", "2"]]
-    lines = run("map", "scan", "APP", "numbers", "--prefix", "b", "--json").out.splitlines()
+    lines = run("maps", "scan", "APP", "numbers", "--prefix", "b", "--json").out.splitlines()
     assert [json.loads(line)["value"] for line in lines] == [2]
-    assert run("map", "delete", "APP", "numbers", "a", "--json").json == {"key": "a", "absent": True}
-    gone = run("map", "get", "APP", "numbers", "a")
+    assert run("maps", "delete", "APP", "numbers", "a", "--json").json == {"key": "a", "absent": True}
+    gone = run("maps", "get", "APP", "numbers", "a")
     assert (gone.code, gone.err) == (1, "error: numbers['a'] is absent\n")
 
 
 def test_a_map_is_not_written_when_it_is_at_another_version(run: Run) -> None:
-    version = run("map", "put", "APP", "numbers", "a", "1", "--json").json["version"]
-    refused = run("map", "put", "APP", "numbers", "a", "2", "--expect", str(version + 1), "--json")
+    version = run("maps", "put", "APP", "numbers", "a", "1", "--json").json["version"]
+    refused = run("maps", "put", "APP", "numbers", "a", "2", "--expect", str(version + 1), "--json")
     assert refused.code == 1
     assert refused.json["error"]["code"] == "conflict"
-    assert run("map", "get", "APP", "numbers", "a").out == "1\n"
+    assert run("maps", "get", "APP", "numbers", "a").out == "1\n"
 
 
 def test_a_value_may_come_from_standard_input(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     import io
 
     monkeypatch.setattr("sys.stdin", io.StringIO('"from a pipe"\n'))
-    assert run("map", "put", "APP", "notes", "a", "-").code == 0
-    assert run("map", "get", "APP", "notes", "a").out == '"from a pipe"\n'
+    assert run("maps", "put", "APP", "notes", "a", "-").code == 0
+    assert run("maps", "get", "APP", "notes", "a").out == '"from a pipe"\n'
 
 
 def test_brackets_in_keys_and_values_are_no_markup(run: Run) -> None:
-    run("map", "put", "APP", "notes", "[bold]k[/]", '"[red]v[/]"')
-    assert '[bold]k[/]  "[red]v[/]"' in run("map", "scan", "APP", "notes").out
+    run("maps", "put", "APP", "notes", "[bold]k[/]", '"[red]v[/]"')
+    assert '[bold]k[/]  "[red]v[/]"' in run("maps", "scan", "APP", "notes").out
 
 
 def test_long_values_are_neither_cut_nor_wrapped_without_a_terminal(run: Run) -> None:
-    run("map", "put", "APP", "notes", "k", json.dumps("x" * 5000))
-    assert "x" * 5000 in run("map", "scan", "APP", "notes").out
+    run("maps", "put", "APP", "notes", "k", json.dumps("x" * 5000))
+    assert "x" * 5000 in run("maps", "scan", "APP", "notes").out
 
 
 def test_methods_are_listed(run: Run) -> None:
-    assert run("call", "APP").out.splitlines()[1].split("  ") == [
+    assert run("services", "call", "APP").out.splitlines()[1].split("  ") == [
         "Sums.add(a: int, b: int = 1) -> int",
         "Add them.",
     ]
-    [method] = run("call", "APP", "--json").json["methods"]
+    [method] = run("services", "call", "APP", "--json").json["methods"]
     assert method == {"method": "Sums.add", "signature": "(a: int, b: int = 1) -> int", "doc": "Add them."}
 
 
 def test_an_app_without_services_and_a_file_with_two_apps(run: Run, tmp_path: Path) -> None:
     (tmp_path / "two.py").write_text("from coterie import App\na, b = App('a'), App('b')\n")
-    assert run("call", "two.py:a").out == "the app 'a' has no service\n"
-    assert run("call", "two.py:a", "--json").json == {"app": "a", "methods": []}
-    assert "name one of its apps: two.py:a, two.py:b" in run("call", "two.py").err
+    assert run("services", "call", "two.py:a").out == "the app 'a' has no service\n"
+    assert run("services", "call", "two.py:a", "--json").json == {"app": "a", "methods": []}
+    assert "name one of its apps: two.py:a, two.py:b" in run("services", "call", "two.py").err
 
 
 def test_data_moves(run: Run) -> None:
-    run("map", "put", "APP", "numbers", "a", "1")
+    run("maps", "put", "APP", "numbers", "a", "1")
     assert run("data", "export", "APP", "file", "--json").json == {
         "entries": 1, "records": 0, "missing": 0, "extra": 0,
     }  # fmt: skip
@@ -352,7 +425,7 @@ def test_data_moves(run: Run) -> None:
     assert run("data", "compare", "APP", "file", *there).code == 1
     assert run("data", "import", "APP", "file", *there).code == 0
     assert run("data", "compare", "APP", "file", *there).out == "1 entry: the same\n"
-    assert run("map", "get", "APP", "numbers", "a", *there).out == "1\n"
+    assert run("maps", "get", "APP", "numbers", "a", *there).out == "1\n"
     assert "--replace" in run("data", "import", "APP", "file", *there).err
     ran = run("data", "import", "APP", "sqlite:///there.db", *there)
     assert ran.code == 2
@@ -381,7 +454,7 @@ def test_a_damaged_and_a_newer_database_are_told_and_left(run: Run, tmp_path: Pa
     import sqlite3
     from contextlib import closing
 
-    run("map", "put", "APP", "numbers", "a", "1")
+    run("maps", "put", "APP", "numbers", "a", "1")
     path = tmp_path / ".coterie/sample.db"
     with closing(sqlite3.connect(path)) as db:
         db.execute("pragma user_version = 99")
@@ -403,7 +476,7 @@ def test_a_damaged_and_a_newer_database_are_told_and_left(run: Run, tmp_path: Pa
 
 def test_the_source_of_an_import_may_be_in_the_environment(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """Others can see a password in the command line."""
-    assert run("map", "put", "APP", "numbers", "a", "1", "--engine", "sqlite:///old.db").code == 0
+    assert run("maps", "put", "APP", "numbers", "a", "1", "--engine", "sqlite:///old.db").code == 0
     monkeypatch.setenv("COTERIE_SOURCE", "sqlite:///old.db")
     assert run("data", "import", "APP").out == "1 entry: imported\n"
     assert run("data", "compare", "APP").out == "1 entry: the same\n"
@@ -411,13 +484,13 @@ def test_the_source_of_an_import_may_be_in_the_environment(run: Run, monkeypatch
 
 
 @pytest.mark.parametrize(
-    "command", [("status", "APP"), ("map", "get", "APP", "numbers", "a"), ("locks", "APP")]
+    "command", [("status", "APP"), ("maps", "get", "APP", "numbers", "a"), ("locks", "APP")]
 )
 def test_a_command_ends_though_the_engine_is_stopped(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
 ) -> None:
     """The kernel accepts connections for a stopped process."""
-    assert run("map", "put", "APP", "numbers", "a", "1").code == 0
+    assert run("maps", "put", "APP", "numbers", "a", "1").code == 0
     monkeypatch.setattr("coterie.cli.options._CONNECT_S", 0.2)
     lock = WriterLock(tmp_path / ".coterie" / "sample.db")
     assert lock.acquire()

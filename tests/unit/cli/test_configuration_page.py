@@ -21,15 +21,15 @@ TAKES = {
     "run": set(OPTIONS),
     "config list": set(OPTIONS),
     "up": set(OPTIONS) - {"name"},
-    "call": CLUSTER,
+    "services call": CLUSTER,
     "status": CLUSTER,
-    "map get": CLUSTER,
-    "map put": CLUSTER,
-    "map delete": CLUSTER,
-    "map indexes": CLUSTER,
-    "map reindex": CLUSTER,
-    "map drop-index": CLUSTER,
-    "map scan": CLUSTER,
+    "maps get": CLUSTER,
+    "maps put": CLUSTER,
+    "maps delete": CLUSTER,
+    "maps indexes": CLUSTER,
+    "maps reindex": CLUSTER,
+    "maps drop-index": CLUSTER,
+    "maps scan": CLUSTER,
 }
 
 

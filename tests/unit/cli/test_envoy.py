@@ -1,4 +1,4 @@
-"""What `coterie endpoints` tells Envoy: who gets which part of the requests, and who stands by."""
+"""What `coterie services endpoints` tells Envoy: who gets which part of the requests, and who stands by."""
 
 from __future__ import annotations
 

@@ -233,7 +233,7 @@ def test_a_wrong_rule_is_never_ignored(declare: Any, message: str) -> None:
 )
 def test_coterie_can_says_why(asked: str, code: int, said: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match=str(code)) if code else nullcontext():
-        main(["can", __name__, *asked.split()])
+        main(["security", "can", __name__, *asked.split()])
     assert said in "".join(capsys.readouterr())
 
 

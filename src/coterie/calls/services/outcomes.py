@@ -128,7 +128,7 @@ def log_undeclared(error: BaseException, errors: ErrorRegistry, target: str, cal
 
 
 def count_outage(error: BaseException, target: str, call: Call) -> None:
-    """Have `coterie errors` list a missed deadline or an outage, at the line where the method has waited.
+    """Have `coterie logs errors` list a missed deadline or an outage, at the line where the method waited.
 
     Nothing is written to the log: they come in floods, and any caller can set a short deadline.
     """

@@ -1,4 +1,4 @@
-"""The script of `coterie demo cap`. It shows only what the nodes answer, and checks each answer."""
+"""The script of `coterie lab cap`. It shows only what the nodes answer, and checks each answer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`coterie demo`: watch a promise being kept."""
+"""`coterie lab cap`: watch a promise being kept."""
 
 from __future__ import annotations
 
@@ -23,30 +23,25 @@ from rich.text import Text
 
 from ...errors import CoterieError, Outcome
 from ...gateway.admin.demo import DemoCheck, Scene
-from ..options import Command, Group, as_json, epilog, run_async
+from ..options import Command, as_json, epilog, run_async
 from ..output import echo, print_json, prints_unicode
 from .cap import Cap
 from .cluster import FAR, NODES, DemoCluster
 from .node import TARGET
 from .screen import picture, scene_text
 
-__all__ = ["command"]
+__all__ = ["cap"]
 
 _CHECK_S, _SCENE_S = 1.2, 3.0
 
 
-@click.group("demo", cls=Group)
-def command() -> None:
-    """Run a demonstration on this machine. It needs no program, no servers and no root."""
-
-
-@command.command(
+@click.command(
     "cap",
     cls=Command,
     epilog=epilog(
-        "coterie demo cap",
-        "coterie demo cap --step    # time to look at the console, or to try `coterie maps`",
-        "coterie demo cap --json | jq -c 'select(.event == \"check\")'",
+        "coterie lab cap",
+        "coterie lab cap --step    # time to look at the console, or to try `coterie maps copies`",
+        "coterie lab cap --json | jq -c 'select(.event == \"check\")'",
     ),
 )
 @click.option("--step", is_flag=True, help="Wait for Enter after each scene.")
@@ -111,7 +106,7 @@ class _Show:
     def _introduce(self) -> None:
         nodes, data = self._cluster.children, self._cluster.data
         self._footer = [f"Console of {n}  {nodes[n].url}/console/#demo" for n in (NODES[0], FAR)]
-        self._footer.append(f"In another shell   coterie maps {TARGET} --data {shlex.quote(data)}")
+        self._footer.append(f"In another shell   coterie maps copies {TARGET} --data {shlex.quote(data)}")
         if self._as_json:
             facts = {name: {"http": child.url, "pid": child.pid} for name, child in nodes.items()}
             print_json({"event": "ready", "nodes": facts, "target": TARGET, "data": data})

@@ -1,4 +1,4 @@
-"""The program of `coterie demo cap`: one map of each consistency. It knows nothing about the demo."""
+"""The program of `coterie lab cap`: one map of each consistency. It knows nothing about the demo."""
 
 from __future__ import annotations
 

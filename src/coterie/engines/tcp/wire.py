@@ -72,8 +72,8 @@ class TcpWire:
         elif not (config.mesh and config.cluster_key):
             raise InvalidConfiguration(
                 f"listening at {address}, beyond this machine, needs a cluster key or mutual TLS",
-                hint="run `coterie key` once and set COTERIE_CLUSTER_KEY to its output on all nodes, "
-                "or listen at 127.0.0.1:0",
+                hint="run `coterie security cluster-key` once and set COTERIE_CLUSTER_KEY to its output "
+                "on all nodes, or listen at 127.0.0.1:0",
             )
 
     async def _remove_stale(self, where: Address) -> None:

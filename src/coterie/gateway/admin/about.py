@@ -30,7 +30,7 @@ class About(msgspec.Struct, frozen=True):
     chaos: bool
     """Whether faults can be injected."""
     demo: bool
-    """Whether `coterie demo` started this node."""
+    """Whether `coterie lab cap` started this node."""
     time: float
     declares: list[str]
     """The kinds of things that the program has, such as `topic`. The console has no menu for others."""

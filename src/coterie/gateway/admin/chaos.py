@@ -80,14 +80,14 @@ async def send(app: str, config: NodeConfig, request: FaultRequest) -> list[Faul
     return answer
 
 
-@query("chaos list")
+@query("lab chaos list")
 async def faults(runtime: Runtime) -> list[Fault]:
     """Return the active faults and the latest ones that are over, the newest first."""
     return await send(runtime.app.name, runtime.config, FaultRequest("list"))
 
 
 @action(
-    "chaos kill",
+    "lab chaos kill",
     title="Kill {node}?",
     consequence="It gets SIGKILL, so it cannot clean up. Other nodes take over its work, and its supervisor "
     "starts it again.",
@@ -99,13 +99,13 @@ async def kill_node(runtime: Runtime, node: str) -> list[Fault]:
     """Kill NODE with SIGKILL. Its supervisor starts it again.
 
     Examples:
-        coterie chaos kill shop.py shop-2
+        coterie lab chaos kill shop.py shop-2
     """
     return await send(runtime.app.name, runtime.config, FaultRequest("kill", node))
 
 
 @action(
-    "chaos pause",
+    "lab chaos pause",
     title="Pause {node} for {for_s:g} s?",
     consequence="Its process stops while its ports stay open, and it wakes up by itself. If it is the node "
     "that writes the SQLite file, no node can write meanwhile.",
@@ -117,13 +117,13 @@ async def pause_node(runtime: Runtime, node: str, *, for_s: _For = 30) -> list[F
     """Stop the process of NODE with SIGSTOP. Its ports stay open.
 
     Examples:
-        coterie chaos pause shop.py shop-2 --for 10s
+        coterie lab chaos pause shop.py shop-2 --for 10s
     """
     return await send(runtime.app.name, runtime.config, FaultRequest("pause", node, for_s=for_s))
 
 
 @action(
-    "chaos partition",
+    "lab chaos partition",
     title="Cut {side} off for {for_s:g} s?",
     consequence="No byte passes between the two sides until the time is up. Both still reach the engine, "
     "so they keep their leases.",
@@ -135,13 +135,13 @@ async def partition(runtime: Runtime, side: str, other: str = "", *, for_s: _For
     """Cut the links between SIDE and OTHER, or all other nodes. Both still reach the engine.
 
     Examples:
-        coterie chaos partition shop.py zone:a zone:b --for 1m
+        coterie lab chaos partition shop.py zone:a zone:b --for 1m
     """
     return await send(runtime.app.name, runtime.config, FaultRequest("partition", side, other, for_s))
 
 
 @action(
-    "chaos slow",
+    "lab chaos slow",
     title="Slow down the links of {side} for {for_s:g} s?",
     consequence="All traffic between the two sides takes {delay_s:g} s longer each way until the time is up.",
     done="The links of {side} are slow for {for_s:g} s.",
@@ -154,13 +154,13 @@ async def slow_link(
     """Delay the traffic between SIDE and OTHER, or all other nodes.
 
     Examples:
-        coterie chaos slow shop.py shop-3 --by 500ms
+        coterie lab chaos slow shop.py shop-3 --by 500ms
     """
     return await send(runtime.app.name, runtime.config, FaultRequest("slow", side, other, for_s, delay_s))
 
 
 @action(
-    "chaos heal",
+    "lab chaos heal",
     title="End the faults now?",
     consequence="Paused nodes wake up, and links work again. Writes under an expired lease are refused.",
     done="The faults have ended.",

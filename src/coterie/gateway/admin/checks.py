@@ -18,7 +18,7 @@ Area = Literal[
     "maps",
     "actors",
     "locks",
-    "jobs",
+    "schedules",
     "workflows",
     "topics",
     "errors",
@@ -41,12 +41,12 @@ _READS_ARE_FINAL = (
 
 CHECKS: Mapping[str, Check] = {
     "engine_full": Check(
-        "critical", "engine", "coterie errors TARGET",
+        "critical", "engine", "coterie logs errors TARGET",
         "Writes fail until it has room again. Nothing that it has acknowledged is lost. Free some, or raise "
         "the server's limit.",
     ),
     "engine_locked": Check(
-        "critical", "engine", "coterie errors TARGET",
+        "critical", "engine", "coterie logs errors TARGET",
         "Whatever needs that table fails until the lock is gone. Wait for the VACUUM FULL or the migration "
         "that holds it, or end that with pg_terminate_backend.",
     ),
@@ -57,8 +57,8 @@ CHECKS: Mapping[str, Check] = {
     ),
     "no_nodes": Check(
         "critical", "nodes", "coterie run TARGET",
-        "Calls fail, and workflows, events and jobs wait. If nodes should be running, check that --engine "
-        "names their engine.",
+        "Calls fail, and workflows, events and schedules wait. If nodes should be running, check that "
+        "--engine names their engine.",
     ),
     "all_silent": Check(
         "critical", "nodes", "coterie status TARGET",
@@ -71,7 +71,7 @@ CHECKS: Mapping[str, Check] = {
         " memory limit.",
     ),
     "in_doubt": Check(
-        "critical", "state", "coterie in-doubt TARGET",
+        "critical", "state", "coterie data in-doubt TARGET",
         "The other databases keep its rows locked until it ends. Make sure that a node runs and can reach "
         "them.",
     ),
@@ -81,7 +81,7 @@ CHECKS: Mapping[str, Check] = {
         "origin: docs/ledger.md says how.",
     ),
     "replica_failing": Check(
-        "critical", "maps", "coterie maps TARGET",
+        "critical", "maps", "coterie maps copies TARGET",
         "Writes to eventual and causal maps fail there. Once you remove the cause, it "
         "recovers without a restart.",
     ),
@@ -91,7 +91,7 @@ CHECKS: Mapping[str, Check] = {
         "fenced writes are then refused.",
     ),
     "calls_failing": Check(
-        "warning", "services", "coterie errors TARGET",
+        "warning", "services", "coterie logs errors TARGET",
         "Their callers get an error that the app does not declare, or no answer in time. The command shows "
         "the line that has raised it, or has waited.",
     ),
@@ -141,12 +141,12 @@ CHECKS: Mapping[str, Check] = {
         "replaced.",
     ),
     "replica_lag": Check(
-        "warning", "maps", "coterie maps TARGET {0}",
+        "warning", "maps", "coterie maps copies TARGET {0}",
         "Until the engine has these changes, they are lost with that node's disk, and causal sessions that "
         "have seen them wait on other nodes. Check its way to the engine, and keep its disk.",
     ),
     "certificate": Check(
-        "warning", "security", "coterie ca issue TARGET {0}",
+        "warning", "security", "coterie security ca issue TARGET {0}",
         "Once it expires, the other nodes refuse this one. Make sure that a node with the CA's file runs, "
         "or issue a new certificate.",
     ),
@@ -156,11 +156,11 @@ CHECKS: Mapping[str, Check] = {
         "fail, and why.",
     ),
     "edge_refused": Check(
-        "warning", "maps", "coterie edges TARGET",
+        "warning", "maps", "coterie maps edges TARGET",
         "The edge keeps its changes on its own disk, and uploads them once you remove the cause.",
     ),
     "edge_credential": Check(
-        "warning", "security", "coterie edges TARGET",
+        "warning", "security", "coterie maps edges TARGET",
         "Without a valid credential it cannot sync, but it keeps its changes. Give it a new API key or "
         "certificate with the same name while you can still reach it.",
     ),
@@ -182,7 +182,7 @@ CHECKS: Mapping[str, Check] = {
         "The runs that hold its places hang, sleep or are very long. Cancel them, or give it more places.",
     ),
     "outbox_stalled": Check(
-        "warning", "workflows", "coterie errors TARGET",
+        "warning", "workflows", "coterie logs errors TARGET",
         "Starts, events and signals wait in your database, and none is lost. One node moves them: make sure "
         "that nodes run and reach it, and that no open transaction has locked coterie_outbox.",
     ),
@@ -192,7 +192,7 @@ CHECKS: Mapping[str, Check] = {
         "or give the row up with this SQL in your database.",
     ),
     "parked_ticks": Check(
-        "warning", "jobs", "coterie jobs unpark TARGET {0} {tick}",
+        "warning", "schedules", "coterie schedules unpark TARGET {0} {tick}",
         "A parked tick has had some of its effects, and stays half done until you resume, restart or end it.",
     ),
     "dead_letters": Check(
@@ -225,9 +225,9 @@ CHECKS: Mapping[str, Check] = {
         "Its events take effect late, and are lost if retention deletes them first. Look for a failing or "
         "slow handler.",
     ),
-    "job_failed": Check(
-        "warning", "jobs", "coterie jobs TARGET {0}",
-        "That run is not repeated. The job runs again at its next scheduled time.",
+    "schedule_failed": Check(
+        "warning", "schedules", "coterie schedules TARGET {0}",
+        "That run is not repeated. The schedule continues with its next tick.",
     ),
     "retry_budget": Check(
         "warning", "services", "coterie top TARGET",
@@ -245,13 +245,13 @@ CHECKS: Mapping[str, Check] = {
         "keep running.",
     ),
     "errors": Check(
-        "warning", "errors", "coterie errors TARGET {0}",
+        "warning", "errors", "coterie logs errors TARGET {0}",
         "The calls or tasks that ran into them have probably failed.",
     ),
     "clocks_apart": Check(
         "warning", "nodes", "timedatectl status",
-        "Jobs and timers fire early or late, and valid tokens or certificates may be refused. Check time "
-        "synchronization on both hosts.",
+        "Schedules and timers fire early or late, and valid tokens or certificates may be refused. Check "
+        "time synchronization on both hosts.",
     ),
     "stale_secret": Check(
         "warning", "security", "coterie status TARGET",
@@ -272,24 +272,24 @@ CHECKS: Mapping[str, Check] = {
         "An upgrade seems to be stuck. Finish it or roll it back before you begin the next one.",
     ),
     "index_duplicates": Check(
-        "warning", "state", "coterie map indexes TARGET",
+        "warning", "state", "coterie maps indexes TARGET",
         "They were written while the index was not enforced. `get` fails for their term until one changes.",
     ),
     "obsolete_index": Check(
-        "warning", "state", "coterie map drop-index TARGET {0}",
+        "warning", "state", "coterie maps drop-index TARGET {0}",
         "No running node declares it, but it takes space and slows down writes to the map.",
     ),
     "logs_dropped": Check(
-        "warning", "errors", "coterie log-level TARGET",
+        "warning", "errors", "coterie logs level TARGET",
         "The log has gaps, because whatever reads standard error is too slow. Calls are not delayed, and "
         "errors are still counted.",
     ),
     "breaker_open": Check(
-        "healing", "services", "coterie policies TARGET",
+        "healing", "services", "coterie services policies TARGET",
         "Calls go to other nodes or fail at once. The breaker closes when trial calls succeed.",
     ),
     "index_not_ready": Check(
-        "healing", "state", "coterie map indexes TARGET",
+        "healing", "state", "coterie maps indexes TARGET",
         "Until it is ready, lookups scan the map, or fail if the map is large.",
     ),
     "node_suspected": Check(

@@ -1,4 +1,4 @@
-"""The progress of `coterie demo cap`. The demo keeps it in a file, so consoles on both sides can read it."""
+"""The progress of `coterie lab cap`. The demo keeps it in a file, so consoles on both sides can read it."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def progress_file(data: str) -> Path:
     return Path(data, "cap.demo")
 
 
-@query("demo cap")
+@query("lab cap")
 async def demo_progress(runtime: Runtime) -> DemoProgress | None:
     """Return the progress of the demo that started this node, or None if there is none."""
     try:

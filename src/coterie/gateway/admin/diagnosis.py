@@ -83,7 +83,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     command: str
     """The first `TARGET` in it stands for the program."""
     subjects: tuple[str, ...]
-    """The nodes, runs, methods, topic, lock, job or error groups that it is about."""
+    """The nodes, runs, methods, topic, lock, schedule or error groups that it is about."""
     symptoms: tuple[Finding, ...] = ()
     """The findings that this one explains."""
 
@@ -110,7 +110,7 @@ class Facts:
     """By how many seconds each node's clock is ahead, at least and at most; the bounds of NTP (RFC 5905)."""
     errors: list[ErrorGroup] = field(default_factory=list)
     locks: list[Queue] = field(default_factory=list)
-    jobs: list[JobState] = field(default_factory=list)
+    schedules: list[JobState] = field(default_factory=list)
     parked: list[Head] = field(default_factory=list)
     unserved: list[Head] = field(default_factory=list)
     """Runs that are due, in a queue that no node serves."""
@@ -416,17 +416,17 @@ def _locks(facts: Facts) -> Iterator[Finding]:
             yield finding("lock_held", summary, queue.name, kind=queue.kind, token=holders[0].version)
 
 
-def _jobs(facts: Facts) -> Iterator[Finding]:
-    for state in facts.jobs:
+def _schedules(facts: Facts) -> Iterator[Finding]:
+    for state in facts.schedules:
         if parked := state.parked:
             full = ", and begins no further one" if len(parked) >= MAX_PARKED else ""
-            summary = f"The job {state.job.name} has {counted(len(parked), 'parked tick')}{full}"
+            summary = f"The schedule {state.job.name} has {counted(len(parked), 'parked tick')}{full}"
             yield finding(
                 "parked_ticks", f"{summary}: {parked[0].error}", state.job.name, tick=parked[0].tick
             )
         if state.record and (last := state.record.failed):
-            summary = f"The last run of the job {state.job.name} failed: {last.error or 'its node died'}"
-            yield finding("job_failed", summary, state.job.name)
+            summary = f"The last run of the schedule {state.job.name} failed: {last.error or 'its node died'}"
+            yield finding("schedule_failed", summary, state.job.name)
 
 
 def _workflows(facts: Facts) -> Iterator[Finding]:
@@ -557,7 +557,7 @@ def _replicas(facts: Facts) -> Iterator[Finding]:
 
 
 def _logs(facts: Facts) -> Iterator[Finding]:
-    # Steps, handlers and jobs are retried, and have findings of their own if that does not help.
+    # Steps, handlers and ticks are retried, and have findings of their own if that does not help.
     covered = {"coterie.workflows", "coterie.topics", "coterie.coordination", OUTAGE_LOGGER}
     named = {each.subjects[0] for each in _outcomes(facts)}
     told = tuple(f"{f.name} failed: {f.error.partition(':')[0]}" for _, f in facts.failing if f.name in named)
@@ -576,7 +576,7 @@ def _logs(facts: Facts) -> Iterator[Finding]:
 _RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
     *(_outcomes, _backlogs, _obstacles, _slowness),
     *(_engine, _nodes, _deaths, _clocks, _versions, _security, _ledgers, _policies, _replicas, _edges),
-    *(_locks, _jobs, _workflows, _outboxes, _topics, _actors, _transactions, _indexes, _logs),
+    *(_locks, _schedules, _workflows, _outboxes, _topics, _actors, _transactions, _indexes, _logs),
 )
 
 

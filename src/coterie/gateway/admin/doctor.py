@@ -93,7 +93,7 @@ async def gather(runtime: Runtime) -> Facts:
         _try_to_write(runtime, facts),
         _replicas(runtime, facts),
         read("the size of the Store", _size(runtime, facts)),
-        read("locks and jobs", _coordination(runtime, facts)),
+        read("locks and schedules", _coordination(runtime, facts)),
         read("workflows", _workflows(runtime, facts)),
         *(read(f"the outbox of {each.source}", _outbox(runtime, facts, each)) for each in databases),
         read("indexes", _indexes(runtime, facts)),
@@ -170,9 +170,9 @@ async def _health(runtime: Runtime, facts: Facts, member: Member) -> None:
 async def _coordination(runtime: Runtime, facts: Facts) -> None:
     here = runtime.bindings[Coordination]
     facts.locks = await scan_queues(here.store, here.app)
-    facts.jobs = await job_states(here, runtime.app.declared(Job).values())
+    facts.schedules = await job_states(here, runtime.app.declared(Job).values())
     for stored in runtime.app.declared(Schedules).values():
-        facts.jobs += await job_states(here, await stored.failing(MAX_COUNTED))
+        facts.schedules += await job_states(here, await stored.failing(MAX_COUNTED))
 
 
 async def _workflows(runtime: Runtime, facts: Facts) -> None:

@@ -13,7 +13,7 @@ from .registry import query
 __all__ = ["edges"]
 
 
-@query("edges")
+@query("maps edges")
 async def edges(runtime: Runtime) -> list[EdgeRecord]:
     """List the edge nodes that were seen in the last 90 days. Run it in the centre.
 
@@ -21,8 +21,8 @@ async def edges(runtime: Runtime) -> list[EdgeRecord]:
     only the connected edges are listed.
 
     Examples:
-        coterie edges plant.py
-        coterie edges plant.py --json
+        coterie maps edges plant.py
+        coterie maps edges plant.py --json
     """
     records, answers = await asyncio.gather(_stored(runtime), EDGES.ask_all(runtime, None))
     for connected in answers.answered.values():

@@ -63,7 +63,7 @@ async def duplicates(runtime: Runtime) -> dict[str, list[str]]:
     return {path: keys for path in catalog.indexes if (keys := await _duplicates(catalog, path))}
 
 
-@query("map indexes")
+@query("maps indexes")
 async def indexes(runtime: Runtime) -> list[IndexSummary]:
     """Return the indexes of all strong maps."""
     catalog = runtime.bindings[Catalog]
@@ -83,7 +83,7 @@ async def indexes(runtime: Runtime) -> list[IndexSummary]:
 
 
 @action(
-    "map reindex",
+    "maps reindex",
     title="Build the index {index} of {name} again?",
     consequence="Until it is complete, lookups scan the map, or fail if the map is large.",
     done="The index is ready.",
@@ -93,7 +93,7 @@ async def reindex(runtime: Runtime, name: str, index: str) -> None:
     """Build INDEX of the map NAME again, and wait up to an hour until it is ready.
 
     Examples:
-        coterie map reindex club.py users email
+        coterie maps reindex club.py users email
     """
     found = find("index", index.partition(".")[0], find_map(runtime, name).indexes)
     catalog = runtime.bindings[Catalog]
@@ -102,7 +102,7 @@ async def reindex(runtime: Runtime, name: str, index: str) -> None:
 
 
 @action(
-    "map drop-index",
+    "maps drop-index",
     title="Drop the index {path}?",
     consequence="The entries of the map stay. A program that declares the index has to build it again.",
     done="Dropped.",
@@ -111,7 +111,7 @@ async def reindex(runtime: Runtime, name: str, index: str) -> None:
 async def drop_index(
     runtime: Runtime, path: Annotated[str, Cli(metavar="MAP/ID")], *, only_unique: bool = False
 ) -> None:
-    """Delete an obsolete index. `coterie map indexes` shows its map and its id.
+    """Delete an obsolete index. `coterie maps indexes` shows its map and its id.
 
     Run it again if it was interrupted.
 
@@ -119,7 +119,7 @@ async def drop_index(
         --only-unique: Keep the index, but allow duplicates once no running node declares it as unique.
 
     Examples:
-        coterie map drop-index club.py users/email.1
+        coterie maps drop-index club.py users/email.1
     """
     catalog = runtime.bindings[Catalog]
     store, (name, _, index) = catalog.store, path.partition("/")
@@ -131,7 +131,7 @@ async def drop_index(
     prefix = f"{derived_prefix(runtime.app.name, name)}{index}/"
     if path not in await _existing(catalog):
         raise NotFound(
-            f"there is no index {path}", hint="name it as MAP/ID; `coterie map indexes` shows both"
+            f"there is no index {path}", hint="name it as MAP/ID; `coterie maps indexes` shows both"
         )
     if only_unique:
         await store.withdraw(name, {INDEX + index + UNIQUE})

@@ -36,7 +36,7 @@ class Levels(msgspec.Struct, frozen=True):
     silent: list[str]
 
 
-@query("errors")
+@query("logs errors")
 async def errors(runtime: Runtime, *, since_s: Annotated[float, msgspec.Meta(gt=0)] = 3600.0) -> Errors:
     """Return the groups that occurred in the last `since_s` seconds. Each counts from its `first` on."""
     answers = await ERRORS.ask_all(runtime, since_s)
@@ -61,7 +61,7 @@ def _merged(parts: list[ErrorGroup]) -> ErrorGroup:
     )
 
 
-@query("log-level")
+@query("logs level")
 async def log_levels(runtime: Runtime) -> Levels:
     """Return what each node logs now."""
     answers = await LEVELS.ask_all(runtime, None)
@@ -69,7 +69,7 @@ async def log_levels(runtime: Runtime) -> Levels:
 
 
 @action(
-    "log-level",
+    "logs level",
     title="Set the log level to {levels}?",
     consequence="The configured level returns after {for_s:g} s, or when a node restarts.",
     done="The log level is {levels}.",

@@ -73,15 +73,15 @@ def _consistency(mapping: StrongMap[Any] | MergedMap[Any]) -> str:
 
 
 @query(
-    "map list",
+    "maps list",
     table=Table("name consistency type encrypted per_tenant", empty="The app declares no maps."),
     json="maps",
 )
 async def maps(runtime: Runtime) -> list[MapSummary]:
-    """List the maps that TARGET declares.
+    """List the maps that TARGET declares. `coterie maps copies` shows how their copies are doing.
 
     Examples:
-        coterie map list examples/shop.py
+        coterie maps list examples/shop.py
     """
     return [
         MapSummary(
@@ -95,7 +95,7 @@ async def maps(runtime: Runtime) -> list[MapSummary]:
     ]
 
 
-@query("map scan", data=True)
+@query("maps scan", data=True)
 async def scan_map(
     runtime: Runtime,
     name: str,
@@ -122,7 +122,7 @@ async def scan_map(
 
 
 @action(
-    "map put",
+    "maps put",
     title="Change {name}[{key!r}]?",
     consequence="All nodes see the new value at once. The old value is not kept.",
     done="Saved as version {result}.",
@@ -145,13 +145,13 @@ async def put_entry(
         --ttl SECONDS: Delete the entry after this time.
 
     Examples:
-        coterie map put examples/shop.py stock tea 10
-        coterie map put examples/shop.py stock tea 9 --expect 41    # only if it is at version 41
-        coterie map put examples/shop.py stock new 1 --expect 0     # only if it is absent
+        coterie maps put examples/shop.py stock tea 10
+        coterie maps put examples/shop.py stock tea 9 --expect 41    # only if it is at version 41
+        coterie maps put examples/shop.py stock new 1 --expect 0     # only if it is absent
     """
     if name in runtime.app.declared(StrongCounter):
         raise InvalidArgument(
-            f"{name} is a counter, so it cannot be set", hint="`coterie map delete` resets it"
+            f"{name} is a counter, so it cannot be set", hint="`coterie maps delete` resets it"
         )
     found = find_any_map(runtime, name) if expect is None and ttl_s is None else find_map(runtime, name)
     try:
@@ -168,7 +168,7 @@ async def put_entry(
 
 
 @action(
-    "map delete",
+    "maps delete",
     title="Delete {name}[{key!r}]?",
     consequence="This cannot be undone.",
     done="Deleted.",
@@ -188,7 +188,7 @@ async def delete_entry(
         --expect: Delete only if the entry is at this version.
 
     Examples:
-        coterie map delete examples/shop.py stock tea
+        coterie maps delete examples/shop.py stock tea
     """
     with for_tenant(tenant):
         found = runtime.app.declared(StrongCounter).get(name) or find_any_map(runtime, name)

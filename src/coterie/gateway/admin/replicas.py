@@ -70,7 +70,7 @@ class Replication(msgspec.Struct, frozen=True):
     nodes: list[ReplicaNode]
 
 
-@query("maps list")
+@query("maps copies")
 async def replication(runtime: Runtime, *, count: bool = True) -> Replication:
     """Return all maps, and whether the engine has their changes. With `count`, nodes count their keys."""
     summaries, declared = await maps(runtime), runtime.app.declared(MergedMap)

@@ -91,7 +91,7 @@ def signature_of(spec: MethodSpec) -> str:
     return f"({', '.join(parts)}) -> {stream}{type_name(spec.returns)}"
 
 
-@query("call")
+@query("services call")
 async def methods(runtime: Runtime) -> list[Method]:
     """Return what can be called."""
     return [
@@ -123,7 +123,7 @@ async def replies(
 
 
 @action(
-    "call",
+    "services call",
     title="Call {method}?",
     consequence="This is a real call with real effects. It runs as the app itself, so no rule restricts it.",
     done="{method} answered.",
@@ -223,7 +223,7 @@ class MethodPolicy(msgspec.Struct, frozen=True):
     values: list[PolicyValue]
 
 
-@query("policies")
+@query("services policies")
 async def policies(runtime: Runtime) -> list[MethodPolicy]:
     """Return the policy of each method, as this process is configured."""
     found = []
@@ -249,12 +249,12 @@ class Breakers(msgspec.Struct, frozen=True):
     silent: list[str]
 
 
-@query("breakers", table=Table("node method peer state", of="breakers", empty="No breaker is open."))
+@query("services breakers", table=Table("node method peer state", of="breakers", empty="No breaker is open."))
 async def breakers(runtime: Runtime) -> Breakers:
     """Show the circuit breakers of service clients that are open or half-open, on all nodes.
 
     Examples:
-        coterie breakers examples/shop.py
+        coterie services breakers examples/shop.py
     """
     answers = await BREAKERS.ask_all(runtime, None)
     names = {each.address: each.name for each in members_of(runtime)}

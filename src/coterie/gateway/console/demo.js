@@ -1,4 +1,4 @@
-// `coterie demo cap`: what does each kind of map do in a partition?
+// `coterie lab cap`: what does each kind of map do in a partition?
 
 import { h } from "./dom.js";
 import { capitalize } from "./format.js";
@@ -12,7 +12,7 @@ export function demo() {
   return loaded(live("demo_progress", {}, { everyS: 0.3 }), (progress) => {
     const scene = progress?.scenes[progress.checks.length - 1];
     if (!progress || !scene)
-      return headline("No demo is running.", prose("Start one with `coterie demo cap`."));
+      return headline("No demo is running.", prose("Start one with `coterie lab cap`."));
     const { scenes, checks } = progress;
     return [
       headline(`${scene.title}.`, scene.explanation),

@@ -48,7 +48,7 @@ export function errors() {
         },
         errorTable(groups),
         missingNodes(silent),
-        footer(cli("errors")),
+        footer(cli("logs errors")),
       ),
       chosen && detail(chosen),
     ];

@@ -18,7 +18,7 @@ const AREAS = {
   state: ["state", "See the maps"],
   maps: ["maps", "See the copies", "map"],
   actors: ["actors", "See the actors", "type"],
-  jobs: ["jobs", "See the job", "job"],
+  schedules: ["schedules", "See the schedule", "schedule"],
   services: ["services", "See the methods"],
   errors: ["errors", "See the error", "id"],
 };

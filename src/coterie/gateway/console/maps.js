@@ -26,7 +26,7 @@ export function maps() {
         "Maps",
         { note: `as ${about().node} sees them` },
         mapTable(all, chosen, nodes),
-        footer(cli("maps")),
+        footer(cli("maps copies")),
       ),
       chosen && [copyPanel(chosen, nodes), edgePanel(chosen)],
     ];
@@ -83,7 +83,7 @@ function edgePanel(map) {
       ["Bytes down", ({ bytes_received }) => number(bytes_received), "numeric wide"],
     ],
   );
-  return edges.length > 0 && panel("Edge nodes", { note }, rows, footer(cli("edges")));
+  return edges.length > 0 && panel("Edge nodes", { note }, rows, footer(cli("maps edges")));
 }
 
 /** @param {ReplicaNode} node */
@@ -108,6 +108,6 @@ function copyPanel({ name, copies = [] }, nodes) {
       ["Undelivered", ({ undelivered }) => figure(undelivered), "numeric"],
       ["Waiting", ({ waiting_s }) => lag(waiting_s), "numeric wide"],
     ]),
-    footer(cli("map scan", name)),
+    footer(cli("maps scan", name)),
   );
 }

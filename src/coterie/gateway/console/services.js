@@ -94,6 +94,6 @@ function policyPanel(name) {
         ],
       ),
     ),
-    footer(cli("policies", name)),
+    footer(cli("services policies", name)),
   );
 }

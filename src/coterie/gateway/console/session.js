@@ -52,7 +52,7 @@ export function loginPage(error) {
     remark(
       "If this node has logins, use its ",
       link("../login", "login page"),
-      prose(", or the link that `coterie login APP NAME --role coterie-operator` prints."),
+      prose(", or the link that `coterie security login APP NAME --role coterie-operator` prints."),
     ),
     h(
       "form",

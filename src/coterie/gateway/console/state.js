@@ -126,7 +126,7 @@ function indexPanel() {
         ["State", (index) => index.state],
         ["Pending", ({ pending }) => pending, "numeric wide"],
       ]),
-      footer(cli("map indexes")),
+      footer(cli("maps indexes")),
     )
   );
 }

@@ -6,10 +6,10 @@ import { config } from "./config.js";
 import { demo } from "./demo.js";
 import { errors } from "./errors.js";
 import { capitalize } from "./format.js";
-import { jobs } from "./jobs.js";
 import { maps } from "./maps.js";
 import { overview } from "./overview.js";
 import { RUNNABLES, runnables } from "./run.js";
+import { schedules } from "./schedules.js";
 import { services } from "./services.js";
 import { about, declares } from "./session.js";
 import { state } from "./state.js";
@@ -27,7 +27,7 @@ export const views = () => [
   { name: "state", title: "State and locks", draw: state, needs: ["map", "lock", "leader"] },
   { name: "maps", title: "Maps", draw: maps, needs: ["merged map"] },
   { name: "actors", title: "Actors", draw: actors, needs: ["actor"] },
-  { name: "jobs", title: "Scheduled jobs", draw: jobs, needs: ["scheduled function", "set of schedules"] },
+  { name: "schedules", title: "Schedules", draw: schedules, needs: ["scheduled function", "set of schedules"] },
   { name: "config", title: "Configuration", draw: config, needs: ["configuration"] },
   { name: "errors", title: "Errors", draw: errors },
   { name: "chaos", title: "Chaos", draw: chaos },

@@ -85,7 +85,7 @@ class GrpcServer(Listener):
         elif (
             await call.request("GET", "/grpc") == 404
         ):  # Strangers hear the same as for a method that exists.
-            raise HttpError(501, "there is no such method", hint="see `coterie proto`")
+            raise HttpError(501, "there is no such method", hint="see `coterie services proto`")
 
     async def _check_health(self, call: GrpcCall, path: str) -> None:
         """Answer alike for any service, so that strangers learn no names."""

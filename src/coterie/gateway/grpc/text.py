@@ -21,7 +21,7 @@ def _lines(schema: ProtoSchema) -> Iterator[str]:
     def comment(name: str, indent: str = "") -> list[str]:
         return [f"{indent}// {line}".rstrip() for line in schema.comments[name].splitlines()]
 
-    yield "// Written by `coterie proto`. The number of a field is a hash of its name."
+    yield "// Written by `coterie services proto`. The number of a field is a hash of its name."
     yield from ('syntax = "proto3";', "", f"package {schema.file.package};")
     for service in schema.file.service:
         yield from ("", *comment(service.name), f"service {service.name} {{")

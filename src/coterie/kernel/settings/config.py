@@ -37,8 +37,9 @@ MIN_AUDIT_S = 30 * DAY_S
 REMOVED: dict[str, str] = {
     "wire": "nodes call each other directly, at their --listen addresses; see docs/deploy.md#behind-nat",
     "tunnel": "connect the hosts by a VPN, or run the one behind NAT as an edge node, with --edge",
-    "ca": "nodes do not issue certificates: run `coterie ca issue --ca FILE`, and copy the files to the host",
-    "join_token": "run `coterie ca issue` where the CA is, and copy the files to this host",
+    "ca": "nodes do not issue certificates: run `coterie security ca issue --ca FILE`, "
+    "and copy the files to the host",
+    "join_token": "run `coterie security ca issue` where the CA is, and copy the files to this host",
 }
 """The settings that no longer exist, each with what to use instead."""
 
@@ -103,7 +104,11 @@ class NodeConfig:
     data: str = _setting(".coterie", "Where the embedded engine keeps its files.", "DIR", for_clients=True)
 
     cluster_key: str = _setting(
-        "", "The nodes' shared secret, from `coterie key`.", "KEY", secret=True, for_clients=True
+        "",
+        "The nodes' shared secret, from `coterie security cluster-key`.",
+        "KEY",
+        secret=True,
+        for_clients=True,
     )
     certificates: str = _setting(
         "", "The host's certificate, key and roots; by default `<data>/<app>.tls`.", "DIR", for_clients=True
@@ -181,7 +186,9 @@ class NodeConfig:
     )
     region: str = _setting("", "The cluster's region: a name in `[regions]`.", "NAME", for_clients=True)
     zone: str = _setting("", "The node's rack or site, for callers that prefer what is near.", "NAME")
-    release: str = _setting("", "The version of your program, for `coterie endpoints --share`.", "NAME")
+    release: str = _setting(
+        "", "The version of your program, for `coterie services endpoints --share`.", "NAME"
+    )
     weight: Annotated[float, Range(above=0, most=1_000_000)] = _setting(
         1.0, "The node's share of the calls, relative to the weights of the other nodes."
     )

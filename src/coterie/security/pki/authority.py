@@ -1,4 +1,4 @@
-"""The certificate authority of `coterie ca`. Times are seconds since 1970."""
+"""The certificate authority of `coterie security ca`. Times are seconds since 1970."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ class Authority(msgspec.Struct, frozen=True, kw_only=True):
         except (OSError, msgspec.DecodeError) as error:
             raise InvalidConfiguration(
                 f"the CA in {path} cannot be read: {getattr(error, 'strerror', error)}",
-                hint="use the host that holds it, name its file with --ca, or make one: coterie ca init",
+                hint="use the host that holds it, name its file with --ca, or make one: "
+                "coterie security ca init",
             ) from error
 
     def save(self, path: Path) -> None:
@@ -61,7 +62,9 @@ class Authority(msgspec.Struct, frozen=True, kw_only=True):
         """Return a node's chain as PEM. During a roll, those who know only the old root accept it too."""
         *old, root = self.roots
         if root.not_after <= now:
-            raise InvalidConfiguration(f"the root expired at {utc(root.not_after)}", hint="coterie ca roll")
+            raise InvalidConfiguration(
+                f"the root expired at {utc(root.not_after)}", hint="coterie security ca roll"
+            )
         identity = node_identity(self.cluster, app, check_name(name))
         leaf = root.issue(identity, public, now - BACKDATE_S, now + lifetime_s)
         return leaf + b"".join(each.vouch_for(root) for each in old)
@@ -85,13 +88,13 @@ class Authority(msgspec.Struct, frozen=True, kw_only=True):
     def roll(self, now: float, entropy: Entropy) -> Authority:
         """Return the CA with a new root beside the old one."""
         if len(self.roots) > 1:
-            raise Conflict("the last roll is not finished", hint="coterie ca roll TARGET --finish")
+            raise Conflict("the last roll is not finished", hint="coterie security ca roll TARGET --finish")
         return msgspec.structs.replace(self, roots=(*self.roots, _new_root(now, entropy)))
 
     def finish_roll(self) -> Authority:
         """Return the CA without its old root."""
         if len(self.roots) == 1:
-            raise Conflict("no roll is under way", hint="begin one: coterie ca roll TARGET")
+            raise Conflict("no roll is under way", hint="begin one: coterie security ca roll TARGET")
         return msgspec.structs.replace(self, roots=self.roots[-1:])
 
 

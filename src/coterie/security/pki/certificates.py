@@ -73,8 +73,9 @@ class Root(msgspec.Struct, frozen=True):
     def derive(cls, cluster_key: str) -> Root:
         """Return the root that all holders of `cluster_key` share. It does not depend on their clocks.
 
-        Anybody who connects sees a signature to test guesses against. So a key that `coterie key` has not
-        made goes through scrypt (RFC 7914), which takes 32 MiB and about 0.1 s for each guess.
+        Anybody who connects sees a signature to test guesses against. So a key that
+        `coterie security cluster-key` has not made goes through scrypt (RFC 7914), which takes 32 MiB and
+        about 0.1 s for each guess.
         """
         secret, salt = cluster_key.encode(), b"coterie cluster root 1"
         if re.fullmatch(r"cluster1_[0-9a-f]{64}", cluster_key):

@@ -98,9 +98,11 @@ class NodeCredentials:
         if dates and (why := self.out_of_date(certificate)):
             raise PermissionDenied(why)
         if f"issuer:{certificate.issuer}" in self.denied:
-            raise PermissionDenied(f"the issuer {certificate.issuer} was revoked with `coterie ca deny`")
+            raise PermissionDenied(
+                f"the issuer {certificate.issuer} was revoked with `coterie security ca deny`"
+            )
         if name in self.denied:
-            raise PermissionDenied(f"{name} was revoked with `coterie ca deny`")
+            raise PermissionDenied(f"{name} was revoked with `coterie security ca deny`")
         if not name or not any(fnmatchcase(name, pattern) for pattern in self._accepted):
             raise PermissionDenied(f"{name} is not among the tls_peers or tls_members of {self.identity}")
         expected = self.registered_at(address) if address else ()
@@ -237,7 +239,7 @@ class FileCredentials(NodeCredentials):
             raise InvalidConfiguration(
                 f"the certificates in {self.directory} cannot be used: {why}",
                 hint=f"it needs {', '.join(_OUR_FILES)} or {', '.join(_SPIFFE_FILES)} in PEM, for both "
-                "client and server authentication; `coterie ca issue` writes them",
+                "client and server authentication; `coterie security ca issue` writes them",
             ) from error
 
 

@@ -1,4 +1,4 @@
-"""The identities that `coterie ca deny` has revoked. Each is a key in the Store, which all nodes watch."""
+"""The identities that `coterie security ca deny` has revoked. All nodes watch their keys in the Store."""
 
 from __future__ import annotations
 

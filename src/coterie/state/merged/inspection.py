@@ -62,7 +62,7 @@ class ReplicaReport(msgspec.Struct, frozen=True):
 
 
 class Inspector:
-    """Answers `coterie maps`, and provides the metrics."""
+    """Answers `coterie maps copies`, and provides the metrics."""
 
     def __init__(
         self,

@@ -101,8 +101,8 @@ class Storage(Generic[D]):
                 if name == META + "roster":
                     raise CorruptData(
                         "it is from a version that kept eventual and causal maps only on the nodes' disks",
-                        hint="save the values with that version (coterie map scan), move the directory away, "
-                        "and put them again",
+                        hint="save the values with that version (coterie maps scan), move the directory "
+                        "away, and put them again",
                     )
                 if name.startswith(META):
                     self.meta[name.removeprefix(META)] = record

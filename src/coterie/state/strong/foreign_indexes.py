@@ -125,7 +125,7 @@ class ForeignIndexes:
         raise Unavailable(
             f"this program does not declare the unique index {index.path}, and no node that does answers",
             hint="try again, start such a node, or upgrade this process; "
-            f"`coterie map drop-index TARGET {index.path} --only-unique` allows duplicates",
+            f"`coterie maps drop-index TARGET {index.path} --only-unique` allows duplicates",
             outcome=Outcome.NOT_APPLIED,
         )
 

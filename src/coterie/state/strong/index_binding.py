@@ -286,7 +286,7 @@ class IndexBinding:
     def _not_ready(self) -> Unavailable:
         return Unavailable(
             f"{self.definition!r} is still being built",
-            hint="wait with `await index.wait_ready()`, or see `coterie map indexes`",
+            hint="wait with `await index.wait_ready()`, or see `coterie maps indexes`",
             outcome=Outcome.NOT_APPLIED,
             retry_after_s=_POLL_S,
         )
@@ -335,7 +335,7 @@ class IndexBinding:
         if self._differing:
             raise Unavailable(
                 f"{self.definition!r} lacks a term that its function gives for {self._differing!r}",
-                hint="if the function has changed, raise its version; otherwise run `coterie map reindex`",
+                hint="if the function has changed, raise its version; otherwise run `coterie maps reindex`",
                 outcome=Outcome.NOT_APPLIED,
             )
 

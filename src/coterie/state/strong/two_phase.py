@@ -268,7 +268,7 @@ class Coordinator:
             _log.error("the transaction %s of %s: %s", global_id, record.name, record.error)
         raise HeuristicOutcome(
             f"the transaction {global_id} of {record.name}: {record.error}",
-            hint=f"repair the data by hand, then: coterie in-doubt forget TARGET {global_id}",
+            hint=f"repair the data by hand, then: coterie data in-doubt forget TARGET {global_id}",
         )
 
     def _name(self, id_: str, database: str) -> str:

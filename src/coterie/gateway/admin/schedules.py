@@ -1,4 +1,4 @@
-"""Scheduled jobs: when they are due, how their ticks ended, and how to pause or start them."""
+"""Schedules: when they are due, how their ticks ended, and how to pause or start them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ...work.schedules.machine import JobPolicy, Unparking
 from ...work.schedules.words import in_words
 from .registry import action, query
 
-__all__ = ["JobSummary", "TickSummary", "find_job", "jobs"]
+__all__ = ["ScheduleSummary", "TickSummary", "find_schedule", "schedules"]
 
 _MAX_STORED = 100
 """How many of a workflow's stored schedules are listed. Any of them can be asked for by its name."""
@@ -38,8 +38,8 @@ class TickSummary(msgspec.Struct, frozen=True, kw_only=True):
     error: str | None
 
 
-class ScheduleSummary(msgspec.Struct, omit_defaults=True):
-    """A schedule in words, and as it was declared."""
+class When(msgspec.Struct, omit_defaults=True):
+    """When a schedule is due: in words, and as it was declared."""
 
     words: str
     every_s: float | None = None
@@ -47,11 +47,11 @@ class ScheduleSummary(msgspec.Struct, omit_defaults=True):
     tz: str | None = None
 
 
-class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """A job with its latest ticks, the newest last. `ticks` counts them by outcome."""
+class ScheduleSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """A schedule with its latest ticks, the newest last. `ticks` counts them by outcome."""
 
     name: str
-    schedule: ScheduleSummary
+    when: When
     policy: JobPolicy
     next: float | None
     paused: bool
@@ -62,15 +62,15 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
     history: list[TickSummary]
 
 
-class Jobs(msgspec.Struct, frozen=True):
-    """The jobs at the time `now`."""
+class ScheduleList(msgspec.Struct, frozen=True):
+    """The schedules at the time `now`."""
 
     now: float
-    jobs: list[JobSummary]
+    schedules: list[ScheduleSummary]
 
 
-async def find_job(runtime: Runtime, name: str) -> Job:
-    """Return the job called `name`, or raise `NotFound`. A stored schedule is called `WORKFLOW:ID`."""
+async def find_schedule(runtime: Runtime, name: str) -> Job:
+    """Return the schedule called `name`, or raise `NotFound`. A stored schedule is called `WORKFLOW:ID`."""
     known = runtime.app.declared(Job)
     if name in known:
         return known[name]
@@ -88,12 +88,12 @@ async def find_job(runtime: Runtime, name: str) -> Job:
     raise NotFound(f"the app {runtime.app.name!r} schedules nothing called {name!r}", hint=hint)
 
 
-@query("jobs list")
-async def jobs(runtime: Runtime, name: str | None = None) -> Jobs:
-    """Return all jobs, or the one called `name`."""
-    chosen = await _listed(runtime) if name is None else [await find_job(runtime, name)]
+@query("schedules list")
+async def schedules(runtime: Runtime, name: str | None = None) -> ScheduleList:
+    """Return all schedules, or the one called `name`."""
+    chosen = await _listed(runtime) if name is None else [await find_schedule(runtime, name)]
     states = await job_states(runtime.bindings[Coordination], chosen)
-    return Jobs(round(runtime.ports.clock.time(), 3), list(map(_summary, states)))
+    return ScheduleList(round(runtime.ports.clock.time(), 3), list(map(_summary, states)))
 
 
 async def _listed(runtime: Runtime) -> list[Job]:
@@ -106,16 +106,16 @@ async def _listed(runtime: Runtime) -> list[Job]:
     return found
 
 
-def _summary(state: JobState) -> JobSummary:
+def _summary(state: JobState) -> ScheduleSummary:
     declared = state.job.schedule
-    schedule = ScheduleSummary(in_words(declared))
+    when = When(in_words(declared))
     if isinstance(declared, Every):
-        schedule.every_s = declared.seconds
+        when.every_s = declared.seconds
     elif isinstance(declared, Cron):
-        schedule.cron, schedule.tz = declared.expression, declared.zone
-    return JobSummary(
+        when.cron, when.tz = declared.expression, declared.zone
+    return ScheduleSummary(
         name=state.job.name,
-        schedule=schedule,
+        when=when,
         policy=state.job.policy,
         next=None if state.paused else state.next_tick,
         paused=state.paused,
@@ -142,69 +142,69 @@ def _tick(state: JobState, run: Run) -> TickSummary:
 
 
 @action(
-    "jobs pause",
+    "schedules pause",
     title="Pause {name}?",
     consequence="No node begins another tick until you resume it. Runs under way continue.",
     done="{name} is paused.",
-    json=lambda given: {"job": given.name, "paused": True},
+    json=lambda given: {"schedule": given.name, "paused": True},
 )
-async def pause_job(runtime: Runtime, name: str) -> None:
-    """Begin no further tick of the job until it is resumed. Runs under way continue.
+async def pause_schedule(runtime: Runtime, name: str) -> None:
+    """Begin no further tick of the schedule until it is resumed. Runs under way continue.
 
     Examples:
-        coterie jobs pause shop:app close_the_day
+        coterie schedules pause shop:app close_the_day
     """
-    await (await find_job(runtime, name)).pause()
+    await (await find_schedule(runtime, name)).pause()
 
 
 @action(
-    "jobs resume",
+    "schedules resume",
     title="Resume {name}?",
     consequence="It continues with its next tick. Ticks that were due during the pause do not run.",
     done="{name} continues with its next tick.",
-    json=lambda given: {"job": given.name, "paused": False},
+    json=lambda given: {"schedule": given.name, "paused": False},
 )
-async def resume_job(runtime: Runtime, name: str) -> None:
-    """Continue with the job's next tick. For ticks that were due meanwhile, see `coterie jobs backfill`.
+async def resume_schedule(runtime: Runtime, name: str) -> None:
+    """Continue with the next tick. For ticks that were due meanwhile, see `coterie schedules backfill`.
 
     Examples:
-        coterie jobs resume shop:app close_the_day
+        coterie schedules resume shop:app close_the_day
     """
-    await (await find_job(runtime, name)).resume()
+    await (await find_schedule(runtime, name)).resume()
 
 
 @action(
-    "jobs run",
+    "schedules run",
     title="Run {name} now?",
     consequence="One node begins an extra run. The schedule stays as it is.",
     done="A node is about to run {name}.",
-    json=lambda given: {"job": given.name, "requested": True},
+    json=lambda given: {"schedule": given.name, "requested": True},
 )
-async def run_job(runtime: Runtime, name: str) -> None:
-    """Have a node begin one extra run of the job now. The schedule stays as it is.
+async def run_schedule(runtime: Runtime, name: str) -> None:
+    """Have a node begin one extra run of the schedule now. The regular ticks stay as they are.
 
     Examples:
-        coterie jobs run shop:app close_the_day
+        coterie schedules run shop:app close_the_day
     """
-    await (await find_job(runtime, name)).trigger()
+    await (await find_schedule(runtime, name)).trigger()
 
 
 @action(
-    "jobs unpark",
+    "schedules unpark",
     title="Let this tick of {name} {how}?",
     consequence="It has had some of its effects. If it resumes, it has the rest; if it restarts, it has all "
     "of them again; if it ends, it stays half done.",
     done="The tick {tick} of {name} is about to {how}.",
-    json=lambda given: {"job": given.name, "tick": given.tick, "how": given.how},
+    json=lambda given: {"schedule": given.name, "tick": given.tick, "how": given.how},
 )
 async def unpark_tick(runtime: Runtime, name: str, tick: float, *, how: Unparking = "resume") -> None:
-    """Resume, restart or end a parked tick. TICK is its time in seconds since 1970: see `jobs --json`.
+    """Resume, restart or end a parked tick. TICK is its time in seconds since 1970: see `schedules --json`.
 
     Options:
         --how: Continue where it has stopped, run from the top with an empty journal, or stay half done.
 
     Examples:
-        coterie jobs unpark shop:app close_the_day 1795140000
-        coterie jobs unpark shop:app close_the_day 1795140000 --how end
+        coterie schedules unpark shop:app close_the_day 1795140000
+        coterie schedules unpark shop:app close_the_day 1795140000 --how end
     """
-    await (await find_job(runtime, name)).unpark(tick, how)
+    await (await find_schedule(runtime, name)).unpark(tick, how)

@@ -1,4 +1,4 @@
-"""`coterie jobs` beside a node: what is due, what runs, what became of it; and after the node has gone."""
+"""`coterie schedules` beside a node and after it has gone: what is due, what runs, what became of it."""
 
 from __future__ import annotations
 
@@ -52,15 +52,15 @@ class Place:
         assert self.node.stdout
         assert '"ready"' in self.node.stdout.readline()
 
-    def jobs(self, *words: str) -> tuple[int, str, str]:
-        command = [sys.executable, "-m", "coterie", "jobs", "ticking.py", *words]
+    def schedules(self, *words: str) -> tuple[int, str, str]:
+        command = [sys.executable, "-m", "coterie", "schedules", "ticking.py", *words]
         ran = subprocess.run(command, cwd=self.folder, capture_output=True, text=True, check=False)
         return ran.returncode, ran.stdout, ran.stderr
 
     def facts(self, *words: str) -> dict[str, Any]:
-        code, out, err = self.jobs(*words, "--json")
+        code, out, err = self.schedules(*words, "--json")
         assert code == 0, err
-        return {job["name"]: job for job in json.loads(out)["jobs"]}
+        return {each["name"]: each for each in json.loads(out)["schedules"]}
 
     def until(self, condition: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
         """Return the facts once they are as wanted; the test's own time is over if they never are."""
@@ -86,10 +86,10 @@ def place(tmp_path: Path) -> Iterator[Place]:
 @pytest.mark.engines
 def test_what_is_scheduled_is_shown_while_it_runs_and_afterwards(place: Place) -> None:
     found = place.until(
-        lambda jobs: (
-            jobs["sweep"]["ticks"].get("done", 0) > 2
-            and jobs["fails"]["ticks"].get("failed", 0) > 2
-            and jobs["stuck"]["ticks"].get("skipped", 0) > 2
+        lambda schedules: (
+            schedules["sweep"]["ticks"].get("done", 0) > 2
+            and schedules["fails"]["ticks"].get("failed", 0) > 2
+            and schedules["stuck"]["ticks"].get("skipped", 0) > 2
         )
     )
     assert list(found) == ["sweep", "stuck", "fails", "leap_day"]
@@ -102,14 +102,14 @@ def test_what_is_scheduled_is_shown_while_it_runs_and_afterwards(place: Place) -
     assert (failed["error"], failed["node"], failed["attempt"]) == ("ValueError: no tea", "one", 1)
     assert 0 <= failed["took_s"] < 60
     assert abs(failed["started"] - failed["tick"]) < 60
-    assert found["leap_day"]["schedule"] == {
+    assert found["leap_day"]["when"] == {
         "words": "at 03:00, on day 29 of the month, in February, Europe/Berlin",
         "cron": "0 3 29 2 *",
         "tz": "Europe/Berlin",
     }
     assert found["leap_day"]["history"] == []
 
-    code, out, _ = place.jobs()
+    code, out, _ = place.schedules()
     rows = {line.split()[0]: line for line in out.splitlines()}
     assert code == 0
     assert "every 0.2 seconds" in rows["sweep"]
@@ -122,7 +122,7 @@ def test_what_is_scheduled_is_shown_while_it_runs_and_afterwards(place: Place) -
     last = place.facts("fails", "--history", "3")
     assert list(last) == ["fails"]
     assert last["fails"]["history"] == place.facts()["fails"]["history"][-3:]
-    code, out, _ = place.jobs("fails", "--history", "3")
+    code, out, _ = place.schedules("fails", "--history", "3")
     lines = out.splitlines()
     assert lines[0] == "fails: every 0.2 seconds"
     assert lines[1] == "missed: latest, overlap: skip, crashed: again, grace: 0.2 s"
@@ -131,8 +131,8 @@ def test_what_is_scheduled_is_shown_while_it_runs_and_afterwards(place: Place) -
     table = [line.split() for line in lines if line.startswith("fails ")]
     for row, run in zip(table, last["fails"]["history"], strict=True):
         assert run["outcome"] in row
-    assert "ValueError: no tea" in place.jobs("fails")[1]
-    assert "stuck: every 0.2 seconds" in place.jobs("stuck")[1]
-    assert "runs now: one, which is gone" in place.jobs("stuck")[1]
-    assert "running (its node is gone)" in place.jobs("stuck")[1]
-    assert "No tick was due yet." in place.jobs("leap_day")[1]
+    assert "ValueError: no tea" in place.schedules("fails")[1]
+    assert "stuck: every 0.2 seconds" in place.schedules("stuck")[1]
+    assert "runs now: one, which is gone" in place.schedules("stuck")[1]
+    assert "running (its node is gone)" in place.schedules("stuck")[1]
+    assert "No tick was due yet." in place.schedules("leap_day")[1]

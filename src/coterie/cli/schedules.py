@@ -1,4 +1,4 @@
-"""`coterie jobs`: what is scheduled, when it is due, who runs it now, and what became of its latest ticks."""
+"""`coterie schedules`: what is scheduled, when it is due, who runs it now, and how its ticks ended."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from ..gateway.admin.jobs import JobSummary, TickSummary, find_job, jobs
+from ..gateway.admin.schedules import ScheduleSummary, TickSummary, find_schedule, schedules
 from ..kernel import Runtime
 from .generator import Program, command
 from .output import Row, echo, moment, pick, print_json, print_rows, span
 
-__all__ = ["backfill", "list_jobs"]
+__all__ = ["backfill", "list_schedules"]
 
 
-@command("jobs list")
-def list_jobs(
+@command("schedules list")
+def list_schedules(
     program: Program, name: str | None = None, *, history: Annotated[int, Meta(ge=1)] | None = None
 ) -> None:
     """Show what TARGET runs by `@app.every` and `@app.cron`: when, who runs it now, and how it went.
@@ -32,26 +32,29 @@ def list_jobs(
         --history N: The last N ticks; of NAME by default all.
 
     Examples:
-        coterie jobs examples/shop.py
-        coterie jobs shop:app close_the_day               # all that is known of one
-        coterie jobs shop:app close_the_day --history 5   # the last five ticks
-        coterie jobs shop:app --history 3 --json
+        coterie schedules examples/shop.py
+        coterie schedules shop:app close_the_day               # all that is known of one
+        coterie schedules shop:app close_the_day --history 5   # the last five ticks
+        coterie schedules shop:app --history 3 --json
     """
-    found = program.run(partial(jobs, name=name))
-    latest = [msgspec.structs.replace(job, history=job.history[-(history or 0) :]) for job in found.jobs]
+    found = program.run(partial(schedules, name=name))
+    latest = [
+        msgspec.structs.replace(each, history=each.history[-(history or 0) :]) for each in found.schedules
+    ]
     if program.json:
-        print_json({"now": found.now, "jobs": latest})
+        print_json({"now": found.now, "schedules": latest})
     elif name is not None:
         _show_one(latest[0], found.now)
     else:
         print_rows(
-            (_row(job, found.now) for job in found.jobs), f"The app {program.app.name!r} schedules nothing."
+            (_row(schedule, found.now) for schedule in found.schedules),
+            f"The app {program.app.name!r} schedules nothing.",
         )
         if history is not None and latest:
             _show_history(latest, found.now)
 
 
-@command("jobs backfill")
+@command("schedules backfill")
 def backfill(program: Program, name: str, *, since: datetime, until: datetime) -> None:
     """Start the runs of the workflow NAME for all past ticks that have none.
 
@@ -62,50 +65,56 @@ def backfill(program: Program, name: str, *, since: datetime, until: datetime) -
         --until: To before this time, in UTC.
 
     Examples:
-        coterie jobs backfill shop:app report --since 2026-12-01 --until 2026-12-08
+        coterie schedules backfill shop:app report --since 2026-12-01 --until 2026-12-08
     """
     times = since.replace(tzinfo=UTC), until.replace(tzinfo=UTC)
 
     async def start(runtime: Runtime) -> int:
-        return await (await find_job(runtime, name)).backfill(*times)
+        return await (await find_schedule(runtime, name)).backfill(*times)
 
     ticks = program.run(start)
-    program.report(f"{name} has a run for each of these {ticks} ticks", job=name, ticks=ticks)
+    program.report(f"{name} has a run for each of these {ticks} ticks", schedule=name, ticks=ticks)
 
 
-def _row(job: JobSummary, now: float) -> Row:
+def _row(schedule: ScheduleSummary, now: float) -> Row:
     last: Row = {"last_run": "never", "took_s": None, "node": None, "outcome": None}
-    for run in job.history:
+    for run in schedule.history:
         if run.took_s is not None:
             last = {"last_run": run.started, **pick(run, "took_s node"), "outcome": _outcome(run)}
-    running = "; ".join(_runner(run, now) for run in job.running) or "nobody"
-    first = {"job": job.name, "schedule": job.schedule.words, "next": _next(job, now), "runs_now": running}
-    return {**first, **last, "ticks_kept": [f"{count} {status}" for status, count in job.ticks.items()]}
+    running = "; ".join(_runner(run, now) for run in schedule.running) or "nobody"
+    first = {
+        "schedule": schedule.name,
+        "when": schedule.when.words,
+        "next": _next(schedule, now),
+        "runs_now": running,
+    }
+    return {**first, **last, "ticks_kept": [f"{count} {status}" for status, count in schedule.ticks.items()]}
 
 
-def _show_one(job: JobSummary, now: float) -> None:
-    policy = job.policy
-    expression = f"  ({job.schedule.cron})" if job.schedule.cron else ""
-    echo(f"{job.name}: {job.schedule.words}{expression}")
+def _show_one(schedule: ScheduleSummary, now: float) -> None:
+    policy = schedule.policy
+    expression = f"  ({schedule.when.cron})" if schedule.when.cron else ""
+    echo(f"{schedule.name}: {schedule.when.words}{expression}")
     echo(
         f"missed: {policy.missed}, overlap: {policy.overlap}, crashed: {policy.crashed}, "
         f"grace: {policy.grace_s:g} s"
     )
-    echo(f"next: {_next(job, now)}")
-    for run in job.running:
+    echo(f"next: {_next(schedule, now)}")
+    for run in schedule.running:
         echo(f"runs now: {_runner(run, now)}")
-    for run in job.history:
+    for run in schedule.history:
         if run.outcome == "parked":
-            echo(f"parked: {moment(run.tick)}; see `coterie jobs unpark TARGET {job.name} {run.tick}`")
-    if not job.history:
-        echo("No tick was due yet." if job.scheduled else "No node of the app has run yet.")
+            unpark = f"coterie schedules unpark TARGET {schedule.name} {run.tick}"
+            echo(f"parked: {moment(run.tick)}; see `{unpark}`")
+    if not schedule.history:
+        echo("No tick was due yet." if schedule.scheduled else "No node of the app has run yet.")
         return
-    _show_history([job], now)
+    _show_history([schedule], now)
 
 
-def _show_history(found: list[JobSummary], now: float) -> None:
+def _show_history(found: list[ScheduleSummary], now: float) -> None:
     echo("")
-    print_rows({"job": job.name, **_tick(run, now)} for job in found for run in job.history)
+    print_rows({"schedule": each.name, **_tick(run, now)} for each in found for run in each.history)
 
 
 def _tick(run: TickSummary, now: float) -> Row:
@@ -115,11 +124,11 @@ def _tick(run: TickSummary, now: float) -> Row:
     return row | {"outcome": _outcome(run), "error": run.error}
 
 
-def _next(job: JobSummary, now: float) -> str:
-    if job.next is None:
+def _next(schedule: ScheduleSummary, now: float) -> str:
+    if schedule.next is None:
         return "paused"
-    away = f"in {span(job.next - now)}" if job.next >= now else f"{span(now - job.next)} late"
-    return f"{moment(job.next)} ({away})"
+    away = f"in {span(schedule.next - now)}" if schedule.next >= now else f"{span(now - schedule.next)} late"
+    return f"{moment(schedule.next)} ({away})"
 
 
 def _runner(run: TickSummary, now: float) -> str:

@@ -1,0 +1,87 @@
+"""Which program a command is about: its first argument, or the one that a file in this folder names."""
+
+from __future__ import annotations
+
+import sys
+import tomllib
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import click
+
+from ..errors import InvalidArgument, InvalidConfiguration
+from ..kernel.settings.config import CONFIG_FILE
+from ..ports.ranges import check_known
+
+__all__ = ["is_target", "named_program", "omitted_target"]
+
+
+def named_program() -> str | None:
+    """Return `program` of coterie.toml, or else of [tool.coterie] in pyproject.toml.
+
+    Folders above are not searched: the settings and the data are those of the current folder too.
+    """
+    file, table = CONFIG_FILE, _read(CONFIG_FILE)
+    if "program" not in table:
+        file, table = "pyproject.toml", _read("pyproject.toml", "tool", "coterie")
+        for key in table:
+            check_known(key, ["program"], f"[tool.coterie] in {file} has an unknown key {key!r}")
+    program = table.get("program")
+    if program is None or (isinstance(program, str) and program and not program.startswith("-")):
+        return program
+    raise InvalidConfiguration(f"{file}: {program!r} names no program", hint='program = "shop.py"')
+
+
+def _read(file: str, *tables: str) -> dict[str, Any]:
+    try:
+        found = tomllib.loads(Path(file).read_text("utf-8-sig"))
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError) as error:
+        raise InvalidConfiguration(f"{file} cannot be read: {error}") from error
+    for name in tables:
+        if not isinstance(found := found.get(name, {}), dict):
+            raise InvalidConfiguration(f"{file}: {name} must be a table, not {found!r}")
+    return found
+
+
+def is_target(word: str) -> bool:
+    """Return whether `word` could name a program. Nothing is imported."""
+    top = word.partition(":")[0].partition(".")[0]
+    if _is_surely_target(word) or (top.isidentifier() and PathFinder.find_spec(top, [str(Path.cwd())])):
+        return True
+    return top.isidentifier() and top not in {"__main__", *sys.stdlib_module_names} and bool(find_spec(top))
+
+
+def _is_surely_target(word: str) -> bool:
+    return word.partition(":")[0].endswith(".py") or word.endswith(":app")
+
+
+def omitted_target(context: click.Context, arguments: list[click.Argument], words: list[str]) -> str | None:
+    """Return the named program if the `words` that were given for a command's `arguments` lack TARGET.
+
+    Raises `InvalidArgument` if the first could be a program as well as something else.
+    """
+    target, *others = arguments
+    too_many = len(words) > len(others) and all(each.nargs == 1 for each in others)
+    too_few = len(words) <= sum(each.required for each in others)
+    first = words[0] if words else ""
+    if too_many or _is_surely_target(first):
+        return None
+    program = named_program()
+    if not is_target(first):
+        if program is None and too_few:
+            raise click.MissingParameter(ctx=context, param=target)
+        return program
+    if too_few and ":" not in first:  # A map may have the name of a module.
+        return program
+    if program is None or first in {program, program.removesuffix(".py").removesuffix(":app")}:
+        return None
+    if ":" in first and not too_few:
+        return None
+    raise InvalidArgument(
+        f"{first!r} could be a module, so it is not clear which program you mean",
+        hint=f"name the program first, as FILE.py or MODULE:app: {context.command_path} {program} ...",
+    )

@@ -1,0 +1,112 @@
+"""The program is named once and then left out, and no command acts on another one than was meant."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from coterie.cli import main
+from coterie.errors import InvalidConfiguration
+
+Run = Callable[..., str]
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
+    def run(line: str, target: str = "") -> str:
+        with suppress(SystemExit):
+            main(line.split(), target=target)
+        return "".join(capsys.readouterr())
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("sys.path", list(sys.path))
+    Path("coterie.toml").write_text('program = "named.py"')
+    Path("named.py").write_text("from coterie import App\napp = App('named')\napp.map('stock', int)")
+    Path("stock.py").write_text("")
+    return run
+
+
+@pytest.fixture
+def nothing_is_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(target: str) -> None:
+        raise InvalidConfiguration(f"chose <{target}>")
+
+    monkeypatch.setattr("coterie.cli.options.load_app", refuse)
+
+
+def test_commands_work_without_their_target(run: Run) -> None:
+    run("maps put stock tea 5")
+    assert run("maps get stock tea") == run("maps get named.py stock tea") == "5\n"
+    assert run("maps") == run("maps list named.py")
+
+
+@pytest.mark.usefixtures("nothing_is_loaded")
+@pytest.mark.parametrize(
+    ("line", "chosen"),
+    [
+        ("run --name other.py", "named.py"),
+        ("check", "named.py"),
+        ("locks --json", "named.py"),
+        ("topics email", "named.py"),  # No module of Python itself is a program.
+        ("schedules letter:7", "named.py"),
+        ("security can user:ada Shop.buy", "named.py"),
+        ("services call Shop.buy {}", "named.py"),
+        ("workflows cancel checkout/1 checkout/2", "named.py"),
+        ("maps get stock other.py", "named.py"),
+        ("locks release --force -- -x", "named.py"),
+        ("run absent", "absent"),
+        ("maps get --json stock stock tea", "stock"),
+        ("topics named", "named"),
+        ("topics absent.py", "absent.py"),
+        ("workflows cancel absent:app checkout/1", "absent:app"),
+        ("workflows cancel stock:api checkout/1", "stock:api"),
+    ],
+)
+def test_which_program_is_chosen(run: Run, line: str, chosen: str) -> None:
+    assert f"chose <{chosen}>" in run(line)
+
+
+@pytest.mark.usefixtures("nothing_is_loaded")
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        ("workflows cancel stock checkout/1", "not clear which program"),
+        ("topics stock", "not clear which program"),
+        ("security login stock:api", "not clear which program"),
+        ("security login absent:app", "missing argument 'NAME'"),
+        ("data export stock.py", "missing argument 'FILE'"),
+    ],
+)
+def test_what_may_be_another_program_is_not_taken_for_a_name(run: Run, line: str, error: str) -> None:
+    assert error in run(line)
+
+
+@pytest.mark.usefixtures("nothing_is_loaded")
+def test_the_caller_of_main_comes_first_then_coterie_toml_then_pyproject_toml(run: Run) -> None:
+    Path("pyproject.toml").write_text('[tool.coterie]\nprogram = "project:api"')
+    assert "chose <given>" in run("security audit", target="given")
+    assert "chose <named.py>" in run("status")
+    Path("coterie.toml").write_text("")
+    assert "chose <project:api>" in run("status")
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ("", "TARGET is missing"),
+        ("[tool.coterie]\nprogram = 3", "3 names no program"),
+        ('[tool.coterie]\nprogam = "named.py"', "did you mean 'program'?"),
+        ("tool = 3", "tool must be a table"),
+        ("[tool", "pyproject.toml cannot be read"),
+    ],
+)
+def test_a_wrong_file_is_explained_and_hinders_only_who_needs_it(run: Run, text: str, error: str) -> None:
+    Path("coterie.toml").unlink()
+    Path("pyproject.toml").write_text(text)
+    assert error in run("maps list")
+    assert "stock" in run("maps list named.py")
+    assert run("maps list --help").startswith("Usage:")
