@@ -44,7 +44,8 @@ def is_command(words: list[str]) -> bool:
 
 def test_every_command_that_is_shown_exists() -> None:
     shown = re.compile(
-        r"(?:^ *|[`\"(/]|[$:;|#] +|manage.py )coterie((?: [a-z][a-z-]*(?![\w/:-]|\.\w))+)", re.MULTILINE
+        r"(?:^ *|[`(/]|(?<!b)\"|[$:;|#] +|manage.py )coterie((?: [a-z][a-z-]*(?![\w/:-]|\.\w))+)",
+        re.MULTILINE,
     )
     kinds = {".py", ".js", ".md", ".yml", ".yaml", ".toml", ".service", ".sh"}
     files = [path for top in ("docs", "src", "examples", "deploy") for path in (ROOT / top).rglob("*")]

@@ -159,11 +159,12 @@ class Command(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         arguments = [each for each in self.params if isinstance(each, click.Argument)]
         if arguments and arguments[0].name == "target" and not ctx.resilient_parsing:
-            found, extra, _ = self.make_parser(ctx).parse_args(list(args))
+            found, extra, order = self.make_parser(ctx).parse_args(list(args))
             values = (found[str(each.name)] for each in arguments)
             given = [word for each in values for word in (each if isinstance(each, tuple) else [each])]
             words = [word for word in given if isinstance(word, str)] + extra
-            if "help" not in found and (target := ctx.obj or omitted_target(ctx, arguments, words)):
+            helps = self.get_help_option(ctx) in order
+            if not helps and (target := ctx.obj or omitted_target(ctx, arguments, words)):
                 args = [target, *args]
         return super().parse_args(ctx, args)
 

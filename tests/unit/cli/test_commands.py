@@ -133,7 +133,7 @@ def test_an_edge_takes_only_some_commands_of_a_group(run: Run) -> None:
         ("bash", "coterie maps get sample", "file,sample"),
         ("bash", "coterie jobs x", ""),
         ("zsh", "coterie security ca ro", "plain roll"),
-        ("fish", "coterie locks list --js", "plain,--json"),
+        ("fish", "coterie locks list --js", "plain,--json Print"),
     ],
 )
 def test_a_shell_completes_commands_options_and_files(
@@ -143,7 +143,7 @@ def test_a_shell_completes_commands_options_and_files(
     assert f"_COTERIE_COMPLETE={shell}_complete" in run().out
     monkeypatch.setenv("_COTERIE_COMPLETE", f"{shell}_complete")
     monkeypatch.setenv("COMP_WORDS", line)
-    monkeypatch.setenv("COMP_CWORD", line.split()[-1] if shell == "fish" else str(line.count(" ")))
+    monkeypatch.setenv("COMP_CWORD", line.rpartition(" ")[2] if shell == "fish" else str(line.count(" ")))
     ran = run()
     assert (ran.code, ran.err) == (0, "")
     assert ran.out.split()[:2] == offered.split()
