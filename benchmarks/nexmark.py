@@ -2,8 +2,10 @@
 
     python -m benchmarks.nexmark [--quick] [--json]
 
-COTERIE_BENCH_NEXMARK chooses queries, separated by commas: 1, 3, 5, 7, 8, 11. docs/benchmarks.md describes
-the method.
+COTERIE_BENCH_NEXMARK chooses queries, separated by commas: 1, 3, 5, 7, 8, 11.
+
+All candidates read their events from SQLite and write their results there, synced. The results must equal
+those of the plain loop. Bytewax keeps its state in memory, and Coterie commits it with the results.
 """
 
 from __future__ import annotations

@@ -4,7 +4,10 @@
 
 COTERIE_BENCH_TOPICS chooses parts, separated by commas: sqlite, postgres, redis, nats, kafka, memory,
 rebalance. COTERIE_BENCH_PEERS=plain leaves out the frameworks, which are otherwise installed on first use.
-docs/benchmarks.md describes the method.
+
+Each candidate publishes and consumes in one process. It publishes one event per call, and waits until that
+is synced to disk. Handlers do nothing, except that `effects once` increments a counter in a transaction, and
+`same writes, no txn` does so without one. `_topic_peers.py` has the settings of the peers.
 """
 
 from __future__ import annotations
