@@ -3,7 +3,7 @@
 Each block of Python in README.md and docs/*.md is run as it stands: the blocks of one page one after
 another in one namespace, in an empty folder. A block that begins with `# name.py` is saved there under that
 name as well; tests that were saved run at the end. One that cannot be run has a comment above it that says
-why: `<!-- not run: reason -->`.
+why: `<!-- not run: reason -->`. The pages of docs/tutorial share one folder, since they build one program.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+TUTORIAL = sorted((ROOT / "docs/tutorial").glob("*.md"))
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 FILE = re.compile(r"# (\w+\.py)\n")
 NOT_RUN = re.compile(r"<!-- not run: \S.* -->\s*$")
@@ -80,6 +81,17 @@ def test_examples_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         command = [sys.executable, "-m", "pytest", "-q", "-o", "asyncio_mode=auto", "--rootdir=.", *tests]
         ran = subprocess.run(command, capture_output=True, text=True, check=False)
         assert ran.returncode == 0, ran.stdout
+
+
+def test_the_examples_of_the_tutorial_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    try:
+        for page in TUTORIAL:
+            run(page, examples(page.read_text()))
+    finally:
+        for saved in tmp_path.glob("*.py"):
+            sys.modules.pop(saved.stem, None)  # Other tests may have modules of these names.
+    assert (tmp_path / "tickets.py").exists()
 
 
 def test_a_wrong_example_is_found(tmp_path: Path) -> None:
