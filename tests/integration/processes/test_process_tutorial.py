@@ -21,7 +21,8 @@ from test_process_docs import ROOT, commands, plain
 
 from coterie.testing import lab
 
-TEXT = "".join(page.read_text() for page in sorted((ROOT / "docs/tutorial").glob("*.md")))
+*PAGES, PRODUCTION = (page.read_text() for page in sorted((ROOT / "docs/tutorial").glob("*.md")))
+DEVELOPMENT = "".join(PAGES)
 SERVER = "tickets:secret@localhost:5432/tickets"
 LOOKS = ("coterie status", "coterie workflows", "coterie doctor", ".result()")
 """These change nothing. They are repeated until the nodes have caught up, since a reader types slowly."""
@@ -105,12 +106,19 @@ class Reader:
             self.background = None
 
 
+def test_from_the_first_task_to_the_mended_bug(tmp_path: Path) -> None:
+    assert len(list(commands(DEVELOPMENT))) == DEVELOPMENT.count("\n$ ") > 15
+    Reader(tmp_path).follow(DEVELOPMENT)
+
+
+@pytest.mark.engines
 @pytest.mark.servers("postgres")
-async def test_the_tutorial(tmp_path: Path) -> None:
-    assert len(list(commands(TEXT))) == TEXT.count("\n$ ") > 20
+async def test_production(tmp_path: Path) -> None:
+    assert len(list(commands(PRODUCTION))) == PRODUCTION.count("\n$ ") > 5
+    only_files = DEVELOPMENT.replace("```console", "```text")
     async with lab.start("postgres") as server:
-        text = TEXT.replace(SERVER, server.url.partition("://")[2])
-        await asyncio.to_thread(Reader(tmp_path).follow, text)
+        page = PRODUCTION.replace(SERVER, server.url.partition("://")[2])
+        await asyncio.to_thread(Reader(tmp_path).follow, only_files + page)
 
 
 def test_a_wrong_page_would_be_noticed() -> None:
