@@ -20,11 +20,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import aiohttp
+
 from coterie.ports.system import SystemEntropy
 
 from ._workflow_node import STEPS, nothing
 
-__all__ = ["installed_peers"]
+__all__ = ["find_program", "free_ports", "installed_peers", "register", "start_restate", "start_temporal"]
 
 Turn = Callable[[], Awaitable[object]]
 
@@ -49,35 +51,43 @@ async def open_dbos(url: str, stack: AsyncExitStack) -> Turn:
     return workflow
 
 
-async def open_restate(_url: str, stack: AsyncExitStack) -> Turn:
-    """Return what runs a workflow of Restate, which has a log of its own, synced as usual."""
-    import aiohttp
-
-    server, ingress, admin, service = _free_ports(4)
+async def start_restate(stack: AsyncExitStack) -> tuple[int, str, str]:
+    """Start Restate, which syncs a log of its own. Return its pid, and the URLs of its ingress and admin."""
+    server, ingress, admin = free_ports(3)
     folder = stack.enter_context(TemporaryDirectory())
     ports = {"RESTATE_INGRESS__BIND_PORT": ingress, "RESTATE_ADMIN__BIND_PORT": admin}
     command = [
-        _program("restate-server"),
+        find_program("restate-server"),
         "--bind-ip=127.0.0.1",
         f"--bind-port={server}",
         "--listen-mode=tcp",
     ]
     environment = {**os.environ, **{name: str(port) for name, port in ports.items()}}
-    await _spawn(stack, *command, env=environment, cwd=folder)
-    await _spawn(stack, sys.executable, "-m", "benchmarks._workflow_peers", str(service))
-    session = await stack.enter_async_context(aiohttp.ClientSession(raise_for_status=True))
-    place = {"uri": f"http://127.0.0.1:{service}"}
-    async with asyncio.timeout(60):
+    pid = await _spawn(stack, *command, env=environment | {"RESTATE_DISABLE_TELEMETRY": "true"}, cwd=folder)
+    return pid, f"http://127.0.0.1:{ingress}", f"http://127.0.0.1:{admin}"
+
+
+async def register(admin: str, service: str) -> None:
+    """Tell Restate the URL of a service, as soon as both are up."""
+    async with aiohttp.ClientSession(raise_for_status=True) as session, asyncio.timeout(60):
         while True:
             with suppress(aiohttp.ClientError):
-                await session.post(f"http://127.0.0.1:{admin}/deployments", json=place)
-                break
+                await session.post(f"{admin}/deployments", json={"uri": service})
+                return
             await asyncio.sleep(0.2)
 
+
+async def open_restate(_url: str, stack: AsyncExitStack) -> Turn:
+    """Return what runs a workflow of Restate."""
+    _, ingress, admin = await start_restate(stack)
+    [service] = free_ports(1)
+    await _spawn(stack, sys.executable, "-m", "benchmarks._workflow_peers", str(service))
+    await register(admin, f"http://127.0.0.1:{service}")
+    session = await stack.enter_async_context(aiohttp.ClientSession(raise_for_status=True))
     entropy = SystemEntropy()
 
     async def turn() -> None:
-        run = f"http://127.0.0.1:{ingress}/five/{entropy.identifier()}/run"
+        run = f"{ingress}/five/{entropy.identifier()}/run"
         async with session.post(run, skip_auto_headers=["Content-Type"]) as answer:
             await answer.read()
 
@@ -93,25 +103,38 @@ class Five:
         return sum([await execute("nothing", each, start_to_close_timeout=limit) for each in range(STEPS)])
 
 
-async def open_temporal(_url: str, stack: AsyncExitStack) -> Turn:
-    """Return what runs a workflow on Temporal's development server, which keeps a SQLite file."""
-    activity, clients, worker, workflow = (
-        import_module(f"temporalio.{name}") for name in ("activity", "client", "worker", "workflow")
+async def start_temporal(stack: AsyncExitStack) -> tuple[int, str]:
+    """Start Temporal's development server on a SQLite file. Return its pid and address when it answers."""
+    [port], folder = free_ports(1), stack.enter_context(TemporaryDirectory())
+    command = (
+        find_program("temporal"),
+        "server",
+        "start-dev",
+        "--headless",
+        "--ip=127.0.0.1",
+        f"--port={port}",
     )
-    [port], folder = _free_ports(1), stack.enter_context(TemporaryDirectory())
-    command = (_program("temporal"), "server", "start-dev", "--headless", "--ip=127.0.0.1", f"--port={port}")
     durable = (
         "--db-filename=temporal.db",
         "--sqlite-pragma=journal_mode=WAL",
         "--sqlite-pragma=synchronous=FULL",
     )
-    await _spawn(stack, *command, *durable, cwd=folder)
-    client = None
+    pid, address = await _spawn(stack, *command, *durable, cwd=folder), f"127.0.0.1:{port}"
     async with asyncio.timeout(60):
-        while client is None:
+        while True:
             await asyncio.sleep(0.5)
             with suppress(RuntimeError):
-                client = await clients.Client.connect(f"127.0.0.1:{port}")
+                await import_module("temporalio.client").Client.connect(address)
+                return pid, address
+
+
+async def open_temporal(_url: str, stack: AsyncExitStack) -> Turn:
+    """Return what runs a workflow on Temporal's development server."""
+    activity, clients, worker, workflow = (
+        import_module(f"temporalio.{name}") for name in ("activity", "client", "worker", "workflow")
+    )
+    _, address = await start_temporal(stack)
+    client = await clients.Client.connect(address)
     workflow.run(Five.run)
     declared = {"workflows": [workflow.defn(sandboxed=False)(Five)], "activities": [activity.defn(nothing)]}
     await stack.enter_async_context(worker.Worker(client, task_queue="bench", **declared))
@@ -125,27 +148,28 @@ def installed_peers(engine: str) -> dict[str, Callable[[str, AsyncExitStack], Aw
         ("dbos", open_dbos, find_spec("dbos"))
     ]
     if engine == "sqlite":  # These two keep their own files.
-        peers.append(("restate", open_restate, find_spec("restate") and _program("restate-server")))
-        peers.append(("temporal", open_temporal, find_spec("temporalio") and _program("temporal")))
+        peers.append(("restate", open_restate, find_spec("restate") and find_program("restate-server")))
+        peers.append(("temporal", open_temporal, find_spec("temporalio") and find_program("temporal")))
     if missing := [name for name, _, found in peers if not found]:
         sys.stderr.write(f"NOT MEASURED: {', '.join(missing)}. `make peers` installs them.\n")
     return {name: opener for name, opener, found in peers if found}
 
 
-def _program(name: str) -> str:
+def find_program(name: str) -> str:
     """Return the path of a program from `make peers` or on the PATH, or an empty string."""
     return str(next(Path(sys.prefix).glob(f"peers/**/bin/{name}"), shutil.which(name) or ""))
 
 
-async def _spawn(stack: AsyncExitStack, *command: str, **options: Any) -> None:
-    """Run a server until `stack` is closed."""
+async def _spawn(stack: AsyncExitStack, *command: str, **options: Any) -> int:
+    """Run a server until `stack` is closed, and return its pid."""
     quiet = asyncio.subprocess.DEVNULL
     process = await asyncio.create_subprocess_exec(*command, stdout=quiet, stderr=quiet, **options)
     stack.push_async_callback(process.wait)
     stack.callback(process.kill)
+    return process.pid
 
 
-def _free_ports(count: int) -> list[int]:
+def free_ports(count: int) -> list[int]:
     """Return ports that nobody listens on now."""
     sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
     try:
