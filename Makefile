@@ -180,6 +180,7 @@ $(PEERS): $(DEV)
 	  echo "Restate's server is not installed: that needs npm."
 	@micromamba create -q -y -p $(abspath $(VENV))/peers/conda -c conda-forge temporalio-cli || \
 	  echo "Temporal's server is not installed: that needs micromamba, or temporal on the PATH."
+	@$(BIN)/coterie lab install rabbitmq >/dev/null || echo "RabbitMQ, the broker of Celery's shop, is not installed."
 	@touch $@
 
 peers: $(PEERS) ## Install Celery, FastStream, Temporal and the other peers of the benchmarks

@@ -1,0 +1,52 @@
+"""The checkout on Celery: one idempotent task that is acknowledged late. Its progress is in the SQL alone.
+
+A chain of tasks would cost a message for each step. The broker is RabbitMQ, Celery's default: it delivers the
+tasks of a dead worker again at once, where Redis waits for a visibility timeout. Messages are persistent.
+Nobody waits for their confirmation and results are not stored, since a buyer without an answer asks again.
+A worker is a prefork pool (`work`) and an HTTP endpoint (`serve`), which are killed together.
+"""
+
+import asyncio
+import os
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
+from typing import Any
+
+import psycopg
+import uvloop
+from celery import Celery, signals
+
+from . import ATTEMPTS, DECLINED, RETRY_S, SOLD_OUT, Order, pay_sync, ready, serve
+
+app = Celery("shop", broker=os.environ["SHOP_SERVER"], backend="rpc://")
+app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True, worker_enable_remote_control=False)
+books = cache(lambda: psycopg.connect(os.environ["SHOP_DATABASE"], autocommit=True))
+threads = ThreadPoolExecutor(12)
+
+
+@app.task(name="checkout", bind=True, max_retries=None)
+def checkout(task: Any, *fields: Any) -> str:
+    order = Order(*fields)
+    if books().execute("SELECT reserve(%s, %s, %s, %s)", fields).fetchone() != (True,):
+        return SOLD_OUT
+    action = "charge" if task.request.retries < ATTEMPTS else "void"
+    try:
+        paid = pay_sync(action, order.id, order) and action == "charge"
+    except ConnectionError as error:
+        raise task.retry(countdown=RETRY_S * 2**task.request.retries) from error
+    books().execute("SELECT ship(%s)" if paid else "SELECT release(%s)", [order.id])
+    return f"receipt-{order.id}" if paid else DECLINED
+
+
+def buy(order: Order) -> str:
+    return str(checkout.delay(*vars(order).values()).get(timeout=60))
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "work":
+        signals.worker_ready.connect(ready)
+        alone = ["--without-mingle", "--without-gossip", "--without-heartbeat"]
+        app.worker_main(["--quiet", "worker", "--concurrency=4", "--loglevel=error", *alone])
+    else:
+        uvloop.run(serve(lambda order: asyncio.wrap_future(threads.submit(buy, order))))
