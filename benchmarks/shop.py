@@ -10,7 +10,7 @@ payment is declined. Unlike in the example, the parcel is a step and not an even
 Each system has two workers and a PostgreSQL of its own, which syncs each commit. Twelve buyers, as in the
 main job, send the same orders for five articles, and repeat one at the other worker if it has no answer.
 
-`orders`: answers for each second of processor time in the workers, PostgreSQL and the system's own server,
+`orders`: answers for each second of processor time in the workers, PostgreSQL and the system's own servers,
 while nothing is killed. The buyers and the provider are the same for all, and are not counted.
 `longest interruption`: the longest that a buyer waits when the busier worker gets SIGKILL and is started
 again at once. It is never below the longest wait without a kill, which the p99 of `orders` hints at.
@@ -108,12 +108,14 @@ class Shop:
     async def open(self, stack: AsyncExitStack) -> None:
         """Start everything, until `stack` is closed, and fill the shelves."""
         postgres = await stack.enter_async_context(lab.start("postgres"))
-        self._database, self._servers, server = postgres.url, [postgres.keeper_pid], ""
+        self._database, self._servers = postgres.url, [postgres.keeper_pid]
+        server = ingress = ""
         await self._fill()
         if self._system == "celery":
             broker = await stack.enter_async_context(lab.start("rabbitmq"))
-            server = broker.url
-            self._servers.append(broker.keeper_pid)
+            results = await stack.enter_async_context(lab.start("valkey", settings={"appendonly": "no"}))
+            server = f"{broker.url} redis://{results.addresses[0]}"
+            self._servers += [broker.keeper_pid, results.keeper_pid]
         elif self._system == "temporal":
             pid, server = await start_temporal(stack)
             self._servers.append(pid)
@@ -265,7 +267,7 @@ def run(quick: bool = False) -> list[Row]:
                 name: (lambda shop=shop: runner.run(shop.measure(3 if quick else 5)))
                 for name, shop in shops.items()
             }
-            samples = take_turns(turns, rounds=1 if quick else 5, warm_up=0)
+            samples = take_turns(turns, rounds=1 if quick else 3, warm_up=0)
             audits = {name: runner.run(shop.audit()) for name, shop in shops.items()}
         finally:
             runner.run(stack.aclose())

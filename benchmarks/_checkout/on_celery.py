@@ -2,7 +2,8 @@
 
 A chain of tasks would cost a message for each step. The broker is RabbitMQ, Celery's default: it delivers the
 tasks of a dead worker again at once, where Redis waits for a visibility timeout. Messages are persistent.
-Nobody waits for their confirmation and results are not stored, since a buyer without an answer asks again.
+Nobody waits for their confirmation and results are not synced, since a buyer without an answer asks again.
+Results go through Valkey: the `rpc` backend would create and delete a queue for each order.
 A worker is a prefork pool (`work`) and an HTTP endpoint (`serve`), which are killed together.
 """
 
@@ -19,7 +20,8 @@ from celery import Celery, signals
 
 from . import ATTEMPTS, DECLINED, RETRY_S, SOLD_OUT, Order, pay_sync, ready, serve
 
-app = Celery("shop", broker=os.environ["SHOP_SERVER"], backend="rpc://")
+BROKER, RESULTS = os.environ["SHOP_SERVER"].split()
+app = Celery("shop", broker=BROKER, backend=RESULTS)
 app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True, worker_enable_remote_control=False)
 books = cache(lambda: psycopg.connect(os.environ["SHOP_DATABASE"], autocommit=True))
 threads = ThreadPoolExecutor(12)

@@ -5,6 +5,7 @@ port, so the kernel stands in for a load balancer at no cost. Restate sees the c
 break, so the pause before its retry decides the interruption. It is set to that of a step.
 """
 
+import logging
 import os
 import socket
 from datetime import timedelta
@@ -52,4 +53,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
+    logging.disable(logging.WARNING)  # Like the others, it does not log a retry.
     uvloop.run(main())
