@@ -16,6 +16,8 @@ CLIENTS := $(VENV)/.installed-clients
 VERIFIERS := $(VENV)/.installed-verifiers
 ANVIL := $(BIN)/anvil
 PEERS := $(VENV)/.installed-peers
+# The tools of `make dist` have an environment of their own, without Coterie.
+RELEASE := $(VENV)/release
 # Every Python that the classifiers name.
 PYTHONS := $(patsubst %,$(VENV)/.installed-python-%,$(shell sed -n 's/.*Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml))
 # basedpyright brings Node.js along, so the machine needs none.
@@ -27,7 +29,7 @@ PRETTIER := $(NODE) $(NPM_TOOLS)/prettier --log-level warn --print-width 110 --o
 # The engines that `make run ENGINE=etcd+nats` names: clients, and the servers' programs.
 NAMED := $(if $(findstring :,$(ENGINE)),,$(subst +, ,$(ENGINE)))
 
-.PHONY: help run test test-engines test-integrations universe pythons peers bench docs check format clean
+.PHONY: help run test test-engines test-integrations universe pythons peers bench docs dist check format clean
 .DEFAULT_GOAL := help
 
 help: ## Show this list
@@ -190,10 +192,27 @@ bench: $(PEERS) ## Benchmarks side by side with peers and the raw limit; prints 
 docs: $(DEV) ## Docs site with search, in build/docs (ARGS=--serve shows it on this machine)
 	@$(BIN)/python docs/website.py $(ARGS)
 
+$(RELEASE)/.installed: constraints.txt
+	@command -v micromamba >/dev/null || \
+	  { echo "actionlint comes from conda-forge, which needs micromamba on the PATH."; exit 1; }
+	@echo "Installing uv and actionlint ..."
+	@$(PYTHON) -m venv --clear $(RELEASE)
+	@$(RELEASE)/bin/pip install --quiet --disable-pip-version-check -c constraints.txt uv pytest pytest-asyncio pytest-timeout
+	@micromamba create -q -y -p $(abspath $(RELEASE))/conda --override-channels -c conda-forge actionlint=1.7
+	@touch $@
+
+dist: export COTERIE_LAB_HOME ?= $(abspath $(VENV))/share/coterie/lab
+dist: $(RELEASE)/.installed ## Source archive and wheel in dist/, tested in clean environments with the lowest dependencies
+	$(RELEASE)/conda/bin/actionlint
+	rm -rf dist
+	@# uv builds the archive, and then the wheel from the archive.
+	$(RELEASE)/bin/uv build --quiet --python $(RELEASE)/bin/python
+	$(RELEASE)/bin/pytest --noconftest tests/release/check_dist.py -m 'not engines and not integrations' $(ARGS)
+
 format: $(DEV) ## Format the code and mend what the linter can
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 	$(PRETTIER) --write
 
 clean: ## Remove what the targets above made
-	rm -rf $(VENV) build .cache .coterie .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) build dist .cache .coterie .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -1,0 +1,39 @@
+# The targets of .ci/run, and `make dist`.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  make:
+    name: make ${{ matrix.target }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [test, test-engines, dist]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: actions/setup-go@v6
+        if: matrix.target == 'test-engines'
+        with:
+          go-version: stable
+          cache: false
+      - uses: mamba-org/setup-micromamba@v2
+        if: matrix.target != 'test'
+      # Root installs the system's packages, and makes network namespaces.
+      - run: sudo env "PATH=$PATH" make PYTHON=python3.11 ${{ matrix.target }}
+        if: matrix.target == 'test-engines'
+      - run: make PYTHON=python3.11 ${{ matrix.target }}
+        if: matrix.target != 'test-engines'
