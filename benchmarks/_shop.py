@@ -73,7 +73,7 @@ def program(topics: int = 2, workflows: int = 2) -> Program:
             await events[0].publish(event)
             await events[0].publish(later, after_s=1)
             await accounts.for_key(str(number)).add(1)
-            await flows[0].start(flow, 1.0, after_s=1)
+            await flows[0].options(after_s=1).start(flow, 1.0)
             await queued.start(run, 0.0)
 
     async def effects(number: int) -> list[int]:

@@ -10,18 +10,8 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 
-from coterie import (
-    Actor,
-    App,
-    CoterieError,
-    Counter,
-    Lease,
-    Transaction,
-    Tumbling,
-    idempotent,
-    sleep,
-    step,
-)
+from coterie import Actor, App, CoterieError, Lease, Transaction, Tumbling, idempotent, sleep, step
+from coterie.crdt import PNCounter
 
 __all__ = ["BOOKS", "KEPT_S", "Declined", "Desk", "Order", "app"]
 
@@ -44,7 +34,7 @@ trays = app.map("trays", int)
 carts = app.map("carts", Order)
 receipts = app.map("receipts", bool)
 spent = app.map("spent", int)
-points = app.map("points", Counter, consistency="eventual")
+points = app.map("points", PNCounter, consistency="eventual")
 paid = app.topic("paid", Order, key=lambda order: order.customer, partitions=4, retention_s=KEPT_S)
 chores = app.queue("chores", concurrency=8)
 
@@ -163,7 +153,7 @@ class Desk:
     async def buy(self, order: Order) -> None:
         await carts.put(order.id, order, ttl_s=5)
         await enter("calls", order.amount)
-        await checkout.run(order, id=order.id)
+        await checkout.options(id=order.id).run(order)
 
     async def totals(self) -> dict[str, int]:
         """Return the books, and how much there is of what must be gone in the end."""

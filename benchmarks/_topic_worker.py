@@ -71,7 +71,7 @@ async def open_coterie(load: Load, store: str, name: str) -> Publish:
     else:
         orders.subscribe(group="bench")(count_at_least_once if name == AT_LEAST_ONCE else count)
         load.settled, load.verified = settled, verified
-    node = Node(app, NodeConfig(engine=store or load.url, log=load.url, http="off"))
+    node = Node(app, NodeConfig(engine=store or load.url, events=load.url, http="off"))
     await node.start()
     load.stack.push_async_callback(node.close)
     return orders.publish

@@ -50,8 +50,8 @@ async def order(number: int) -> None:
 @app.service
 class Orders:
     async def place(self, first: int) -> None:
-        await asyncio.gather(*(order.start(n, id=f"o-{n}") for n in range(first, first + BATCH)))
-        await order.run(first, id=f"o-{first}")
+        await asyncio.gather(*(order.options(id=f"o-{n}").start(n) for n in range(first, first + BATCH)))
+        await order.options(id=f"o-{first}").run(first)
 
 
 @contextmanager

@@ -46,7 +46,7 @@ WORKLOADS = {
         lambda held, n: held.set(n),
         lambda held, n: held.__setitem__("v", n),
     ),
-    "counter": Workload(crdt.Counter, lambda held, _: held.add(), None),
+    "counter": Workload(crdt.PNCounter, lambda held, _: held.add(), None),
 }
 
 

@@ -20,7 +20,8 @@ from functools import partial
 
 from msgspec.msgpack import encode
 
-from coterie import App, Counter, Record, Register
+from coterie import App
+from coterie.crdt import PNCounter, Record, Register
 from coterie.edge import Edge, protocol
 from coterie.edge.connection import connect
 from coterie.engines.tcp.links import TcpLinks
@@ -42,7 +43,7 @@ _MONTH, _RECONNECT, _CROWD = "backlog", "reconnect", "first sync"
 class Hour(Record):
     """The readings of one hour."""
 
-    parts: Counter
+    parts: PNCounter
     hottest: Register[float]
 
 

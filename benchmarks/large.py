@@ -15,7 +15,8 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from coterie import App, Counter
+from coterie import App
+from coterie.crdt import PNCounter
 from coterie.engines.cassandra.config import CassandraConfig
 from coterie.engines.cassandra.session import Session, open_session
 from coterie.node import NodeConfig, connect
@@ -29,7 +30,7 @@ TITLE = "Large maps on Cassandra"
 IN_FLIGHT = 32
 
 app = App("bench")
-counts = app.map("counts", Counter, consistency="eventual", copied=False)
+counts = app.map("counts", PNCounter, consistency="eventual", copied=False)
 
 
 class ByHand:
@@ -54,7 +55,7 @@ class ByHand:
 
 
 async def add(key: str) -> None:
-    await counts.update(key, Counter.add)
+    await counts.update(key, PNCounter.add)
 
 
 async def rate(operation: Callable[[str], Awaitable[object]], each: int) -> Sample:

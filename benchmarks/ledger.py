@@ -19,7 +19,8 @@ from unittest.mock import patch
 
 import msgspec
 
-from coterie import App, Ledger, Topic, Transaction, verify_receipt
+from coterie import App, Topic, Transaction
+from coterie.access import Ledger, verify_receipt
 from coterie.security.ledger.notes import Signer
 from coterie.testing import Cluster
 

@@ -16,7 +16,8 @@ from functools import partial
 
 import msgspec
 
-from coterie import App, Principal, Role, allow
+from coterie import App
+from coterie.access import Principal, Role, allow
 from coterie.ports.bindings import Bindings
 from coterie.ports.context import Call, Metadata
 from coterie.security.permissions import Permissions

@@ -27,7 +27,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from coterie import App, Register
+from coterie import App
+from coterie.crdt import Register
 
 from ._harness import Goal, Row, Sample, compare, main, take_turns
 from ._sqlite import GET, KEYS, UPSERT, RawWriter, connect_raw

@@ -146,7 +146,7 @@ def sleeping(runner: asyncio.Runner, empty: str, full: str, count: int) -> list[
     async def fill() -> None:
         async with program.started(full):
             await program.nap.start_many(((float(each),) for each in range(count)), id=str, after_s=86400)
-            await program.five.run(id="original")
+            await program.five.options(id="original").run()
 
     async def wake() -> Sample:
         async with program.started(full):

@@ -128,9 +128,10 @@ def guarantee_tables() -> str:
 def settings_table() -> str:
     """Return every setting: its key, its option, its environment variable, its values and what it means."""
     return table(
-        ["key", "option", "environment variable", "default", "allowed", "meaning"],
+        ["table", "key", "option", "environment variable", "default", "allowed", "meaning"],
         (
             (
+                option.table and f"`[{option.table}]`",
                 f"`{name}`",
                 f"`{option.flag}`",
                 f"`{option.environment}`",

@@ -17,7 +17,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from coterie import App, Conflict, Unavailable, gather, step, step_key, wait_for
+from coterie import App, gather, step, step_key, wait_for
+from coterie.errors import Conflict, Unavailable
 from coterie.node import Node, NodeConfig
 
 app = App("agent")
@@ -122,7 +123,7 @@ async def main(question: str) -> None:
     node = Node(app, NodeConfig(http="off"))
     await node.start()
     try:
-        run = await agent.start(question, (), id=question)  # Or find it, if it was started before.
+        run = await agent.options(id=question).start(question, ())  # Or find it, if it was started before.
         async for now in run.follow(progress):
             print(now.text)
             if now.asks:

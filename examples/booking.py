@@ -16,17 +16,8 @@ import random
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
-from coterie import (
-    App,
-    Conflict,
-    CoterieError,
-    Outcome,
-    Transaction,
-    Unavailable,
-    gather,
-    step,
-    step_key,
-)
+from coterie import App, CoterieError, Transaction, gather, step, step_key
+from coterie.errors import Conflict, Outcome, Unavailable
 
 app = App("booking")
 
@@ -123,7 +114,7 @@ class Agency:
 
     async def book(self, trip: str, days: int) -> int:
         """Book a trip and return its price. The same trip again is the same booking."""
-        return await travel.run(trip, days, id=trip)
+        return await travel.options(id=trip).run(trip, days)
 
     async def follow(self, trip: str) -> AsyncIterator[str]:
         """Stream what happens to a trip, until it is booked or given back."""

@@ -116,4 +116,4 @@ async def delivery(order: Order) -> str:
 async def send_courier(order: Order) -> None:
     """Large orders go by courier."""
     if order.quantity > 2:
-        await delivery.start(order, id=order.id)
+        await delivery.options(id=order.id).start(order)

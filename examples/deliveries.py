@@ -19,7 +19,8 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
-from coterie import App, Receipt, verify_receipt
+from coterie import App
+from coterie.access import Receipt, verify_receipt
 from coterie.events.formats import Json
 from coterie.testing import Cluster
 

@@ -128,7 +128,7 @@ class Engines:
     def options(self) -> tuple[str, ...]:
         """Return what tells a node where they are."""
         urls = [cluster.engine_url for cluster in self.clusters]
-        return ("--engine", urls[0]) if len(urls) == 1 else ("--store", urls[0], "--log", urls[1])
+        return ("--engine", urls[0]) if len(urls) == 1 else ("--store", urls[0], "--events", urls[1])
 
     async def kill(self, answered: int) -> None:
         """Kill the member of each that leads. One that is alone is started again at once."""
@@ -388,7 +388,7 @@ async def shop_nodes(arguments: argparse.Namespace, engine: tuple[str, ...]) -> 
     with tempfile.TemporaryDirectory(prefix="coterie-shop-") as directory:
         if engine[:1] == ("--engine",) and not keeps_events(find_engine(engine[1])):
             console.print("This engine keeps no events: the nodes keep them in SQLite.")
-            engine = ("--store", engine[1], "--log", f"sqlite:///{directory}/events.db")
+            engine = ("--store", engine[1], "--events", f"sqlite:///{directory}/events.db")
         nodes = [ShopNode(f"shop-{number}", arguments.shop, Path(directory), engine) for number in (1, 2, 3)]
         try:
             await asyncio.gather(*(node.start() for node in nodes))

@@ -19,14 +19,15 @@ import random
 from collections import defaultdict
 from datetime import UTC, datetime, timedelta
 
-from coterie import App, Counter, Record, Register
+from coterie import App
+from coterie.crdt import PNCounter, Record, Register
 from coterie.edge import this_edge
 
 app = App("plant")
 
 
 class Hour(Record):
-    parts: Counter
+    parts: PNCounter
     hottest: Register[float]
 
 

@@ -22,7 +22,8 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass
 
-from coterie import App, Conflict, CoterieError, Outcome, Transaction, Unavailable, step, step_key
+from coterie import App, CoterieError, Transaction, step, step_key
+from coterie.errors import Conflict, Outcome, Unavailable
 
 app = App("shop")
 
@@ -168,7 +169,7 @@ class Shop:
 
     async def buy(self, order: Order) -> str:
         """Sell the order and return its receipt; raise `SoldOut` or `Declined`."""
-        return await checkout.run(order, id=order.id)
+        return await checkout.options(id=order.id).run(order)
 
     async def restock(self, sku: str, quantity: int) -> int:
         """Add `quantity` of the article and return how much there is now."""

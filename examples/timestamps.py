@@ -27,8 +27,8 @@ from opentimestamps.core.op import OpSHA256
 from opentimestamps.core.serialize import BytesDeserializationContext, BytesSerializationContext
 from opentimestamps.core.timestamp import DetachedTimestampFile, Timestamp
 
-from coterie import AlreadyExists, App, Unavailable, sleep, step
-from coterie.errors import CorruptData
+from coterie import App, sleep, step
+from coterie.errors import AlreadyExists, CorruptData, Unavailable
 from coterie.security.ledger import Checkpoint
 
 app = App("timestamps")

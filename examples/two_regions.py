@@ -14,7 +14,9 @@ from tempfile import TemporaryDirectory
 
 import nats
 
-from coterie import App, Transaction, WrongRegion, as_tenant
+from coterie import App, Transaction
+from coterie.access import as_tenant
+from coterie.errors import WrongRegion
 from coterie.node import Node, NodeConfig
 from coterie.testing import lab
 

@@ -12,7 +12,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from coterie import App, CoterieError, Unavailable
+from coterie import App, CoterieError
+from coterie.errors import Unavailable
 from coterie.node import Connection, Node, connect
 from coterie.ports.store import Commit, Entry, Store
 from coterie.testing import Cluster

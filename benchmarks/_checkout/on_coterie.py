@@ -1,6 +1,7 @@
 """The checkout on Coterie, with its books in strong maps. `coterie run` serves it with default settings."""
 
-from coterie import App, CoterieError, Outcome, Retry, Transaction, step, step_key
+from coterie import App, CoterieError, Retry, Transaction, step, step_key
+from coterie.errors import Outcome
 
 from . import ATTEMPTS, RETRY_S, Order, pay
 
@@ -58,4 +59,4 @@ async def checkout(order: Order) -> str:
 @app.service
 class Shop:
     async def buy(self, order: Order) -> str:
-        return await checkout.run(order, id=order.id)
+        return await checkout.options(id=order.id).run(order)

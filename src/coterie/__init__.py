@@ -10,9 +10,13 @@
         async def available(self, sku: str) -> int:
             return await stock.get(sku, 0)
 
-Run it with `coterie run shop:app`.
+Run it with `coterie run shop:app`. More names are in `coterie.errors`, `coterie.crdt`, `coterie.access`,
+`coterie.types` and `coterie.testing`.
 """
 
+from typing import TYPE_CHECKING
+
+from . import errors
 from .calls.resilience import Hedge, Policy, Retry, deadline, idempotency_key
 from .calls.services import (
     Replicated,
@@ -25,67 +29,18 @@ from .calls.services import (
     priority,
     quorum,
 )
-from .errors import (
-    AlreadyExists,
-    CallCycle,
-    Cancelled,
-    Conflict,
-    CoterieError,
-    DeadlineExceeded,
-    Diverged,
-    Fenced,
-    HeuristicOutcome,
-    InvalidArgument,
-    KeyReused,
-    LeaseLost,
-    NotFound,
-    NotHereYet,
-    Outcome,
-    Overloaded,
-    Parked,
-    PermissionDenied,
-    RateLimited,
-    RemoteError,
-    TimedOut,
-    Unavailable,
-    WrongRegion,
-)
+from .errors import CoterieError
 from .events import Event, Hopping, Latest, SessionWindow, Sliding, Topic, Tumbling
 from .kernel.executions import once
-from .kernel.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
-from .kernel.secrets import Secret
-from .kernel.sessions.session import Session
-from .kernel.tenancy import Quota, as_tenant
 from .node.app import App
-from .ports import SqlConnection
-from .ports.codec import EncryptionKeys
-from .ports.context import Principal
-from .security.ledger import Ledger, Receipt, verify_receipt
 from .state.coordination import Lease
-from .state.crdt import (
-    AddWinsSet,
-    Counter,
-    Flag,
-    Mergeable,
-    MultiValue,
-    Record,
-    Register,
-    RemoveWinsSet,
-)
 from .state.merged.maps import MergedMap
-from .state.strong import Database, Item, MapChange, StrongMap, Transaction
-from .state.strong.caches import MapCache
-from .state.strong.counters import StrongCounter
-from .state.strong.indexes import Index
+from .state.strong import StrongMap, Transaction
 from .version import __version__ as __version__
 from .work.actors import Actor, reentrant
-from .work.schedules import JobPolicy, Tick
+from .work.schedules import SchedulePolicy, Tick
 from .work.workflows import (
-    Batch,
     Handle,
-    Query,
-    RunStatus,
-    Signal,
     Task,
     Workflow,
     first,
@@ -99,84 +54,29 @@ from .work.workflows import (
 )
 
 __all__ = [
-    "ANYONE",
-    "MEMBERS",
     "Actor",
-    "AddWinsSet",
-    "AlreadyExists",
     "App",
-    "Batch",
-    "CallCycle",
-    "Cancelled",
-    "Conflict",
     "CoterieError",
-    "Counter",
-    "Database",
-    "DeadlineExceeded",
-    "Diverged",
-    "EncryptionKeys",
     "Event",
-    "Fenced",
-    "Flag",
     "Handle",
     "Hedge",
-    "HeuristicOutcome",
     "Hopping",
-    "Index",
-    "InvalidArgument",
-    "Item",
-    "JobPolicy",
-    "KeyReused",
     "Latest",
     "Lease",
-    "LeaseLost",
-    "Ledger",
-    "MapCache",
-    "MapChange",
-    "Mergeable",
     "MergedMap",
-    "MultiValue",
-    "NotFound",
-    "NotHereYet",
-    "Outcome",
-    "Overloaded",
-    "Parked",
-    "PermissionDenied",
     "Policy",
-    "Principal",
-    "Query",
-    "Question",
-    "Quota",
-    "RateLimited",
-    "Receipt",
-    "Record",
-    "Register",
-    "RemoteError",
-    "RemoveWinsSet",
     "Replicated",
     "Retry",
-    "Role",
-    "RunStatus",
-    "Secret",
-    "Session",
+    "SchedulePolicy",
     "SessionWindow",
-    "Signal",
     "Sliding",
-    "SqlConnection",
-    "StrongCounter",
     "StrongMap",
     "Task",
     "Tick",
-    "TimedOut",
     "Topic",
     "Transaction",
     "Tumbling",
-    "Unavailable",
     "Workflow",
-    "WrongRegion",
-    "acting_as",
-    "allow",
-    "as_tenant",
     "cacheable",
     "deadline",
     "fallback",
@@ -190,13 +90,32 @@ __all__ = [
     "once",
     "patched",
     "policy",
-    "principal",
     "priority",
     "quorum",
     "reentrant",
     "sleep",
     "step",
     "step_key",
-    "verify_receipt",
     "wait_for",
 ]
+
+_ELSEWHERE = {
+    "access": "ANYONE MEMBERS EncryptionKeys Ledger Principal Question Quota Receipt Role Secret "
+    "acting_as allow as_tenant principal verify_receipt",
+    "crdt": "AddWinsSet Flag Mergeable MultiValue PNCounter Record Register RemoveWinsSet",
+    "errors": " ".join(name for name in errors.__all__ if name[0].isupper()),
+    "types": "Batch Database Index Item MapCache MapChange Query Queue RunStatus Session Signal "
+    "SqlConnection StrongCounter",
+}
+_HOMES = {name: f"coterie.{module}" for module, names in _ELSEWHERE.items() for name in names.split()}
+_RENAMED = {"Counter": "PNCounter", "JobPolicy": "SchedulePolicy"}
+
+if not TYPE_CHECKING:  # A type checker would take any name for granted.
+
+    def __getattr__(name: str) -> object:
+        """Say where a name is. `from coterie import ...` would drop the message of an `AttributeError`."""
+        if (new := _RENAMED.get(name, name)) != name or name in _HOMES:
+            raise ImportError(
+                f"coterie has no {name}: write `from {_HOMES.get(new, 'coterie')} import {new}`"
+            )
+        raise AttributeError(f"module 'coterie' has no attribute {name!r}")

@@ -44,9 +44,9 @@ def monthly_report(month: date) -> None:
 async def start_some() -> None:
     async with app.connect():
         for order, to in enumerate(["ada@example.org", "busy@example.org", "bob@example.invalid"] * 3):
-            await send_invoice.start(order, to.replace("@", f"{order}@"), id=f"order-{order}")
+            await send_invoice.options(id=f"order-{order}").start(order, to.replace("@", f"{order}@"))
         for number in range(5):
-            await import_file.start(f"uploads/prices-{number}.csv", id=f"prices-{number}")
+            await import_file.options(id=f"prices-{number}").start(f"uploads/prices-{number}.csv")
         for month in (1, 2, 3):
             await monthly_report.start(date(2026, month, 1))
 

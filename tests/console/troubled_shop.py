@@ -7,7 +7,8 @@ import random
 import sys
 from dataclasses import dataclass
 
-from coterie import Actor, App, Lease, Register, Retry, step, wait_for
+from coterie import Actor, App, Lease, Retry, step, wait_for
+from coterie.crdt import Register
 
 app = App("shop")
 
@@ -92,7 +93,7 @@ class Basket(Actor[int]):
 class Shop:
     async def buy(self, order: Order) -> None:
         """Start the checkout of an order."""
-        await checkout.start(order, id=order.id)
+        await checkout.options(id=order.id).start(order)
 
     async def visit(self, user: str, postcode: str = "10115") -> None:
         await postcodes.put(user, postcode)

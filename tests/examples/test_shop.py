@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 from virtual import virtual
 
-from coterie import TimedOut
+from coterie.errors import TimedOut
 from coterie.testing import Cluster, run_workflow
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "examples"))

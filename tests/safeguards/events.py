@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coterie import Conflict, CoterieError, Transaction, Unavailable
+from coterie import CoterieError, Transaction
+from coterie.errors import Conflict, Unavailable
 from coterie.events import (
     TopicBlock,
     View,

@@ -12,11 +12,11 @@ import pytest
 from msgspec.structs import replace
 from stores import IgnoresChecks
 
-from coterie import EncryptionKeys, Principal, RateLimited
+from coterie.access import EncryptionKeys, Principal
 from coterie.calls.resilience.shared_rate import RateBinding
 from coterie.calls.services import binding, replies
 from coterie.engines.tcp.tls import TlsStream
-from coterie.errors import CorruptData
+from coterie.errors import CorruptData, RateLimited
 from coterie.gateway import authentication, login, tickets
 from coterie.gateway.oidc import Issuer
 from coterie.gateway.workflows import WorkflowServices

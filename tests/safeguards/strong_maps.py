@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coterie import Unavailable
 from coterie.engines.memory.store import MemoryStore
+from coterie.errors import Unavailable
 from coterie.kernel import clock
 from coterie.kernel.clock import ClusterClock
 from coterie.kernel.executions import PLAIN

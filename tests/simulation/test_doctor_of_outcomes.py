@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from stores import WrappedStore
 from virtual import FaultyCluster, deploy, virtual
 
-from coterie import App, CoterieError, Retry, Unavailable, deadline, step
+from coterie import App, CoterieError, Retry, deadline, step
+from coterie.errors import Unavailable
 from coterie.gateway.admin.diagnosis import Finding
 from coterie.gateway.admin.doctor import doctor
 from coterie.gateway.admin.logs import errors

@@ -13,7 +13,8 @@ from msgspec.msgpack import encode
 from msgspec.structs import replace
 from virtual import FaultyCluster, until, virtual
 
-from coterie import App, Role, Transaction, allow, step
+from coterie import App, Transaction, step
+from coterie.access import Role, allow
 from coterie.engines.memory.store import MemoryStore
 from coterie.engines.tcp import TcpWire, WireConfig
 from coterie.kernel.members import Member, members_of
@@ -126,7 +127,7 @@ async def test_a_few_nodes_wake_for_a_timer_and_all_share_the_runs(after_s: floa
         before = Counter(cluster.calls)
         for number in range(40):
             with cluster.on(cluster.nodes[number % MANY]):
-                await alarm.start(time.time() + after_s + number / 10, after_s=after_s + number / 10)
+                await alarm.options(after_s=after_s + number / 10).start(time.time() + after_s + number / 10)
         await asyncio.sleep(after_s + 4.5)
         scans = (cluster.calls - before)["scan"]
     assert sum(map(len, late.values())) == 40
@@ -139,7 +140,7 @@ async def test_a_few_nodes_wake_for_a_timer_and_all_share_the_runs(after_s: floa
 async def test_timers_fire_when_all_timekeepers_have_died() -> None:
     app, alarm, late = alarms()
     async with FaultyCluster(app, nodes=MANY) as cluster:
-        await alarm.start(time.time() + 4, after_s=4)
+        await alarm.options(after_s=4).start(time.time() + 4)
         for node in by_id(cluster)[:3]:
             await cluster.kill(cluster.nodes.index(node))
         await until(lambda: late)
@@ -154,7 +155,7 @@ async def test_a_workflow_that_one_node_of_many_knows_is_on_time() -> None:
     async with FaultyCluster(other, nodes=MANY, lease_s=10) as cluster:
         cluster.app = app
         with cluster.on(await cluster.add()):
-            await alarm.start(time.time() + 8, after_s=8)
+            await alarm.options(after_s=8).start(time.time() + 8)
         await until(lambda: late)
     assert max(map(max, late.values())) < 0.2
 

@@ -15,7 +15,8 @@ from typing import TypeAlias
 import pytest
 from virtual import simulate
 
-from coterie import Actor, App, Tick, Unavailable, step
+from coterie import Actor, App, Tick, step
+from coterie.errors import Unavailable
 from coterie.testing import Cluster
 
 Function: TypeAlias = Callable[[], Awaitable[object]]

@@ -9,19 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from coterie import (
-    App,
-    PermissionDenied,
-    Principal,
-    Role,
-    acting_as,
-    allow,
-    idempotency_key,
-    idempotent,
-    principal,
-    sleep,
-    step,
-)
+from coterie import App, idempotency_key, idempotent, sleep, step
+from coterie.access import Principal, Role, acting_as, allow, principal
+from coterie.errors import PermissionDenied
 
 app = App("desk")
 STAFF = app.grant(Role("staff"), to=["user:ada", "user:bob"])
@@ -53,7 +43,7 @@ async def visit() -> None:
     user, key = random.choice(["ada", "bob", "eve"]), str(random.randrange(20))
     with acting_as(Principal("user", user)), idempotency_key(key):
         try:
-            answer = await (desk.who() if random.random() < 0.7 else later.run(id=key))
+            answer = await (desk.who() if random.random() < 0.7 else later.options(id=key).run())
         except PermissionDenied:
             assert user == "eve"
         else:

@@ -20,7 +20,9 @@ from safeguards.wrapping import await_nothing
 from unit.topics.test_moved_topics import node
 from virtual import FaultyCluster, deploy, entries, until, virtual
 
-from coterie import Actor, App, EncryptionKeys, Register, Retry, Sliding, idempotent, step
+from coterie import Actor, App, Retry, Sliding, idempotent, step
+from coterie.access import EncryptionKeys
+from coterie.crdt import Register
 from coterie.engines.memory import store as memory
 from coterie.engines.memory.engine import MemoryEngine
 from coterie.engines.memory.watches import MemoryWatch
@@ -182,10 +184,10 @@ async def test_long_calls_ticks_and_workflows() -> None:
     job = app.every(10)(mark)
     async with FaultyCluster(app) as cluster:
         assert await app.client(Desk).work() == MANY
-        assert await (await count.start(MANY, id="long")).result() == MANY
+        assert await (await count.options(id="long").start(MANY)).result() == MANY
         await fork(cluster.nodes[0].runtime.bindings[Runs], "count/long", "last", "again")
-        assert await (await count.start(MANY, id="again")).result() == MANY
-        runs = await asyncio.gather(*(count.start(1, queue=queue, after_s=1) for _ in range(30)))
+        assert await (await count.options(id="again").start(MANY)).result() == MANY
+        runs = await asyncio.gather(*(count.options(queue=queue, after_s=1).start(1) for _ in range(30)))
         assert [await run.result() for run in runs] == [1] * 30
         await asyncio.sleep(20)
         assert (await job.history())[0].status == "done"
@@ -388,7 +390,7 @@ async def test_batches_large_payloads_and_a_full_mailbox() -> None:
         assert await echo(noise(900_000)) == noise(900_000)
         for inputs in ([b"%d" % number for number in NUMBERS], [noise(30_000)] * 30):
             assert [each async for each in (await echo.map(inputs)).results()] == inputs
-        run = await idle.start(after_s=600)
+        run = await idle.options(after_s=600).start()
         for _ in range(8):
             await run.signal(letter, noise(30_000))
         with pytest.raises(Overloaded):

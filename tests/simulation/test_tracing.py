@@ -46,7 +46,7 @@ def program(seen: list[tuple[str, str, str]]) -> App:
     @app.service
     class Shop:
         async def buy(self, origin: str) -> None:
-            await order.start(origin, id=origin)
+            await order.options(id=origin).start(origin)
 
     shop = app.client(Shop)
 

@@ -11,7 +11,8 @@ import pytest
 from safeguards import fails_without
 from virtual import FaultyCluster, until, virtual
 
-from coterie import Actor, App, DeadlineExceeded, Transaction, now, sleep, step, wait_for
+from coterie import Actor, App, Transaction, now, sleep, step, wait_for
+from coterie.errors import DeadlineExceeded
 from coterie.kernel.clock import ClusterClock
 from coterie.node import Node
 from simulation.topics.numbers_topic import DAY_S, WrongClock
@@ -62,8 +63,8 @@ class Timers(FaultyCluster):
         self.setters: dict[str, Any] = {
             "sleep": flow.start,
             "wait": flow.start,
-            "start": lambda name: flow.start(name, after_s=DELAY_S),
-            "debounce": lambda name: flow.start(name, id=name, debounce_s=DELAY_S),
+            "start": lambda name: flow.options(after_s=DELAY_S).start(name),
+            "debounce": lambda name: flow.options(id=name, debounce_s=DELAY_S).start(name),
             "reminder": lambda name: app.client(Alarm).for_key(name).set(),
             "event": lambda name: self.events.publish(name, after_s=DELAY_S),
             "transaction": publish,

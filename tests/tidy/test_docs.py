@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 import coterie.errors
+from coterie import access, crdt, types
 from coterie.cli.main import _cli
 from coterie.cli.options import REMOVED_COMMANDS
 
@@ -77,7 +78,7 @@ def test_every_page_is_in_the_navigation_of_the_site() -> None:
 def test_every_public_name_is_in_the_api_reference() -> None:
     pages = "".join(page.read_text() for page in (ROOT / "docs" / "api").glob("*.md"))
     listed = {*re.findall(r"^::: .*\.(\w+)$", pages, re.MULTILINE), *coterie.errors.__all__}
-    assert not set(coterie.__all__) - listed
+    assert not {*coterie.__all__, *access.__all__, *crdt.__all__, *types.__all__} - listed
 
 
 def test_the_maps_of_the_sources_name_files_that_exist() -> None:

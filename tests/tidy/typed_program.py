@@ -8,9 +8,11 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from coterie import Actor, App, Counter, Event, Handle, Item, Lease, Retry, Tick, Transaction, step
+from coterie import Actor, App, Event, Handle, Lease, Retry, Tick, Transaction, step
+from coterie.crdt import PNCounter
 from coterie.kernel.synchronous.forms import BlockingCluster, BlockingHandle, BlockingStoredJob
 from coterie.testing import Cluster
+from coterie.types import Item
 
 
 @dataclass
@@ -20,7 +22,7 @@ class Limits:
 
 app = App("shop")
 stock, loose = app.map("stock", int), app.map("loose", dict[str, Any])
-likes = app.map("likes", Counter, consistency="eventual")
+likes = app.map("likes", PNCounter, consistency="eventual")
 by_count, cached = stock.index("count", lambda count: count), stock.cache(max_staleness_s=1)
 sold, approved, progress = app.topic("sold", str), app.signal("approved", bool), app.query("progress", float)
 limits = app.config(Limits)
@@ -148,7 +150,7 @@ def declarations() -> None:
 async def tasks() -> None:
     assert_type(await plain(1), str)
     assert_type(await plain.start(1, note="x"), Handle[str])
-    assert_type(await waiting.start(1, id="x"), Handle[bytes])
+    assert_type(await waiting.options(id="x").start(1), Handle[bytes])
     assert_type(await heavy.local(1), float)
     assert_type(await brief.options(after_s=1).run(1), bool)
     assert_type(await vague.local({}), int)
@@ -161,8 +163,8 @@ def runs() -> None:
     assert_type(plain.sync(1), str)
     assert_type(plain.sync.local(1, note="x"), str)
     assert_type(vague.sync.local({}), int)
-    assert_type(waiting.sync.start(1, id="x"), BlockingHandle[bytes])
-    assert_type(checkout.sync.run(1, id="x"), int)
+    assert_type(waiting.sync.options(id="x").start(1), BlockingHandle[bytes])
+    assert_type(checkout.sync.options(id="x").run(1), int)
     assert_type(checkout.sync.start_many([(1,)], id=str), list[BlockingHandle[int]])
     run = checkout.sync.options(id="x").with_signal(approved, True).start(1)
     assert_type(run.fork("charge").result(), int)
@@ -182,7 +184,7 @@ def state() -> None:
     assert_type(loose.sync.get_many(["tea"]), dict[str, dict[str, Any]])
     assert_type(by_count.sync.get(1), Item[int] | None)
     assert_type(cached.sync.get("tea", 0), int)
-    assert_type(likes.sync.get("tea"), Counter)
+    assert_type(likes.sync.get("tea"), PNCounter)
     assert_type(sell.sync("tea"), int)
     assert_type(limits.sync.current, Limits)
     assert_type(sold.sync.dead_letters.read(), Iterator[Event[str]])

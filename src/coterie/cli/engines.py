@@ -20,14 +20,14 @@ Tell = Callable[..., None]
 
 
 def find_clusters(options: Mapping[str, Any], members: int | None) -> dict[str, lab.Cluster]:
-    """Return, for each of engine, store and log that names one, the cluster to be started.
+    """Return, for each of engine, store and events that names one, the cluster to be started.
 
     Options that name the same engine share it. Raises `LabError` when its program is not installed, and
     `InvalidArgument` for a name that is none and for `members` that make no sense.
     """
     names = {
         option: value
-        for option in ("engine", "store", "log")
+        for option in ("engine", "store", "events")
         if (value := options.get(option)) and ":" not in value
     }
     usable = [each for each, (engine, _) in SERVERS.items() if engine.open]

@@ -190,7 +190,7 @@ def _require_local(config: NodeConfig) -> None:
     """Raise `InvalidConfiguration` if anything suggests that these nodes are part of a real cluster."""
     found = [name for name in ("advertise", "cluster_key", "certificates") if getattr(config, name)]
     addresses = [("listen", config.listen), ("http", config.http), ("grpc", config.grpc)]
-    for name, url in (("engine", config.engine), ("store", config.store), ("log", config.log)):
+    for name, url in (("engine", config.engine), ("store", config.store), ("events", config.events)):
         hosts = urlsplit(url).netloc.rpartition("@")[2].split(",")
         addresses += [
             (name, host if ":" in host.rpartition("]")[2] else f"{host}:0") for host in hosts if host

@@ -74,7 +74,9 @@ async def _without_engine(app: App, config: NodeConfig, nodes: list[Contact]) ->
     bare.features |= app.features & {"replication", "sessions"}
     for each in app.declared(MergedMap).values():
         bare.declare("map", each)
-    async with connect(bare, config=dataclasses.replace(config, engine="memory:", store="", log="")) as here:
+    async with connect(
+        bare, config=dataclasses.replace(config, engine="memory:", store="", events="")
+    ) as here:
         here.runtime.block(ReplicationBlock).contacts += nodes
         return await replication(here.runtime)
 

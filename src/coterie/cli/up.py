@@ -33,7 +33,7 @@ from .supervisor import Child, Supervisor, node_arguments
 
 __all__ = ["command"]
 
-_NAMING = ("engine", "store", "log")
+_NAMING = ("engine", "store", "events")
 """The options that may name an engine in place of a URL."""
 _OWN = ("advertise", "grpc", "zone")
 """What each node gets by its environment."""
@@ -61,7 +61,7 @@ def command(
     The nodes are processes of their own: kill one and see what happens. Each gets the next port after
     that of --http, and of --listen. They end with this command, however it ends.
 
-    --engine, --store and --log take a URL or the name of an engine, such as etcd; coterie lab list has all.
+    --engine, --store and --events take a URL or the name of an engine, such as etcd: see coterie lab list.
     One that is named is started as well, empty, and ends with this command, with all that it holds.
 
     Options:

@@ -172,7 +172,7 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         if own := table.keys() & {"address", "token"}:
             raise InvalidConfiguration(
                 f"[gateway] has no {min(own)!r}",
-                hint="set `http` and `http_token`, which stand above all tables",
+                hint="the settings are called http and http_token",
             )
         known = [name for name in cls.__struct_fields__ if name not in {"address", "token"}]
         for name in table:

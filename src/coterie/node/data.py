@@ -171,7 +171,7 @@ async def open_data(
     """
     check_settings(config)
     if url:
-        config = replace(config, engine=url, store="", log="")
+        config = replace(config, engine=url, store="", events="")
     name = mask_url(config.store or config.engine_url(app))
     async with AsyncExitStack() as stack:
         opened = await open_engines(app, config, stack, clock=SystemClock(), entropy=SystemEntropy())
@@ -435,7 +435,7 @@ class _Round:
         if log is None:
             raise Unsupported(
                 f"{self._target.name} keeps no topics, such as {place.topic!r}",
-                hint="name an engine for them, too: --log URL",
+                hint="name an engine for them, too: --events URL",
             )
         if self._write:
             try:

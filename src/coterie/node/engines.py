@@ -123,7 +123,7 @@ async def open_engines(
 
     main = config.engine_url(app)
     store = (await engine(config.store or main)).store
-    log = (await engine(config.log or main)).log
+    log = (await engine(config.events or main)).log
     if store is None:
         raise Unsupported(
             f"the engine {mask_url(config.store or main)!r} keeps no state",

@@ -24,8 +24,8 @@ from ..ports.ranges import check_known
 
 __all__ = ["KEYS", "Setting", "refuse_removed", "resolve"]
 
-KEYS = tuple(key for option in OPTIONS.values() for key in (option.name, *option.indirect_keys))
-"""What may be set in the file, and in capitals after `COTERIE_` in the environment."""
+KEYS = {key: option.table for option in OPTIONS.values() for key in (option.name, *option.indirect_keys)}
+"""What may be set in the file, with its table, and in capitals after `COTERIE_` in the environment."""
 
 _TABLES = ("policy", "admission", "gateway", "regions")
 """Of the file only; what stands in them is checked when a node starts."""
@@ -144,13 +144,30 @@ def _table(file: Mapping[str, Any], name: str, path: Path) -> Mapping[str, Any]:
 
 
 def _read_file(path: Path) -> Mapping[str, Any]:
+    """Return the settings by their keys, taken out of their tables, beside what remains of `_TABLES`."""
     try:
-        content: Mapping[str, Any] = msgspec.toml.decode(path.read_bytes().removeprefix(codecs.BOM_UTF8))
+        content: dict[str, Any] = msgspec.toml.decode(path.read_bytes().removeprefix(codecs.BOM_UTF8))
     except FileNotFoundError:
         return {}
     except (OSError, UnicodeDecodeError, msgspec.DecodeError) as error:
         raise InvalidConfiguration(f"{path} cannot be read: {error}") from error
+    tables = dict.fromkeys(filter(None, (*KEYS.values(), *_TABLES)))
     for key in content:
-        refuse_removed(key, str(path))
-        check_known(key, ("program", *KEYS, *_TABLES), f"{path} has an unknown key {key!r}")
+        _check_place(key, "", ("program", *tables), path)
+    for name in filter(None, dict.fromkeys(KEYS.values())):
+        table = content[name] = dict(_table(content, name, path))
+        for key in list(table):
+            if key in KEYS or name not in _TABLES:
+                _check_place(key, name, (), path)
+                content[key] = table.pop(key)
     return content
+
+
+def _check_place(key: str, table: str, others: tuple[str, ...], path: Path) -> None:
+    """Raise `InvalidConfiguration` unless `key` is a setting of `table`, or one of the `others`."""
+    refuse_removed(key, str(path))
+    where = f"under [{table}]" if table else "above all tables"
+    check_known(key, (*others, *KEYS), f"{path} has an unknown key {key!r} {where}")
+    if (home := KEYS.get(key, table)) != table:
+        place = f"under [{home}]" if home else "above all tables"
+        raise InvalidConfiguration(f"{path} has {key} {where}", hint=f"move it {place}")

@@ -5,7 +5,8 @@ from __future__ import annotations
 import shop
 from shop import Order, SoldOut, app, sales, stock
 
-from coterie import Transaction, Unavailable
+from coterie import Transaction
+from coterie.errors import Unavailable
 
 __all__ = ["app"]
 _answered: set[str] = set()

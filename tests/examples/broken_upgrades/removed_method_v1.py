@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from coterie import App, NotFound
+from coterie import App
+from coterie.errors import NotFound
 
 app = App("removed-method")
 

@@ -7,7 +7,7 @@ import random
 from dataclasses import dataclass, replace
 
 from coterie import App, CoterieError, Transaction, idempotency_key, idempotent
-from coterie.work.schedules import JobPolicy
+from coterie.work.schedules import SchedulePolicy
 
 app = App("bank")
 
@@ -44,7 +44,7 @@ class Bank:
 bank = app.client(Bank)
 
 
-@app.every(1.0, policy=JobPolicy(missed="all", overlap="queue"))
+@app.every(1.0, policy=SchedulePolicy(missed="all", overlap="queue"))
 async def interest() -> None:
     await accounts.update("bank", lambda old: replace(old, paid=old.paid + 1), default=Account())
     await asyncio.sleep(random.random())

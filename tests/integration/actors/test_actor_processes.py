@@ -16,7 +16,8 @@ from diary import Diary, app
 from process_harness import Coterie, command
 from real_engines import ENGINES, engine_url
 
-from coterie import CoterieError, Outcome
+from coterie import CoterieError
+from coterie.errors import Outcome
 from coterie.gateway.admin.actors import actors, reminders
 from coterie.kernel import Runtime
 from coterie.testing.lab.network import CLEAR, Conditions

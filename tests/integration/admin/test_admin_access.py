@@ -9,7 +9,7 @@ import httpx
 import pytest
 from admin_sample import Api, app, serving, stock
 
-from coterie import Overloaded
+from coterie.errors import Overloaded
 from coterie.gateway.admin.registry import endpoints
 from coterie.node import Node, NodeConfig
 from coterie.ports.context import Principal

@@ -9,8 +9,8 @@ from contextlib import suppress
 import pytest
 from admin_sample import app, ask, cards, limits, orders, pay, sealed, serving, stock
 
-from coterie import App, Conflict, Unavailable, quorum
-from coterie.errors import LeaseLost
+from coterie import App, quorum
+from coterie.errors import Conflict, LeaseLost, Unavailable
 from coterie.gateway import operators as admin
 from coterie.gateway.admin.facts import FACTS, NodeFacts
 from coterie.gateway.admin.nodes import nodes
@@ -58,7 +58,7 @@ async def test_encrypted_values_stay_on_the_node() -> None:
     async with serving() as (_, api):
         await cards.put("ada", "4111-1111")
         await sealed.publish("4111-1111")
-        await pay.run("4111-1111", id="1")
+        await pay.options(id="1").run("4111-1111")
         shown = [
             await api.until("dead_letters", lambda found: found["dead_letters"], name="sealed"),
             await api("scan_map", name="cards"),
@@ -95,7 +95,7 @@ async def test_dead_letters() -> None:
 
 async def test_workflows_singly_and_in_bulk() -> None:
     async with serving() as (_, api):
-        first, *_ = [await ask.start(id=name) for name in ("one", "two", "three")]
+        first, *_ = [await ask.options(id=name).start() for name in ("one", "two", "three")]
         await api.until("show_run", lambda found: found["choices"], run="ask/one")
         assert [each["run"] for each in (await api("list_runs", search="thr"))["runs"]] == ["ask/three"]
         await api("signal_runs", name="approved", value="true", paths=["ask/one"])

@@ -48,7 +48,7 @@ async def test_the_errors_of_runs_are_shown_without_secrets() -> None:
     node = Node(app, NodeConfig(engine="memory://", http="off"))
     await node.start()
     try:
-        run = await pay.start(id="one")
+        run = await pay.options(id="one").start()
         with suppress(RefusedError):
             await run.result()
         detail = await show_run(node.runtime, run.path)

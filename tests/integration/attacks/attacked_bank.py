@@ -1,6 +1,7 @@
 """A program with rules, tenants, encryption and an export, for hosts that are attacked over HTTPS."""
 
-from coterie import App, EncryptionKeys, Quota, Role, allow, idempotent, principal
+from coterie import App, idempotent
+from coterie.access import EncryptionKeys, Quota, Role, allow, principal
 
 app = App("bank")
 CUSTOMER = app.grant(Role("customer"), to=["user:ada", "service:*", "cert:localhost", "app:web"])
@@ -35,6 +36,6 @@ class Bank:
     @allow(CUSTOMER)
     @idempotent
     async def order(self, what: str) -> str:
-        return await (await order.start(what, id="first")).result()
+        return await (await order.options(id="first").start(what)).result()
 
     async def private(self) -> None: ...

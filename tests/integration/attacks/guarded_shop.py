@@ -10,7 +10,8 @@ from typing import Any
 
 import httpx
 
-from coterie import ANYONE, App, Role, allow, principal
+from coterie import App
+from coterie.access import ANYONE, Role, allow, principal
 from coterie.node import Node, NodeConfig
 from coterie.security.permission_block import PermissionBlock
 

@@ -22,7 +22,7 @@ from identity_provider import NEW, OLD, Provider, forgeries
 from joserfc.jwk import RSAKey
 from safeguards import fails_without
 
-from coterie import Principal
+from coterie.access import Principal
 from coterie.errors import InvalidConfiguration
 from coterie.gateway import GatewayConfig, https
 from coterie.ports.store import Commit, Put

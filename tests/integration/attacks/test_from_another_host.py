@@ -21,8 +21,9 @@ from attack_hosts import HTTP_PORT, PORT, Hosts
 from guarded_shop import bearer
 from identity_provider import NEW, Provider, forgeries
 
-from coterie import App, EncryptionKeys, PermissionDenied, Principal, acting_as, as_tenant
-from coterie.errors import CorruptData
+from coterie import App
+from coterie.access import EncryptionKeys, Principal, acting_as, as_tenant
+from coterie.errors import CorruptData, PermissionDenied
 from coterie.kernel import Runtime
 from coterie.node import NodeConfig
 from coterie.ports.store import Commit, Put

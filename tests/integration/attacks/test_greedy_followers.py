@@ -6,7 +6,8 @@ from contextlib import AsyncExitStack
 
 import httpx
 
-from coterie import App, Principal, Role
+from coterie import App
+from coterie.access import Principal, Role
 from coterie.node import Node, NodeConfig
 from coterie.security.api_keys import ApiKeys
 

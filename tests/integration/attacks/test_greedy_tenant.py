@@ -14,20 +14,9 @@ import pytest
 from guarded_shop import bearer
 from safeguards import fails_without
 
-from coterie import (
-    App,
-    NotFound,
-    PermissionDenied,
-    Principal,
-    Quota,
-    RateLimited,
-    Role,
-    Transaction,
-    acting_as,
-    as_tenant,
-    step,
-)
-from coterie.errors import TooLarge
+from coterie import App, Transaction, step
+from coterie.access import Principal, Quota, Role, acting_as, as_tenant
+from coterie.errors import NotFound, PermissionDenied, RateLimited, TooLarge
 from coterie.kernel.reading import read_all
 from coterie.node import Node, NodeConfig
 from coterie.security.api_keys import ApiKeys

@@ -13,16 +13,9 @@ import httpx
 import pytest
 from guarded_shop import bearer, served
 
-from coterie import (
-    ANYONE,
-    App,
-    PermissionDenied,
-    Principal,
-    acting_as,
-    allow,
-    as_tenant,
-    principal,
-)
+from coterie import App
+from coterie.access import ANYONE, Principal, acting_as, allow, as_tenant, principal
+from coterie.errors import PermissionDenied
 from coterie.node import Node, NodeConfig
 from coterie.node.mount import asgi
 from coterie.security.api_keys import ApiKeys

@@ -14,20 +14,9 @@ from unittest.mock import patch
 import pytest
 from safeguards import fails_without
 
-from coterie import (
-    ANYONE,
-    App,
-    CoterieError,
-    NotFound,
-    PermissionDenied,
-    Principal,
-    RemoteError,
-    Role,
-    acting_as,
-    allow,
-    principal,
-)
-from coterie.errors import InvalidConfiguration
+from coterie import App, CoterieError
+from coterie.access import ANYONE, Principal, Role, acting_as, allow, principal
+from coterie.errors import InvalidConfiguration, NotFound, PermissionDenied, RemoteError
 from coterie.kernel.detection import DetectionBlock
 from coterie.node import Node, NodeConfig
 from coterie.node.compatibility import compare

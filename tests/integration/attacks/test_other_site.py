@@ -9,7 +9,7 @@ import pytest
 from guarded_shop import audited, bearer, served
 from safeguards import fails_without
 
-from coterie import Principal
+from coterie.access import Principal
 from coterie.security.api_keys import ApiKeys
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # Of the provider's dependencies.

@@ -12,19 +12,10 @@ from typing import Any
 import pytest
 from safeguards import fails_without
 
-from coterie import (
-    App,
-    EncryptionKeys,
-    Retry,
-    Transaction,
-    Unavailable,
-    as_tenant,
-    idempotency_key,
-    idempotent,
-    step,
-)
+from coterie import App, Retry, Transaction, idempotency_key, idempotent, step
+from coterie.access import EncryptionKeys, as_tenant
 from coterie.cli import main
-from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
+from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration, Unavailable
 from coterie.kernel.results import EncryptedResults
 from coterie.node.compatibility import compare
 from coterie.ports.log import Record
@@ -156,12 +147,12 @@ async def test_plaintext_in_the_engine_is_refused(clinic: Clinic) -> None:
     async with Cluster(forger, nodes=1, engine=clinic.url, lease_s=60):
         await notes.put("ada", "forged")
         await visits.publish("forged")
-        await forged.run("forged" * 10_000, id="large")
-        await forged.run("forged", id="small")
+        await forged.options(id="large").run("forged" * 10_000)
+        await forged.options(id="small").run("forged")
     async with forger.connect(clinic.url):
-        await forged.start("forged", id="due")
+        await forged.options(id="due").start("forged")
     async with clinic.app.connect(clinic.url) as connection:
-        await real.start("real" * 10_000, id="real")
+        await real.options(id="real").start("real" * 10_000)
         await clinic.visits.publish("real")
         assert [(each.place, each.state, each.values) for each in await rekey(connection.runtime)] == [
             ("map notes", "unreadable", 1),  # Encrypting it would make it look genuine.

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 from safeguards import fails_without
 
-from coterie import App, as_tenant, idempotency_key, idempotent, principal, sleep, step
+from coterie import App, idempotency_key, idempotent, sleep, step
+from coterie.access import as_tenant, principal
 from coterie.errors import Cancelled, InvalidArgument, InvalidConfiguration, NotFound, PermissionDenied
 from coterie.node.compatibility import compare
 from coterie.testing import Cluster
@@ -59,21 +60,21 @@ async def test_each_tenant_has_its_own_run_ids_and_idempotency_keys() -> None:
             with as_tenant(tenant):
                 with pytest.raises(NotFound):
                     await order.handle(id_).result()
-                (run,) = await asyncio.gather(order.start(id=id_), return_exceptions=True)
+                (run,) = await asyncio.gather(order.options(id=id_).start(), return_exceptions=True)
                 assert not isinstance(run, BaseException)
                 assert (run.id, await order.handle(id_).result()) == (id_, tenant)
                 assert await (await run.fork("1", id="copy")).result() == tenant
-                assert await (await order.start(id="last", debounce_s=0.01)).result() == tenant
+                assert await (await order.options(id="last", debounce_s=0.01).start()).result() == tenant
                 with idempotency_key("same"):
                     assert await desk.whose() == tenant
         with pytest.raises(PermissionDenied, match="belongs to none"):
-            await order.start(id="acme/2")
+            await order.options(id="acme/2").start()
 
 
 async def test_each_tenant_has_its_own_keys_in_a_queue() -> None:
     async with app.connect("memory:"):
         with as_tenant("acme"):
-            run = await order.start(queue=one_each, key="ada")
+            run = await order.options(queue=one_each, key="ada").start()
             assert (await order.runs().read(run.path)).key == "acme/ada"
 
 

@@ -19,7 +19,10 @@ import pytest
 from guarded_shop import bearer
 from virtual import on_cluster, virtual
 
-from coterie import ANYONE, Actor, App, InvalidArgument, NotHereYet, Register, Retry, Unavailable, step
+from coterie import Actor, App, Retry, step
+from coterie.access import ANYONE
+from coterie.crdt import Register
+from coterie.errors import InvalidArgument, NotHereYet, Unavailable
 from coterie.gateway import create_asgi
 from coterie.kernel.sessions.session import Dependency, Session
 from coterie.node import Node, NodeConfig

@@ -13,9 +13,9 @@ import pytest
 from guarded_shop import app, audited, served
 from safeguards import fails_without
 
-from coterie import Principal, Unavailable
+from coterie.access import Principal
 from coterie.cli.main import main
-from coterie.errors import CorruptData, NotFound
+from coterie.errors import CorruptData, NotFound, Unavailable
 from coterie.ports.store import Commit, Put
 from coterie.security import permission_block
 from coterie.security.audit import AuditEvent, AuditLog, Checkpoint

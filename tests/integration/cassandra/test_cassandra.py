@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from coterie import AddWinsSet, App, Counter, Record, Register, Unavailable
+from coterie import App
+from coterie.crdt import AddWinsSet, PNCounter, Record, Register
 from coterie.engines.cassandra.rows import CassandraRows
-from coterie.errors import InvalidConfiguration, Outcome, TooLarge
+from coterie.errors import InvalidConfiguration, Outcome, TooLarge, Unavailable
 from coterie.node import NodeConfig, connect
 from coterie.testing import lab
 from coterie.testing.verify import VerifyConfig, verify
@@ -19,7 +20,7 @@ pytestmark = [pytest.mark.integrations, pytest.mark.timeout(1500)]
 
 
 class Post(Record):
-    likes: Counter
+    likes: PNCounter
     tags: AddWinsSet[str]
     title: Register[str]
 

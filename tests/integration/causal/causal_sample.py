@@ -8,11 +8,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from coterie import Actor, App, NotHereYet, Register, Session, Transaction, idempotent, step, wait_for
+from coterie import Actor, App, Transaction, idempotent, step, wait_for
+from coterie.crdt import Register
+from coterie.errors import NotHereYet
 from coterie.node import Connection, Node, NodeConfig, Ports, connect
 from coterie.ports.context import CURRENT
 from coterie.state.merged.maps import MergedMap
 from coterie.testing import Cluster
+from coterie.types import Session
 
 app = App("notes")
 notes = app.map("notes", Register[str], consistency="causal")

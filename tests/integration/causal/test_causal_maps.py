@@ -12,7 +12,9 @@ import pytest
 from causal_sample import app, at, caller, notes, protects, replies, write
 from safeguards import fails_without
 
-from coterie import InvalidArgument, NotHereYet, Outcome, Register, Session, Unavailable, deadline
+from coterie import deadline
+from coterie.crdt import Register
+from coterie.errors import InvalidArgument, NotHereYet, Outcome, Unavailable
 from coterie.kernel.sessions.session import Dependency
 from coterie.node import Node
 from coterie.ports.background import cancel_and_wait
@@ -22,6 +24,7 @@ from coterie.state.merged.block import ReplicationBlock
 from coterie.state.merged.changes import Change
 from coterie.state.merged.spec import CAUSAL
 from coterie.testing import Cluster
+from coterie.types import Session
 
 LONG_S = 300
 

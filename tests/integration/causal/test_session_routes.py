@@ -30,7 +30,8 @@ from causal_sample import (
     write,
 )
 
-from coterie import App, Register, idempotency_key
+from coterie import App, idempotency_key
+from coterie.crdt import Register
 from coterie.gateway import GatewayConfig, create_asgi
 from coterie.node import Node, NodeConfig
 from coterie.testing import Cluster

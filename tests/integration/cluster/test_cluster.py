@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coterie import App, CoterieError, NotFound, Unavailable
-from coterie.errors import AlreadyExists, InvalidConfiguration, NotRunning, Unsupported
+from coterie import App, CoterieError
+from coterie.errors import AlreadyExists, InvalidConfiguration, NotFound, NotRunning, Unavailable, Unsupported
 from coterie.kernel.members import members_of
 from coterie.kernel.membership import MembershipBlock, MemberState
 from coterie.node import Node, NodeConfig, connect

@@ -10,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import sys
 
-from coterie import App, CoterieError, Fenced
+from coterie import App, CoterieError
+from coterie.errors import Fenced
 from coterie.state.coordination import Election, Lease, Lock
 
 app = App("stopped")

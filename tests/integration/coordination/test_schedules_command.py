@@ -14,7 +14,7 @@ import pytest
 PROGRAM = """
 import asyncio
 
-from coterie import App, JobPolicy
+from coterie import App, SchedulePolicy
 
 app = App("ticking")
 
@@ -23,17 +23,17 @@ app = App("ticking")
 async def sweep() -> None: ...
 
 
-@app.every(0.2, policy=JobPolicy(missed="skip", crashed="leave"))
+@app.every(0.2, policy=SchedulePolicy(missed="skip", crashed="leave"))
 async def stuck() -> None:
     await asyncio.Event().wait()
 
 
-@app.every(0.2, policy=JobPolicy(tries=1, grace_s=0.2))
+@app.every(0.2, policy=SchedulePolicy(tries=1, grace_s=0.2))
 async def fails() -> None:
     raise ValueError("no tea")
 
 
-@app.cron("0 3 29 2 *", tz="Europe/Berlin", policy=JobPolicy(overlap="queue"))
+@app.cron("0 3 29 2 *", tz="Europe/Berlin", policy=SchedulePolicy(overlap="queue"))
 async def leap_day() -> None: ...
 """
 

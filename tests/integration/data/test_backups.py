@@ -168,7 +168,7 @@ async def deliver(letter: int, tx: Transaction) -> None:
 
 @asynccontextmanager
 async def delivering(store: Path, brokers: lab.Cluster) -> AsyncIterator[None]:
-    node = Node(post, NodeConfig(store=f"sqlite:///{store}", log=brokers.url, http="off"))
+    node = Node(post, NodeConfig(store=f"sqlite:///{store}", events=brokers.url, http="off"))
     await node.start()
     try:
         yield

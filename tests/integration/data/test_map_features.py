@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from coterie import AlreadyExists, App, Unavailable
+from coterie import App
+from coterie.errors import AlreadyExists, Unavailable
 from coterie.gateway.admin.indexes import drop_index
 from coterie.node import NodeConfig
 from coterie.node.data import import_data, open_data

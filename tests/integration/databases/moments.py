@@ -8,7 +8,8 @@ from typing import Any, Literal
 
 from money import ALL, Accounts, app, bank, purse, save, vault
 
-from coterie import CoterieError, Outcome, Unavailable
+from coterie import CoterieError
+from coterie.errors import Outcome, Unavailable
 from coterie.kernel.membership import MembershipBlock
 from coterie.kernel.table import Table
 from coterie.node import Node

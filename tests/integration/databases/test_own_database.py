@@ -15,8 +15,8 @@ import pytest_asyncio
 from money import at
 from safeguards import fails_without
 
-from coterie import App, Outcome, SqlConnection, Transaction, Unavailable, step
-from coterie.errors import Fenced, InvalidConfiguration
+from coterie import App, Transaction, step
+from coterie.errors import Fenced, InvalidConfiguration, Outcome, Unavailable
 from coterie.kernel.executions import within_scope
 from coterie.node.moved import Move, write_move
 from coterie.ports.background import cancel_and_wait
@@ -24,6 +24,7 @@ from coterie.ports.store import Fence
 from coterie.testing import Cluster, lab
 from coterie.testing.lab.network import Address
 from coterie.testing.lab.pooler import Pooler
+from coterie.types import SqlConnection
 
 pytestmark = [
     pytest.mark.servers("postgres"),
@@ -299,7 +300,7 @@ async def test_a_step_takes_effect_once_if_its_commit(
     own: Shop, monkeypatch: pytest.MonkeyPatch, fault: Fault, workflow: Any, counts: tuple[int, int]
 ) -> None:
     async with Wire(own.url, fault).open(monkeypatch) as wire, own.cluster() as cluster:
-        run = await workflow.start(id="one")
+        run = await workflow.options(id="one").start()
         await wire.reached.wait()
         if fault == "is not heard of":  # It has committed, and its node dies before it knows.
             await cluster.restart(await cluster.kill(0))

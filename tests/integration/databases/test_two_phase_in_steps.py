@@ -12,8 +12,9 @@ import asyncpg
 import pytest
 from money import Accounts
 
-from coterie import App, Parked, Retry, Transaction, step
+from coterie import App, Retry, Transaction, step
 from coterie.engines.postgres.participant import PostgresParticipant
+from coterie.errors import Parked
 from coterie.testing import Cluster
 
 pytestmark = [pytest.mark.servers("postgres"), pytest.mark.asyncio(loop_scope="module")]

@@ -11,23 +11,22 @@ import asyncpg
 import pytest
 from money import ALL, Accounts, accounts, app, at, bank, purse, save, saving, vault
 
-from coterie import (
-    App,
+from coterie import App, Transaction
+from coterie.engines.postgres.participant import PostgresParticipant
+from coterie.errors import (
     HeuristicOutcome,
     InvalidArgument,
+    InvalidConfiguration,
     Overloaded,
     Parked,
-    SqlConnection,
-    Transaction,
     Unavailable,
 )
-from coterie.engines.postgres.participant import PostgresParticipant
-from coterie.errors import InvalidConfiguration
 from coterie.kernel import GlobalTransactions
 from coterie.kernel.executions import within_scope
 from coterie.testing import Cluster, lab
 from coterie.testing.lab.network import Address
 from coterie.testing.lab.pooler import Pooler
+from coterie.types import SqlConnection
 
 pytestmark = [
     pytest.mark.servers("postgres"),
@@ -187,7 +186,7 @@ async def test_what_somebody_has_ended_by_hand_parks_the_run(
             ended_by_hand(outside, patch)
             with pytest.raises(HeuristicOutcome, match=r"'bank' has rolled it back.*in-doubt forget"):
                 await save(10)
-            run = await saving.start(100, False, id="by hand")
+            run = await saving.options(id="by hand").start(100, False)
             with pytest.raises(Parked, match="'bank' has rolled it back"):
                 await run.result()
         await run.resume()

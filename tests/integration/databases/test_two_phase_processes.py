@@ -15,7 +15,7 @@ import pytest
 from money import ALL, Accounts, Robbed, app, purse, save, saving
 from test_two_phase_misuse import ended_by_hand
 
-from coterie import HeuristicOutcome
+from coterie.errors import HeuristicOutcome
 from coterie.gateway.admin.doctor import doctor
 from coterie.testing import Cluster
 
@@ -45,7 +45,7 @@ async def node(url: str, folder: Path) -> AsyncIterator[asyncio.subprocess.Proce
 async def test_money_is_conserved_though_nodes_are_killed(outside: Accounts, tmp_path: Path) -> None:
     async with app.connect(outside.url) as connection:
         await outside.reset()
-        runs = [await saving.start(10, number % 3 == 0, id=f"{number}") for number in range(30)]
+        runs = [await saving.options(id=f"{number}").start(10, number % 3 == 0) for number in range(30)]
         seen: set[str] = set()
         for _ in range(4):
             async with node(outside.url, tmp_path):  # It dies at the first transaction that it lets prepare.

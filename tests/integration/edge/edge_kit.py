@@ -5,19 +5,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
-from coterie import (
-    Actor,
-    AddWinsSet,
-    App,
-    Counter,
-    EncryptionKeys,
-    Policy,
-    Principal,
-    Quota,
-    Role,
-    allow,
-    idempotent,
-)
+from coterie import Actor, App, Policy, idempotent
+from coterie.access import EncryptionKeys, Principal, Quota, Role, allow
+from coterie.crdt import AddWinsSet, PNCounter
 from coterie.node import Node, NodeConfig
 from coterie.ports.context import current
 from coterie.security.api_keys import ApiKeys
@@ -30,12 +20,12 @@ T = TypeVar("T")
 app = App("halls")
 SENSOR = app.grant(Role("sensor", "coterie:edge"), to="service:*")
 OWN = allow(SENSOR, when=lambda q: (q.key or q.arguments["prefix"]).startswith(f"{q.who.name}/"))
-counts = app.map("counts", Counter, consistency="eventual", read=OWN, write=OWN)
+counts = app.map("counts", PNCounter, consistency="eventual", read=OWN, write=OWN)
 tags = app.map(
     "tags", AddWinsSet[str], consistency="eventual", read=SENSOR, write=OWN, encrypt=EncryptionKeys("k" * 32)
 )
-unruled = app.map("unruled", Counter, consistency="eventual")
-hidden = app.map("hidden", Counter, consistency="eventual", read=SENSOR)
+unruled = app.map("unruled", PNCounter, consistency="eventual")
+hidden = app.map("hidden", PNCounter, consistency="eventual", read=SENSOR)
 stock = app.map("stock", int, read=OWN, write=OWN)
 inbox = app.map("inbox", int, write=OWN)
 visits = app.map("visits", AddWinsSet[str], consistency="eventual", read=OWN, write=OWN, per_tenant=True)

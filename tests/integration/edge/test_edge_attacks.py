@@ -16,7 +16,7 @@ from safeguards import fails_without
 from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
-from coterie import CoterieError, Overloaded, PermissionDenied, Unavailable
+from coterie import CoterieError
 from coterie.edge import centre_block, checks, quotas, relay, session
 from coterie.edge.centre_block import CentreBlock
 from coterie.edge.connection import CentreConnection
@@ -40,7 +40,7 @@ from coterie.edge.session import EdgeSession
 from coterie.edge.websocket import dial
 from coterie.engines.common.calls import Datagram, Request
 from coterie.engines.tcp.links import TcpLinks
-from coterie.errors import TooLarge
+from coterie.errors import Overloaded, PermissionDenied, TooLarge, Unavailable
 from coterie.gateway.access import Access
 from coterie.gateway.admin.doctor import doctor
 from coterie.node import NodeConfig

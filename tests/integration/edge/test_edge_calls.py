@@ -5,20 +5,19 @@ import asyncio
 import pytest
 from edge_kit import GATES, Halls, SoldOut, Tally, Vault, app, counts, inbox, office, resync, until
 
-from coterie import (
+from coterie import deadline, idempotency_key
+from coterie.access import Principal, acting_as
+from coterie.edge.centre_block import CentreBlock
+from coterie.errors import (
     Conflict,
     DeadlineExceeded,
     Outcome,
     PermissionDenied,
-    Principal,
     RemoteError,
+    TooLarge,
     Unavailable,
-    acting_as,
-    deadline,
-    idempotency_key,
+    Unsupported,
 )
-from coterie.edge.centre_block import CentreBlock
-from coterie.errors import TooLarge, Unsupported
 from coterie.node import connect
 
 

@@ -16,11 +16,13 @@ from free_ports import free_ports
 from coterie.testing.lab.tls import make_certificates
 
 PROGRAM = """
-from coterie import App, Counter, Role
+from coterie import App
+from coterie.access import Role
+from coterie.crdt import PNCounter
 
 app = App("plant")
 SENSOR = app.grant(Role("sensor", "coterie:edge"), to=["service:hall-7", "cert:localhost"])
-hours = app.map("hours", Counter, consistency="eventual", read=SENSOR, write=SENSOR)
+hours = app.map("hours", PNCounter, consistency="eventual", read=SENSOR, write=SENSOR)
 
 @app.service
 class Hall:

@@ -14,23 +14,21 @@ import pytest
 from edge_kit import Halls, add, counts, on, prices, resync, stock, tags, totals, until, visits
 from safeguards import fails_without
 
-from coterie import (
-    App,
-    Conflict,
-    Counter,
-    InvalidArgument,
-    Outcome,
-    Record,
-    Register,
-    Transaction,
-    Unavailable,
-    as_tenant,
-    deadline,
-)
+from coterie import App, Transaction, deadline
+from coterie.access import as_tenant
+from coterie.crdt import PNCounter, Record, Register
 from coterie.edge import client, copy, feeds, this_edge
 from coterie.edge.connection import CentreConnection
 from coterie.edge.protocol import FIRST_WRITER, MAX_UPDATE_ENTRIES
-from coterie.errors import InvalidConfiguration, TooLarge, Unsupported
+from coterie.errors import (
+    Conflict,
+    InvalidArgument,
+    InvalidConfiguration,
+    Outcome,
+    TooLarge,
+    Unavailable,
+    Unsupported,
+)
 from coterie.gateway.admin.edges import edges
 from coterie.node import Node, NodeConfig
 from coterie.state.merged import keeper
@@ -320,10 +318,10 @@ async def test_an_edge_that_falls_behind_compares_again(monkeypatch: pytest.Monk
 
 async def test_two_versions_keep_each_others_fields() -> None:
     class Old(Record):
-        parts: Counter
+        parts: PNCounter
 
     class New(Old):
-        faults: Counter
+        faults: PNCounter
 
     older, newer = App("plant"), App("plant")
     old, new = (
@@ -417,7 +415,7 @@ async def test_a_clock_a_year_ahead_does_not_win() -> None:
 async def test_schedules_run_on_an_edge_and_the_rest_refuses() -> None:
     app, ticked = App("whole"), asyncio.Event()
     ticks, orders = app.map("ticks", int), app.topic("orders", str)
-    causal = app.map("causal", Counter, consistency="causal")
+    causal = app.map("causal", PNCounter, consistency="causal")
 
     @app.every(1)
     async def tick() -> None:
@@ -468,7 +466,7 @@ async def test_schedules_run_on_an_edge_and_the_rest_refuses() -> None:
 )
 async def test_wrong_settings_are_refused_at_the_start(settings: Any, message: str, tmp_path: Path) -> None:
     app = App("wrong")
-    app.map("causal", Counter, consistency="causal")
-    app.map("tenants", Counter, consistency="eventual", per_tenant=True)
+    app.map("causal", PNCounter, consistency="causal")
+    app.map("tenants", PNCounter, consistency="eventual", per_tenant=True)
     with pytest.raises(InvalidConfiguration, match=message):
         await Node(app, NodeConfig(**{"edge": "wss://localhost:1", "data": str(tmp_path)} | settings)).start()

@@ -26,8 +26,8 @@ from ethereum_kit import (
 )
 from ledger_kit import Sale, shop
 
-from coterie import App, Parked, step
-from coterie.errors import Conflict
+from coterie import App, step
+from coterie.errors import Conflict, Parked
 from coterie.integrations.ethereum import Call, Mined, Rejected
 from coterie.security.ledger import Checkpoint
 from coterie.testing import Cluster
@@ -51,7 +51,7 @@ async def test_thirty_equal_payments_make_thirty_transfers(
     async with Cluster(app, nodes=3) as cluster:
         for turn in range(5):
             for number in range(6):
-                await pay.start(id=f"{turn * 6 + number}")
+                await pay.options(id=f"{turn * 6 + number}").start()
             await until(anvil.pool)
             await anvil.ask("anvil_dropAllTransactions")
             before = await anvil.balance()
@@ -77,7 +77,7 @@ async def test_waiting_transactions_outlast_any_number_of_deaths(anvil: Anvil) -
     chain = anvil.chain(app := App("shop"), max_fee_gwei=2)  # At the cap, no new fee ends the step.
     async with Cluster(app, nodes=1) as cluster:
         for number in range(3):
-            await chain.send.start(Call(BOB, 1), id=f"{number}")
+            await chain.send.options(id=f"{number}").start(Call(BOB, 1))
         for _ in range(6):
             for _ in range(3):
                 await anvil.ask("anvil_dropAllTransactions")
@@ -105,7 +105,7 @@ async def test_a_single_step_pays_twice(anvil: Anvil) -> None:
         await step(send)
 
     async with Cluster(app, nodes=2) as cluster:
-        await pay.start(id="once")
+        await pay.options(id="once").start()
         await has_sent.wait()
         await cluster.kill(0)
         await pay.handle("once").result()
@@ -115,7 +115,7 @@ async def test_a_single_step_pays_twice(anvil: Anvil) -> None:
 async def test_a_node_that_stops_hands_its_transaction_over(anvil: Anvil) -> None:
     chain = anvil.chain(app := App("shop"))
     async with Cluster(app, nodes=2) as cluster:
-        await chain.send.start(Call(BOB, 1), id="a")
+        await chain.send.options(id="a").start(Call(BOB, 1))
         await until(anvil.pool)
         await cluster.stop(0)
         assert (await anvil.mining(chain.send.handle("a").result())).succeeded
@@ -153,7 +153,7 @@ async def test_the_fee_rises_up_to_the_cap_under_one_nonce(anvil: Anvil) -> None
 async def test_a_replaced_transaction_may_still_be_the_one_that_is_mined(anvil: Anvil) -> None:
     chain = anvil.chain(app := App("shop"))
     async with Cluster(app, nodes=1) as cluster:
-        await chain.send.start(Call(BOB, 1), id="a")
+        await chain.send.options(id="a").start(Call(BOB, 1))
         first = (await until(anvil.pool))[0]["hash"]
         raw = await anvil.ask("eth_getRawTransactionByHash", first)
         while first in [each["hash"] for each in await anvil.pool()]:

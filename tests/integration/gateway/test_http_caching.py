@@ -19,19 +19,9 @@ import pytest
 from openapi_spec_validator import OpenAPIV31SpecValidator
 from safeguards import fails_without
 
-from coterie import (
-    ANYONE,
-    Actor,
-    App,
-    Principal,
-    Register,
-    Role,
-    allow,
-    cacheable,
-    idempotent,
-    once,
-    principal,
-)
+from coterie import Actor, App, cacheable, idempotent, once
+from coterie.access import ANYONE, Principal, Role, allow, principal
+from coterie.crdt import Register
 from coterie.errors import InvalidConfiguration
 from coterie.gateway import create_asgi
 from coterie.kernel import NodeConfig

@@ -10,8 +10,8 @@ import pytest
 from fastapi import FastAPI, HTTPException
 from fastapi.responses import JSONResponse, StreamingResponse
 
-from coterie import App, CoterieError, Overloaded
-from coterie.errors import InvalidConfiguration
+from coterie import App, CoterieError
+from coterie.errors import InvalidConfiguration, Overloaded
 from coterie.ports import Durability
 from coterie.testing import Cluster
 

@@ -15,17 +15,8 @@ from openapi_spec_validator import validate
 from safeguards import fails_without
 from virtual import on_cluster
 
-from coterie import (
-    ANYONE,
-    MEMBERS,
-    App,
-    Principal,
-    Role,
-    allow,
-    principal,
-    step,
-    wait_for,
-)
+from coterie import App, step, wait_for
+from coterie.access import ANYONE, MEMBERS, Principal, Role, allow, principal
 from coterie.errors import InvalidConfiguration
 from coterie.gateway import GatewayConfig, create_asgi
 from coterie.node import Node, NodeConfig

@@ -14,7 +14,8 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from grpc_site import BEARER, TOKEN, Client, refusal, serving
 
-from coterie import ANYONE, App, idempotent, wait_for
+from coterie import App, idempotent, wait_for
+from coterie.access import ANYONE
 from coterie.calls.resilience import remaining_s
 from coterie.errors import InvalidConfiguration, Outcome, Unavailable
 from coterie.node import Node, NodeConfig

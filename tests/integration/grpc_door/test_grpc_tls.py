@@ -10,7 +10,8 @@ import grpc
 import pytest
 from grpc_site import refusal, serving
 
-from coterie import App, Role, principal
+from coterie import App
+from coterie.access import Role, principal
 from coterie.testing.lab.tls import make_certificates
 
 app = App("shop")

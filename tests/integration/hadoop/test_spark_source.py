@@ -29,7 +29,7 @@ from warehouse import (
     words,
 )
 
-from coterie import as_tenant
+from coterie.access import as_tenant
 from coterie.errors import CorruptData, InvalidConfiguration
 from coterie.node import Node, NodeConfig
 

@@ -20,7 +20,7 @@ from hadoop_site import Site, hadoop
 from isolation import ran_isolated
 from nightly import app, run_job, yarn
 
-from coterie import Cancelled, Parked
+from coterie.errors import Cancelled, Parked
 from coterie.integrations.yarn import JobFailed
 from coterie.testing import Cluster
 

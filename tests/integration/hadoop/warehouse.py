@@ -11,7 +11,9 @@ from uuid import UUID
 
 from pydantic import BaseModel
 
-from coterie import App, Counter, EncryptionKeys, Transaction
+from coterie import App, Transaction
+from coterie.access import EncryptionKeys
+from coterie.crdt import PNCounter
 
 
 class Size(Enum):
@@ -57,7 +59,7 @@ orders = app.map(
     "orders", Order, encrypt=EncryptionKeys("the same 32 random characters or more on each node")
 )
 notes = app.map("notes", str, per_tenant=True)
-likes = app.map("likes", Counter, consistency="eventual")
+likes = app.map("likes", PNCounter, consistency="eventual")
 sold = app.topic("sold", int, key=lambda number: str(number % 50), partitions=3)
 visits = app.topic("visits", str, key=str, per_tenant=True)
 broken = app.topic("broken", int, partitions=1)

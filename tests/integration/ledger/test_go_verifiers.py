@@ -16,7 +16,7 @@ from foreign_programs import ask_go, running, sell
 from ledger_kit import ORIGIN, Witness, shop
 from virtual import until
 
-from coterie import Receipt, verify_receipt
+from coterie.access import Receipt, verify_receipt
 from coterie.errors import CorruptData
 from coterie.security.ledger.notes import Signer
 from coterie.security.ledger.receipts import EVENT, Proof, entry_of

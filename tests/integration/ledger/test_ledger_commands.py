@@ -19,7 +19,8 @@ from coterie.errors import InvalidConfiguration
 from coterie.node import Node, NodeConfig
 
 PROGRAM = """
-from coterie import ANYONE, App
+from coterie import App
+from coterie.access import ANYONE
 
 app = App("shop")
 key = app.secret("ledger", file="sales.key")

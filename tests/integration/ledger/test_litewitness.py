@@ -18,7 +18,7 @@ from free_ports import free_ports
 from ledger_kit import ORIGIN, Sale, Shop, Witness, shop
 from virtual import until
 
-from coterie import verify_receipt
+from coterie.access import verify_receipt
 from coterie.errors import CorruptData, Unavailable
 
 pytestmark = pytest.mark.integrations

@@ -18,7 +18,8 @@ import yaml
 from measured_shop import Shop, app, running, until, value, work
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
-from coterie import App, Counter
+from coterie import App
+from coterie.crdt import PNCounter
 
 ROOT = Path(__file__).parents[3]
 FOLDER = ROOT / "deploy/monitoring"
@@ -48,7 +49,7 @@ def promtool(*arguments: str, given: str = "") -> None:
 async def scrape(folder: Path) -> list[tuple[str, str]]:
     front = App("shop")
     client = front.client(Shop)
-    front.map("likes", Counter, consistency="eventual")
+    front.map("likes", PNCounter, consistency="eventual")
     front.database("books", "postgres://127.0.0.1:1/books")
     async with running(folder, app, trace_sample=1) as node, httpx.AsyncClient(timeout=None) as http:
         await work()

@@ -18,9 +18,10 @@ import click
 import msgspec
 import pytest
 
-from coterie import App, CoterieError, JobPolicy, Outcome, Policy, Retry, Unavailable
+from coterie import App, CoterieError, Policy, Retry, SchedulePolicy
 from coterie.calls.resilience import BreakerConfig, QueueConfig, RetryBudgetConfig
 from coterie.cli.main import _cli
+from coterie.errors import Outcome, Unavailable
 from coterie.gateway.admin.checks import CHECKS
 from coterie.gateway.admin.diagnosis import Facts, Finding, diagnose, finding
 from coterie.gateway.admin.doctor import doctor, gather
@@ -211,14 +212,14 @@ async def test_work_that_has_stopped(caplog: pytest.LogCaptureFixture) -> None:
     async def checkout() -> None:
         raise ZeroDivisionError
 
-    @app.every(0.2, policy=JobPolicy(tries=1))
+    @app.every(0.2, policy=SchedulePolicy(tries=1))
     async def report() -> None:
         if not go.is_set():
             raise OSError("no paper")
 
     async with Clinic(app) as clinic:
         await orders.publish(7)
-        await checkout.start(id="o-1")
+        await checkout.options(id="o-1").start()
         parked = await clinic.finds("parked_workflows", "ZeroDivisionError")
         assert parked.command == "coterie workflows resume TARGET checkout/o-1"
         await clinic.finds("dead_letters", "1 dead letter. The group shipping failed with KeyError: 7")
@@ -272,7 +273,7 @@ async def test_errors_that_are_sent_or_stored_hold_no_secret(monkeypatch: pytest
         raise ValueError(secret.reveal())
 
     orders.subscribe(group="g", retry=Retry(attempts=1))(leak)
-    app.every(0.1, policy=JobPolicy(tries=1))(leak)
+    app.every(0.1, policy=SchedulePolicy(tries=1))(leak)
     flow = app.workflow(leak)
     async with Clinic(app) as clinic:
         await orders.publish(1)

@@ -11,7 +11,8 @@ from typing import Any
 import httpx
 import pytest
 
-from coterie import App, InvalidArgument, NotFound, RemoteError, Retry, idempotent, step
+from coterie import App, Retry, idempotent, step
+from coterie.errors import InvalidArgument, NotFound, RemoteError
 from coterie.gateway.admin.logs import errors, log_levels, set_log_level
 from coterie.node import NodeConfig, connect
 from coterie.ports.context import CURRENT, current, trace_ids

@@ -11,7 +11,8 @@ import pytest
 from outside_site import Site
 from safeguards import fails_without
 
-from coterie import ANYONE, App, Principal, cacheable, principal
+from coterie import App, cacheable
+from coterie.access import ANYONE, Principal, principal
 from coterie.kernel import NodeConfig
 from coterie.node import Node
 from coterie.security.api_keys import ApiKeys

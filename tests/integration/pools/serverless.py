@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from coterie import ANYONE, Actor, App, Role, allow, idempotent
+from coterie import Actor, App, idempotent
+from coterie.access import ANYONE, Role, allow
 from coterie.ports.context import current
 
 app = App("serverless")

@@ -1,6 +1,7 @@
 """Eventual and causal maps behind HTTP, for real partitions."""
 
-from coterie import AddWinsSet, App, Register
+from coterie import App
+from coterie.crdt import AddWinsSet, Register
 
 app = App("forum")
 posts = app.map("posts", Register[int], consistency="causal")

@@ -6,7 +6,8 @@ import asyncio
 import os
 from collections.abc import AsyncIterator
 
-from coterie import App, CoterieError, Outcome
+from coterie import App, CoterieError
+from coterie.errors import Outcome
 
 app = App("sample")
 counts = app.map("counts", int)

@@ -15,7 +15,8 @@ from process_harness import PATIENCE_S, Coterie, command, eventually
 YEAR_S = 365 * 86_400
 PROGRAM = """
 import os, time
-from coterie import App, Counter, Record, Register, RemoveWinsSet
+from coterie import App
+from coterie.crdt import PNCounter, Record, Register, RemoveWinsSet
 from coterie.ports.context import bound
 from coterie.state.merged import keeper, replica
 from coterie.state.merged.access import Access
@@ -28,7 +29,7 @@ time.time = lambda real=time.time: real() + float(os.environ.get("AHEAD_S", 0))
 
 class Team(Record):
     members: RemoveWinsSet[int] if "NEW_TYPE" in os.environ else RemoveWinsSet[str]
-    visits: Counter
+    visits: PNCounter
     last: Register[str]
 
 app = App("shop")

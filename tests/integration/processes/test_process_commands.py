@@ -143,7 +143,9 @@ def test_a_port_in_use_is_told(shared: Any, tmp_path: Path, option: str) -> None
 def test_the_command_line_beats_the_environment_beats_the_file(
     start: Callable[..., Coterie], tmp_path: Path
 ) -> None:
-    (tmp_path / "coterie.toml").write_text('name = "from-file"\nhttp = "off"\ndata = "from-file"\n')
+    (tmp_path / "coterie.toml").write_text(
+        'node.name = "from-file"\ngateway.http = "off"\ndata = "from-file"\n'
+    )
     environment = {"COTERIE_NAME": "from-environment", "COTERIE_DATA": "from-environment"}
     shown = command("config", TARGET, "--name", "line", "--json", folder=tmp_path, environment=environment)
     settings = json.loads(shown.stdout)

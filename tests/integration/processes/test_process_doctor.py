@@ -14,7 +14,8 @@ import asyncpg
 import pytest
 from process_harness import command
 
-from coterie import App, CoterieError, Unavailable
+from coterie import App, CoterieError
+from coterie.errors import Unavailable
 from coterie.gateway.admin.doctor import doctor
 from coterie.kernel.members import members_of
 from coterie.kernel.questions import TIMEOUT_S

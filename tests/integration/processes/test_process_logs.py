@@ -40,7 +40,7 @@ def buy(url: str, request: str = "r-0") -> httpx.Response:
 @pytest.mark.engines
 def test_from_a_500_to_its_traceback(start: Callable[..., Coterie], tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(PROGRAM)
-    (tmp_path / "coterie.toml").write_text('log_format = "json"\nlease_s = 60')
+    (tmp_path / "coterie.toml").write_text('telemetry.log_format = "json"\nnode.lease_s = 60')
     up = start("up", "shop.py", "--nodes", "1", *ANY_PORT)
     while not (ready := re.search(r"ready +(\S+)", up.wait_line("shop-1"))):
         pass

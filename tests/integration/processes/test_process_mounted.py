@@ -16,8 +16,8 @@ import pytest
 from fastapi import FastAPI
 from process_harness import PATIENCE_S, SAMPLE, clean_environment
 
-from coterie import App, Unavailable
-from coterie.errors import NotRunning
+from coterie import App
+from coterie.errors import NotRunning, Unavailable
 from coterie.node import NodeConfig, connect
 
 pytestmark = pytest.mark.usefixtures("here")

@@ -22,7 +22,7 @@ import pytest
 from process_harness import Coterie, eventually
 from process_lab import NODES, SECRET, Lab, running
 
-from coterie import Outcome, Unavailable
+from coterie.errors import Outcome, Unavailable
 from coterie.testing.history import Recorder, check
 
 pytestmark = pytest.mark.servers("redis")

@@ -15,7 +15,8 @@ from process_harness import PATIENCE_S, Coterie, command, eventually
 from coterie.testing import lab
 
 PROGRAM = """
-from coterie import AddWinsSet, App
+from coterie import App
+from coterie.crdt import AddWinsSet
 
 app = App("shop")
 carts = app.map("carts", AddWinsSet[str], consistency="eventual")
@@ -53,7 +54,7 @@ async def test_nodes_restart_and_converge_while_the_engine_is_down(
             nodes[name].kill()
         options = ("--name", name, "--data", name, "--http", "127.0.0.1:0", "--json")
         environment = {"COTERIE_CLUSTER_KEY": "k" * 32, "COTERIE_TLS": "always"}
-        environment |= zip(("COTERIE_ENGINE", "COTERIE_LOG"), (each.url for each in servers), strict=False)
+        environment |= zip(("COTERIE_ENGINE", "COTERIE_EVENTS"), (each.url for each in servers), strict=False)
         nodes[name] = start("run", "shop.py", *options, environment=environment)
         urls[name] = nodes[name].wait_event("ready")["http"]
 

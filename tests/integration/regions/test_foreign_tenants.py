@@ -16,19 +16,9 @@ import pytest
 from aiohttp.test_utils import RawTestServer
 from safeguards import fails_without
 
-from coterie import (
-    ANYONE,
-    App,
-    Outcome,
-    PermissionDenied,
-    Principal,
-    Quota,
-    Role,
-    WrongRegion,
-    acting_as,
-    as_tenant,
-)
-from coterie.errors import InvalidConfiguration
+from coterie import App
+from coterie.access import ANYONE, Principal, Quota, Role, acting_as, as_tenant
+from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, WrongRegion
 from coterie.node import Node, NodeConfig
 from coterie.security.api_keys import ApiKeys
 from coterie.testing import Cluster
@@ -236,7 +226,7 @@ def test_a_command_refuses_a_foreign_tenant_and_records_nothing_of_it(tmp_path: 
         "[regions]\n" + "".join(f'{k} = "{v}"\n' for k, v in REGIONS.items())
     )
     (tmp_path / "shop.py").write_text(
-        "from coterie import ANYONE, App\n"
+        "from coterie import App\nfrom coterie.access import ANYONE\n"
         "app = App('shop')\n"
         "app.tenants(home=lambda tenant: tenant[:2])\n"
         "notes = app.map('notes', int, per_tenant=True, read=ANYONE)\n"

@@ -23,7 +23,7 @@ from coterie.node.settings import resolve
 from coterie.ports import Store
 from coterie.ports.store import Commit, Entry
 from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.state.crdt import Counter
+from coterie.state.crdt import PNCounter
 from coterie.testing import Cluster
 
 REGIONS = {"eu": "https://eu.example", "us": "https://us.example"}
@@ -66,11 +66,11 @@ async def refusal(work: Any) -> str:
 @pytest.mark.parametrize(
     ("file", "message"),
     [
-        ('region = "eu"', "'eu' is not in the table .*it has none"),
-        ('region = "eu"\n[regions]\nus = "https://us"', "'eu' is not in the table .*it has us"),
+        ('node.region = "eu"', "'eu' is not in the table .*it has none"),
+        ('node.region = "eu"\n[regions]\nus = "https://us"', "'eu' is not in the table .*it has us"),
         ('[regions]\nus = "https://us"', "no region is set .* one of us"),
-        ('region = "eu"\n[regions]\neu = 1', "with the URL of its gateway"),
-        ('region = "eu"\n[regions]\neu = "https://me:secret@eu"', "without a password"),
+        ('node.region = "eu"\n[regions]\neu = 1', "with the URL of its gateway"),
+        ('node.region = "eu"\n[regions]\neu = "https://me:secret@eu"', "without a password"),
     ],
 )
 async def test_settings_that_do_not_fit_are_refused(file: str, message: str, tmp_path: Path) -> None:
@@ -141,7 +141,7 @@ async def test_of_two_regions_that_start_at_once_one_is_refused(checks: bool, re
 @pytest.mark.parametrize("other", ["us", ""])
 async def test_a_directory_with_copies_keeps_its_first_region(other: str, mutant: bool) -> None:
     program = App("shop")
-    program.map("carts", Counter, consistency="eventual")
+    program.map("carts", PNCounter, consistency="eventual")
     with fails_without("region of the directory") if mutant else nullcontext():
         await run_node(config("eu"), program)
         refused = await refusal(run_node(config(other, "sqlite:///two.db"), program))

@@ -19,12 +19,14 @@ from coterie.cli.main import main
 from coterie.ports.log import Stored
 
 PROGRAM = """
-from coterie import AddWinsSet, App, Counter, EncryptionKeys, Register
+from coterie import App
+from coterie.access import EncryptionKeys
+from coterie.crdt import AddWinsSet, PNCounter, Register
 app = App("shop")
 keys = EncryptionKeys("kQ3v9ZtL0pXw7RbN5mYc2HsD8fJg4UaE")
 app.map("stock", int)
 app.map("carts", AddWinsSet[str], consistency="eventual")
-app.map("likes", Counter, consistency="eventual")
+app.map("likes", PNCounter, consistency="eventual")
 app.map("cards", Register[str], consistency="causal", encrypt=keys)
 """
 VALUES = {
@@ -144,7 +146,7 @@ def test_an_export_has_all_maps_and_keeps_them_encrypted(shell: Shell) -> None:
     c = shell.node("c")
     assert (shell.values(), shell("maps get", "stock", "tea")) == (VALUES, "5\n")
     stop(c)
-    shell.change("AddWinsSet[str]", "Counter")
+    shell.change("AddWinsSet[str]", "PNCounter")
     assert "incompatible" in shell.refusal(2)
     shell.change("kQ3v", "Wrng")
     assert "a key that this program does not have" in shell.refusal(1)

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from coterie import App, Counter, EncryptionKeys, idempotent
+from coterie import App, idempotent
+from coterie.access import EncryptionKeys
+from coterie.crdt import PNCounter
 from coterie.kernel.questions import TIMEOUT_S
 from coterie.security.rekey import rekey
 from coterie.state.merged import keeper
@@ -22,7 +24,7 @@ async def test_rekey_reports_the_old_key_until_nothing_needs_it(
     app, file = App("clinic"), tmp_path / "keys"
     file.write_text(OLD)
     secret = app.secret("keys", file=file, refresh_s=3600)
-    visits = app.map("visits", Counter, consistency="eventual", encrypt=EncryptionKeys(secret))
+    visits = app.map("visits", PNCounter, consistency="eventual", encrypt=EncryptionKeys(secret))
 
     @app.service
     class Desk:

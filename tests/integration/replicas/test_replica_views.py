@@ -11,7 +11,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from coterie import AddWinsSet, App, Register
+from coterie import App
+from coterie.crdt import AddWinsSet, Register
 from coterie.gateway.admin import diagnosis
 from coterie.gateway.admin.doctor import doctor
 from coterie.gateway.admin.replicas import MapHealth, Replication, replication

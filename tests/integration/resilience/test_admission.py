@@ -9,9 +9,9 @@ import pytest
 from resilience_place import calling, eventually, samples, waiting
 from virtual import virtual
 
-from coterie import App, Outcome, Overloaded, Policy, limit
+from coterie import App, Policy, limit
 from coterie.calls.resilience import QueueConfig
-from coterie.errors import DeadlineExceeded
+from coterie.errors import DeadlineExceeded, Outcome, Overloaded
 from coterie.node import Node
 from coterie.node.settings import resolve
 from coterie.testing import Cluster

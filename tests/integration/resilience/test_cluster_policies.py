@@ -11,19 +11,7 @@ import pytest
 from resilience_place import calling, counted, eventually
 from virtual import virtual
 
-from coterie import (
-    App,
-    Hedge,
-    Outcome,
-    Overloaded,
-    Policy,
-    RateLimited,
-    Retry,
-    Unavailable,
-    deadline,
-    idempotent,
-    policy,
-)
+from coterie import App, Hedge, Policy, Retry, deadline, idempotent, policy
 from coterie.calls.resilience import (
     BreakerConfig,
     ConsistentHash,
@@ -33,7 +21,15 @@ from coterie.calls.resilience import (
     RetryBudgetConfig,
     RoundRobin,
 )
-from coterie.errors import DeadlineExceeded, InvalidConfiguration, RemoteError
+from coterie.errors import (
+    DeadlineExceeded,
+    InvalidConfiguration,
+    Outcome,
+    Overloaded,
+    RateLimited,
+    RemoteError,
+    Unavailable,
+)
 from coterie.ports.context import current
 from coterie.testing import Cluster
 

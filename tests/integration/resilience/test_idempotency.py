@@ -11,20 +11,17 @@ import pytest
 from resilience_place import calling, eventually
 from virtual import virtual
 
-from coterie import (
-    App,
+from coterie import App, Policy, Retry, deadline, idempotency_key, idempotent
+from coterie.calls.resilience import RetryBudgetConfig
+from coterie.errors import (
     DeadlineExceeded,
+    InvalidArgument,
+    InvalidConfiguration,
     KeyReused,
     Outcome,
-    Policy,
-    Retry,
+    TooLarge,
     Unavailable,
-    deadline,
-    idempotency_key,
-    idempotent,
 )
-from coterie.calls.resilience import RetryBudgetConfig
-from coterie.errors import InvalidArgument, InvalidConfiguration, TooLarge
 from coterie.ports.context import current
 from coterie.testing import Cluster
 

@@ -11,17 +11,9 @@ import pytest
 from resilience_place import calling
 from virtual import virtual
 
-from coterie import (
-    App,
-    Conflict,
-    Outcome,
-    Policy,
-    RateLimited,
-    Transaction,
-    deadline,
-    idempotency_key,
-)
+from coterie import App, Policy, Transaction, deadline, idempotency_key
 from coterie.calls.resilience import Guard
+from coterie.errors import Conflict, Outcome, RateLimited
 from coterie.ports.context import Call
 from coterie.testing import Cluster
 

@@ -12,13 +12,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie import App, InvalidArgument, Outcome, RateLimited, Unavailable
+from coterie import App
 from coterie.calls.resilience import Rate, RateLimit
 from coterie.calls.resilience.rate import grant
 from coterie.calls.resilience.shared_rate import RateBinding
 from coterie.calls.services import ErrorRegistry
 from coterie.engines.memory.engine import open_engine
-from coterie.errors import InvalidConfiguration, NotRunning
+from coterie.errors import (
+    InvalidArgument,
+    InvalidConfiguration,
+    NotRunning,
+    Outcome,
+    RateLimited,
+    Unavailable,
+)
 from coterie.gateway.problems import problem_of
 from coterie.ports.context import CURRENT
 from coterie.ports.store import Store

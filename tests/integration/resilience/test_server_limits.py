@@ -9,9 +9,9 @@ import pytest
 from resilience_place import calling, eventually, waiting
 from virtual import virtual
 
-from coterie import App, Outcome, Overloaded, Policy, Retry, priority
+from coterie import App, Policy, Retry, priority
 from coterie.calls.resilience import AdaptiveLimitConfig, QueueConfig, RetryBudgetConfig
-from coterie.errors import InvalidConfiguration
+from coterie.errors import InvalidConfiguration, Outcome, Overloaded
 from coterie.ports.context import current
 from coterie.testing import Cluster
 

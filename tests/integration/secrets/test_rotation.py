@@ -147,7 +147,7 @@ def _change_in_files(folder: Path) -> None:
 @pytest.mark.parametrize("engine", ["nats", "kafka"])
 async def test_the_password_of_a_broker(engine: str) -> None:
     async with lab.start(engine, user="ann", password="first") as server:
-        config = from_file("log", "url", server.url)
+        config = from_file("events", "url", server.url)
         async with app.connect(config=config) as caller:
             log = caller.runtime.ports.log
             assert log is not None

@@ -136,7 +136,7 @@ def test_a_task_of_django_runs_again_after_a_crash(project: Project) -> None:
 def test_the_commands_know_their_target(project: Project) -> None:
     assert "manage.py migrate" in project.run(MANAGE, "coterie", "run", "--http", "off", status=2)
     project.run(MANAGE, "migrate")
-    project.run(MANAGE, "shell", "-c", "from probe.tasks import *; note.sync.start('a', id='first')")
+    project.run(MANAGE, "shell", "-c", "from probe.tasks import *; note.sync.options(id='first').start('a')")
     for words in (["workflows"], ["workflows", "list"], ["workflows", "show", "note/first"]):
         assert "first" in json.dumps(json.loads(project.run(MANAGE, "coterie", *words, "--json")))
     assert "--universes" in project.run(MANAGE, "coterie", "sim", "--help")

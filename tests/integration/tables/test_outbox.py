@@ -11,8 +11,9 @@ from own_shop import Shop
 from safeguards import fails_without
 from sqlalchemy.orm import Session
 
-from coterie import EncryptionKeys, InvalidArgument, NotFound, Outcome, Unavailable, as_tenant, wait_for
-from coterie.errors import TooLarge
+from coterie import wait_for
+from coterie.access import EncryptionKeys, as_tenant
+from coterie.errors import InvalidArgument, NotFound, Outcome, TooLarge, Unavailable
 from coterie.gateway.admin.diagnosis import Finding
 from coterie.gateway.admin.doctor import doctor
 from coterie.kernel.questions import TIMEOUT_S
@@ -165,7 +166,7 @@ async def test_a_bad_row_holds_up_only_its_own_run(urls: Urls, monkeypatch: pyte
         assert sorted(shop.seen) == ["after", "before"]
         [row] = await cluster.nodes[0].runtime.block(TablesBlock).databases[0].stuck()
         assert (row.subject, row.error[:8]) == ("signal paid to order/late", "NotFound")
-        assert await shop.order.run(id="late") == "ab"
+        assert await shop.order.options(id="late").run() == "ab"
 
 
 async def test_a_run_in_the_outbox_is_due(urls: Urls) -> None:

@@ -13,8 +13,8 @@ from own_shop import QUICK, Shop, sell
 from safeguards import fails_without
 from sqlalchemy.orm import Session
 
-from coterie import CoterieError, RemoteError, Retry, step
-from coterie.errors import InvalidConfiguration
+from coterie import CoterieError, Retry, step
+from coterie.errors import InvalidConfiguration, RemoteError
 from coterie.work.tables import TablesBlock, sqlalchemy
 
 Urls = tuple[sa.URL, sa.URL]
@@ -89,7 +89,7 @@ async def test_only_what_has_committed_is_undone_and_a_retry_begins_anew(urls: U
 
     async with shop.running():
         with pytest.raises(RemoteError, match="no van"):
-            await order.run(id="one")
+            await order.options(id="one").run()
         assert shop.sales == ["tea", "undo tea"]
         is_broken.clear()
         await order.handle("one").retry()
@@ -183,7 +183,7 @@ async def test_a_record_stays_as_long_as_its_run(urls: Urls, monkeypatch: pytest
     shop = Shop(urls)
     task = shop.app.task(shop.transaction(sell))
     async with shop.running() as cluster:
-        await asyncio.gather(task("kept"), task.run("gone", id="gone"))
+        await asyncio.gather(task("kept"), task.options(id="gone").run("gone"))
         shop.sql("UPDATE coterie_step SET check_at = 0, owner = replace(owner, 'gone', 'none')")
         await cluster.nodes[0].runtime.block(TablesBlock).databases[0].clean()
     assert [b"kept" in bytes(result) for result in shop.sql("SELECT result FROM coterie_step")] == [True]

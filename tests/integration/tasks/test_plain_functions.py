@@ -16,13 +16,8 @@ from safeguards import fails_without
 from coterie import (
     Actor,
     App,
-    Cancelled,
     CoterieError,
-    InvalidArgument,
-    Parked,
-    RemoteError,
     Retry,
-    TimedOut,
     Transaction,
     deadline,
     idempotency_key,
@@ -30,7 +25,7 @@ from coterie import (
     step,
     step_key,
 )
-from coterie.errors import InvalidConfiguration
+from coterie.errors import Cancelled, InvalidArgument, InvalidConfiguration, Parked, RemoteError, TimedOut
 from coterie.kernel.executions import execution
 from coterie.ports.context import current
 from coterie.testing import Cluster
@@ -66,7 +61,7 @@ async def test_a_task_can_be_started_awaited_used_as_a_step_and_run_here() -> No
 
     async with Cluster(app, nodes=2, lease_s=30):
         assert await double(1, name="x") == 2
-        assert await (await double.start(2, id="two")).result() == 4
+        assert await (await double.options(id="two").start(2)).result() == 4
         assert await both(3) == -12
         assert await double.local(4) == await asyncio.to_thread(double.function, 4) == 8
         assert len(await double.find()) == 3

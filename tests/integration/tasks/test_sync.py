@@ -19,8 +19,10 @@ from unittest.mock import AsyncMock, patch
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 
-from coterie import Actor, App, Counter, InvalidArgument, Retry, Transaction, as_tenant, deadline, wait_for
-from coterie.errors import NotRunning, RateLimited
+from coterie import Actor, App, Retry, Transaction, deadline, wait_for
+from coterie.access import as_tenant
+from coterie.crdt import PNCounter
+from coterie.errors import InvalidArgument, NotRunning, RateLimited
 from coterie.kernel.synchronous.forms import BlockingCluster, BlockingHandle
 from coterie.testing import Cluster, cluster_fixture
 
@@ -95,7 +97,7 @@ def sweep() -> None:
 
 till, door = app.client(Till), app.client(Door)
 price, swept, limits = app.query("price", int), app.counter("swept"), app.config(Limits)
-cached, likes = stock.cache(max_staleness_s=60), app.map("likes", Counter, consistency="causal")
+cached, likes = stock.cache(max_staleness_s=60), app.map("likes", PNCounter, consistency="causal")
 sums, api = app.schedules(add), app.rate_limit("api", rate=1, per=3600)
 
 

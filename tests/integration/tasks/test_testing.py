@@ -10,8 +10,8 @@ import pytest
 from fastapi import FastAPI
 from starlette.testclient import TestClient
 
-from coterie import App, Parked, step
-from coterie.errors import InvalidConfiguration
+from coterie import App, step
+from coterie.errors import InvalidConfiguration, Parked
 from coterie.testing import cluster_fixture
 
 app = App("mailing")

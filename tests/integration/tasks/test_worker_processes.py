@@ -13,7 +13,8 @@ import pytest
 from crunching import TooBigError, app, forever, key, limited, misbehave, pid
 from test_plain_functions import until
 
-from coterie import Cancelled, CoterieError, TimedOut
+from coterie import CoterieError
+from coterie.errors import Cancelled, TimedOut
 from coterie.testing import Cluster
 from coterie.work.processes import pool
 

@@ -146,7 +146,7 @@ async def test_baggage_passes_between_the_api_of_opentelemetry_and_coterie(expor
         async def buy(self) -> None:
             seen.put_nowait(dict(baggage.get_all()))
             token = context.attach(baggage.set_baggage("plan", "gold, yearly"))
-            await order.start(id="1")
+            await order.options(id="1").start()
             context.detach(token)
 
     async with Cluster(app, nodes=1) as cluster:

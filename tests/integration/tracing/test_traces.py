@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 from traced_shop import SAMPLED, SPAN, TRACE, TREE, counted, finished, outline, shop, tracer_of, until
 
-from coterie import App, NotFound, Overloaded, Retry, Transaction, step
+from coterie import App, Retry, Transaction, step
+from coterie.errors import NotFound, Overloaded
 from coterie.gateway.admin.traces import trace, traces
 from coterie.kernel.telemetry.tracing import span
 from coterie.ports.context import trace_ids
@@ -199,7 +200,7 @@ async def test_a_workflow_stays_in_its_trace_when_its_node_dies() -> None:
         await step(work)
 
     async with Cluster(app, nodes=2) as cluster:
-        await long.start(id="one")
+        await long.options(id="one").start()
         await until(lambda: seen)
         await cluster.kill(next(at for at, node in enumerate(cluster.nodes) if tracer_of(node).running))
         await until(lambda: len(seen) > 1)

@@ -64,7 +64,7 @@ def program(role: str, charging: Callable[[], Awaitable[object]] = lambda: async
 
     class Orders:
         async def place(self, sku: str) -> str:
-            return await workflow.run(sku, id=f"order-{sku}")
+            return await workflow.options(id=f"order-{sku}").run(sku)
 
     class Shop:
         async def buy(self, sku: str) -> str:

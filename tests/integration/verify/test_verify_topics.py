@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie import InvalidArgument
+from coterie.errors import InvalidArgument
 from coterie.testing.verify import Fault, Standing, VerifyConfig, verify
 from coterie.testing.verify.systems.nodes import NodeSystem
 from coterie.testing.verify.systems.processes import ProcessSystem

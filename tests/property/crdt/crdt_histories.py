@@ -14,7 +14,7 @@ from coterie.state.crdt import EMPTY, Delta, Entries, VersionVector
 
 
 class Inner(crdt.Record):
-    counter: crdt.Counter
+    counter: crdt.PNCounter
 
 
 class Everything(crdt.Record):

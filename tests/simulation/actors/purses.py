@@ -5,7 +5,8 @@ import random
 from contextlib import suppress
 from dataclasses import dataclass
 
-from coterie import Actor, App, CallCycle, Transaction, reentrant
+from coterie import Actor, App, Transaction, reentrant
+from coterie.errors import CallCycle
 
 app = App("purses")
 totals = app.map("totals", int)

@@ -11,7 +11,8 @@ from safeguards import fails_without, without
 from stores import IgnoresChecks
 from virtual import Fault
 
-from coterie import Actor, App, CoterieError, Outcome, Unavailable, deadline, step
+from coterie import Actor, App, CoterieError, deadline, step
+from coterie.errors import Outcome, Unavailable
 from coterie.node import connect
 from coterie.ports.wire import Channel, Wire
 

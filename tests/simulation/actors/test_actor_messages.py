@@ -9,26 +9,20 @@ from actor_kit import ActorCluster, Notes, Pads, Refused, outcomes, virtual
 from safeguards import without
 from virtual import simulate
 
-from coterie import (
-    Actor,
-    App,
+from coterie import Actor, App, deadline, idempotency_key
+from coterie.access import EncryptionKeys, Principal, Role, acting_as, as_tenant
+from coterie.errors import (
     CallCycle,
     DeadlineExceeded,
-    EncryptionKeys,
     InvalidArgument,
+    InvalidConfiguration,
     KeyReused,
     Outcome,
     Overloaded,
     PermissionDenied,
-    Principal,
     RemoteError,
-    Role,
-    acting_as,
-    as_tenant,
-    deadline,
-    idempotency_key,
+    TooLarge,
 )
-from coterie.errors import InvalidConfiguration, TooLarge
 from coterie.gateway.admin import actors as admin
 from coterie.gateway.admin.doctor import doctor
 from coterie.gateway.admin.maps import delete_entry, put_entry

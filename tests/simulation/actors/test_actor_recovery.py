@@ -9,19 +9,9 @@ from actor_kit import ActorCluster, Refused, outcomes, virtual
 from safeguards import fails_without
 from virtual import Fault
 
-from coterie import (
-    Actor,
-    App,
-    CoterieError,
-    Outcome,
-    Principal,
-    Unavailable,
-    acting_as,
-    deadline,
-    idempotency_key,
-    idempotent,
-    step,
-)
+from coterie import Actor, App, CoterieError, deadline, idempotency_key, idempotent, step
+from coterie.access import Principal, acting_as
+from coterie.errors import Outcome, Unavailable
 from coterie.gateway.admin import actors as admin
 from coterie.kernel.executions import execution
 from coterie.ports.context import current

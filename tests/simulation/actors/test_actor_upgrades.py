@@ -8,7 +8,8 @@ import pytest
 from actor_kit import ActorCluster, outcomes, virtual
 from safeguards import fails_without
 
-from coterie import Actor, App, NotFound, Outcome
+from coterie import Actor, App
+from coterie.errors import NotFound, Outcome
 from coterie.gateway.admin.actors import reminders
 
 

@@ -7,18 +7,9 @@ import pytest
 from actor_kit import ActorCluster, outcomes, virtual
 from virtual import Fault, deploy, until
 
-from coterie import (
-    Actor,
-    App,
-    Cancelled,
-    Conflict,
-    EncryptionKeys,
-    Outcome,
-    Parked,
-    Retry,
-    Unavailable,
-    idempotency_key,
-)
+from coterie import Actor, App, Retry, idempotency_key
+from coterie.access import EncryptionKeys
+from coterie.errors import Cancelled, Conflict, Outcome, Parked, Unavailable
 from coterie.gateway.admin import actors as admin
 from coterie.gateway.admin.doctor import doctor
 from coterie.gateway.admin.topics import replay_dead_letters

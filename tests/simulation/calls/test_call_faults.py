@@ -12,23 +12,11 @@ from safeguards import fails_without
 from stores import IgnoresChecks, WrappedStore
 from virtual import Fault, FaultyCluster, simulate, virtual
 
-from coterie import (
-    App,
-    CoterieError,
-    DeadlineExceeded,
-    LeaseLost,
-    Outcome,
-    Policy,
-    Transaction,
-    Unavailable,
-    deadline,
-    idempotency_key,
-    idempotent,
-)
+from coterie import App, CoterieError, Policy, Transaction, deadline, idempotency_key, idempotent
 from coterie.calls.resilience import Guard
 from coterie.calls.services.block import ServiceBlock
 from coterie.calls.services.spec import describe_method
-from coterie.errors import Diverged
+from coterie.errors import DeadlineExceeded, Diverged, LeaseLost, Outcome, Unavailable
 from coterie.ports.store import Commit, Store
 
 NEVER_S = 1e6

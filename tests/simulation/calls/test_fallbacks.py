@@ -9,25 +9,11 @@ from typing import Any
 import pytest
 from virtual import FaultyCluster, until, virtual
 
-from coterie import (
-    Actor,
-    App,
-    DeadlineExceeded,
-    NotFound,
-    Outcome,
-    Overloaded,
-    Policy,
-    Principal,
-    Unavailable,
-    acting_as,
-    fallback,
-    idempotent,
-    last_good,
-    reentrant,
-)
+from coterie import Actor, App, Policy, fallback, idempotent, last_good, reentrant
+from coterie.access import Principal, acting_as
 from coterie.calls.resilience import PolicyEvent
 from coterie.calls.services import fallbacks
-from coterie.errors import InvalidConfiguration
+from coterie.errors import DeadlineExceeded, InvalidConfiguration, NotFound, Outcome, Overloaded, Unavailable
 
 DOWN = Unavailable("down", outcome=Outcome.NOT_APPLIED)
 

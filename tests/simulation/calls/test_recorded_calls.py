@@ -10,7 +10,8 @@ import msgspec
 import pytest
 from virtual import FaultyCluster, until, virtual
 
-from coterie import App, JobPolicy, RateLimited, RemoteError, quorum
+from coterie import App, SchedulePolicy, quorum
+from coterie.errors import RateLimited, RemoteError
 from coterie.work.schedules import Run
 
 
@@ -50,7 +51,7 @@ class Office(FaultyCluster):
                 yield 1
                 sys.exit(3)
 
-        @app.every(1e6, policy=JobPolicy(tries=2))
+        @app.every(1e6, policy=SchedulePolicy(tries=2))
         async def job() -> None:
             self.attempts += 1
             await self.function()

@@ -14,19 +14,9 @@ import pytest
 from over_http import http
 from virtual import FaultyCluster, virtual
 
-from coterie import (
-    ANYONE,
-    MEMBERS,
-    App,
-    CoterieError,
-    Outcome,
-    Overloaded,
-    Quota,
-    RateLimited,
-    allow,
-    as_tenant,
-    errors,
-)
+from coterie import App, CoterieError, errors
+from coterie.access import ANYONE, MEMBERS, Quota, allow, as_tenant
+from coterie.errors import Outcome, Overloaded, RateLimited
 from coterie.gateway.problems import problem_of
 from coterie.testing import Cluster
 

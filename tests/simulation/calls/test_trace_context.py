@@ -38,7 +38,7 @@ async def passed_on(*headers: tuple[str, str], flags: str = "01") -> dict[str, s
             return await shop.place()
 
         async def place(self) -> dict[str, str]:
-            return await (await order.start(id="1")).result()
+            return await (await order.options(id="1").start()).result()
 
     shop = app.client(Shop)
     async with Cluster(app, nodes=1) as cluster, http(cluster.nodes[0]) as client:
@@ -121,7 +121,7 @@ async def test_baggage_follows_its_request_through_actors_events_and_workflows(f
     @orders.subscribe(group="billing")
     async def bill(user: str) -> None:
         seen["handler", user] = baggage()
-        await checkout.start(user, id=user)
+        await checkout.options(id=user).start(user)
 
     @sales.subscribe(group="shipping")
     async def ship(user: str, txn: Transaction) -> None:

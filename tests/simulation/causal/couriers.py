@@ -2,7 +2,8 @@
 
 import random
 
-from coterie import App, Register
+from coterie import App
+from coterie.crdt import Register
 
 app = App("couriers")
 notes = app.map("notes", Register[int], consistency="causal")

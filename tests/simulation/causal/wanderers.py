@@ -14,17 +14,8 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any
 
-from coterie import (
-    AddWinsSet,
-    App,
-    CoterieError,
-    Counter,
-    MergedMap,
-    Record,
-    Register,
-    RemoveWinsSet,
-    deadline,
-)
+from coterie import App, CoterieError, MergedMap, deadline
+from coterie.crdt import AddWinsSet, PNCounter, Record, Register, RemoveWinsSet
 from coterie.state.merged import changes, follower, frontier, journal, keeper, replica
 from coterie.state.merged.follower import Follower
 
@@ -57,7 +48,7 @@ def delay_replication(longest_s: float) -> None:
 class Item(Record):
     tags: AddWinsSet[int]
     bans: RemoveWinsSet[int]
-    votes: Counter
+    votes: PNCounter
     title: Register[int]
 
 

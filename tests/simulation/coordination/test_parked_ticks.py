@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 from virtual import FaultyCluster, entries, until, virtual
 
-from coterie import App, JobPolicy, NotFound, Tick
+from coterie import App, SchedulePolicy, Tick
+from coterie.errors import NotFound
 from coterie.gateway.admin.diagnosis import Facts, diagnose
 from coterie.gateway.admin.schedules import schedules, unpark_tick
 from coterie.state.coordination import Coordination
@@ -25,7 +26,7 @@ class Closing(FaultyCluster):
         self.failing = failing
         self.dues: list[float] = []
 
-        @app.every(10, policy=JobPolicy(tries=2, **policy))
+        @app.every(10, policy=SchedulePolicy(tries=2, **policy))
         async def close(tick: Tick) -> None:
             self.dues += [] if tick.due in self.dues else [tick.due]
             await counts.update(f"{tick.due} began", lambda n: n + 1, default=0)

@@ -11,26 +11,14 @@ from typing import Any
 import pytest
 from virtual import FaultyCluster, deploy, entries, until, virtual
 
-from coterie import (
-    ANYONE,
-    AlreadyExists,
-    App,
-    EncryptionKeys,
-    InvalidArgument,
-    JobPolicy,
-    NotFound,
-    Principal,
-    acting_as,
-    as_tenant,
-    principal,
-    step,
-)
-from coterie.errors import InvalidConfiguration, TooLarge
+from coterie import App, SchedulePolicy, step
+from coterie.access import ANYONE, EncryptionKeys, Principal, acting_as, as_tenant, principal
+from coterie.errors import AlreadyExists, InvalidArgument, InvalidConfiguration, NotFound, TooLarge
 from coterie.gateway.admin.doctor import doctor
 from coterie.gateway.admin.schedules import pause_schedule, schedules
 from coterie.security.rekey import rekey
 
-EVERY_TICK = JobPolicy(missed="all", overlap="queue")
+EVERY_TICK = SchedulePolicy(missed="all", overlap="queue")
 KEY = "k" * 32
 
 

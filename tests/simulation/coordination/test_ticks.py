@@ -11,18 +11,18 @@ from safeguards import fails_without
 from stores import IgnoresChecks
 from virtual import Fault, FaultyCluster, simulate, until, virtual
 
-from coterie import App, Fenced, JobPolicy, Tick
-from coterie.errors import InvalidConfiguration
+from coterie import App, SchedulePolicy, Tick
+from coterie.errors import Fenced, InvalidConfiguration
 from coterie.gateway.admin.schedules import ScheduleSummary, schedules
 
 PERIOD_S = 10
-EVERY_TICK = JobPolicy(missed="all", overlap="queue", crashed="again")
+EVERY_TICK = SchedulePolicy(missed="all", overlap="queue", crashed="again")
 
 
 class Ticking(FaultyCluster):
     """A job that counts its tick in a map, waits for `takes_s`, and counts it again."""
 
-    def __init__(self, nodes: int = 1, *, policy: JobPolicy = EVERY_TICK, takes_s: float = 0) -> None:
+    def __init__(self, nodes: int = 1, *, policy: SchedulePolicy = EVERY_TICK, takes_s: float = 0) -> None:
         app = App("ticking")
         self.counts = counts = app.map("counts", int)
         self.ticks: list[Tick] = []
@@ -124,7 +124,7 @@ async def test_a_run_is_run_again_when_its_node_dies_and_the_dead_one_cannot_wri
 
 @virtual
 async def test_a_run_whose_node_has_died_is_shown_as_that_and_may_be_left() -> None:
-    async with Ticking(policy=JobPolicy(crashed="leave"), takes_s=5) as c:
+    async with Ticking(policy=SchedulePolicy(crashed="leave"), takes_s=5) as c:
         async with c.caller(wire=c.network.wire("caller")) as operator:
             await c.after_a_tick(1)
             [running] = (await c.shown()).running
@@ -144,7 +144,7 @@ async def test_a_run_whose_node_has_died_is_shown_as_that_and_may_be_left() -> N
 )
 @virtual
 async def test_what_becomes_of_ticks_that_no_node_was_up_for(missed: Any, outcomes: Any) -> None:
-    async with Ticking(policy=JobPolicy(missed=missed, grace_s=5)) as c:
+    async with Ticking(policy=SchedulePolicy(missed=missed, grace_s=5)) as c:
         await c.after_a_tick(7)
         await c.stop(0)
         await asyncio.sleep(4 * PERIOD_S)
@@ -163,7 +163,7 @@ async def test_what_becomes_of_ticks_that_no_node_was_up_for(missed: Any, outcom
 )
 @virtual
 async def test_what_becomes_of_a_tick_that_finds_another_run(overlap: Any, during: Any, after: Any) -> None:
-    async with Ticking(policy=JobPolicy(overlap=overlap), takes_s=13) as c:
+    async with Ticking(policy=SchedulePolicy(overlap=overlap), takes_s=13) as c:
         await c.after_a_tick(PERIOD_S + 1)
         assert await c.outcomes() == [(each, 1) for each in during]
         await asyncio.sleep(3)
@@ -220,7 +220,7 @@ def test_nonsense_is_refused() -> None:
     app = App("ticking")
     for policy in ({"missed": "never"}, {"overlap": "yes"}, {"crashed": "no"}, {"grace_s": -1}):
         with pytest.raises(InvalidConfiguration, match=next(iter(policy))):
-            JobPolicy(**policy)  # type: ignore[arg-type]
+            SchedulePolicy(**policy)  # type: ignore[arg-type]
 
     async def takes_two(a: int, b: int) -> None: ...
 

@@ -22,7 +22,7 @@ from coterie.ports.store import Commit
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.state.coordination import Coordination
 from coterie.testing.simulation import Violation, World
-from coterie.work.schedules import Cron, Job, JobPolicy, Tick, runner
+from coterie.work.schedules import Cron, Job, SchedulePolicy, Tick, runner
 from coterie.work.schedules import machine as schedule_machine
 from coterie.work.schedules.runner import JobRunner
 
@@ -39,7 +39,7 @@ class RightClock(SystemClock):
 class Site:
     """Three nodes, and what their job did: how often each tick was started and had its effect."""
 
-    def __init__(self, policy: JobPolicy) -> None:
+    def __init__(self, policy: SchedulePolicy) -> None:
         self.store = MemoryStore(clock=SystemClock())
         self.started: Counter[float] = Counter()
         self.attempts: Counter[tuple[float, int]] = Counter()
@@ -81,7 +81,7 @@ class Site:
         self.crashes += 1
 
 
-async def days(world: World, count: int, policy: JobPolicy) -> dict[str, Any]:
+async def days(world: World, count: int, policy: SchedulePolicy) -> dict[str, Any]:
     site = Site(policy)
     names = ("a", "b", "c")
     for name in names:
@@ -138,11 +138,11 @@ def _demand(condition: bool, sentence: str) -> None:
 
 
 async def ten_thousand_days(world: World) -> dict[str, Any]:
-    return await days(world, 10_000, JobPolicy(missed="all", overlap="queue", crashed="again"))
+    return await days(world, 10_000, SchedulePolicy(missed="all", overlap="queue", crashed="again"))
 
 
 async def some_days(world: World) -> dict[str, Any]:
-    return await days(world, 300, JobPolicy(missed="all", overlap="queue", crashed="again"))
+    return await days(world, 300, SchedulePolicy(missed="all", overlap="queue", crashed="again"))
 
 
 def unconditional() -> None:
@@ -186,10 +186,10 @@ def unfenced() -> None:
 
 def missed_are_forgotten() -> None:
     """Only ticks in time are run."""
-    globals()["JobPolicy"] = lambda **options: _JobPolicy(**{**options, "missed": "skip"})
+    globals()["SchedulePolicy"] = lambda **options: _JobPolicy(**{**options, "missed": "skip"})
 
 
-_JobPolicy = JobPolicy
+_JobPolicy = SchedulePolicy
 
 MUTANTS: dict[str, Callable[[], None]] = {
     mutant.__name__: mutant

@@ -7,7 +7,8 @@ from typing import Any
 
 import msgspec
 
-from coterie import App, Counter, Record, Register, RemoveWinsSet
+from coterie import App
+from coterie.crdt import PNCounter, Record, Register, RemoveWinsSet
 from coterie.kernel import NodeConfig
 from coterie.node import Node, connect
 from coterie.ports.context import CURRENT
@@ -17,7 +18,7 @@ from coterie.testing import Cluster
 
 
 class Old(Record):
-    likes: Counter
+    likes: PNCounter
 
 
 class New(Old):
@@ -26,7 +27,7 @@ class New(Old):
 
 
 class Clashing(Old):
-    members: Counter
+    members: PNCounter
 
 
 class WrongClock(SystemClock):

@@ -16,7 +16,7 @@ from crdt_nodes import Clashing, New, Nodes, Old
 from safeguards import fails_without, without
 from virtual import simulate, until
 
-from coterie import AddWinsSet, Counter, Register, RemoveWinsSet
+from coterie.crdt import AddWinsSet, PNCounter, Register, RemoveWinsSet
 from coterie.errors import InvalidConfiguration
 from coterie.node.compatibility import Verdict, compare
 from coterie.state import crdt
@@ -109,12 +109,12 @@ async def tombstones_wait_for_the_update_of_a_slow_caller() -> None:
 
 async def counters_stay_exact_and_small_through_crashes(seed: int = 0) -> None:
     draw, total = random.Random(seed), 0
-    async with Nodes(Counter, 3) as nodes:
+    async with Nodes(PNCounter, 3) as nodes:
         for _ in range(12):
             nodes.link(f"n-{draw.randint(1, 3)}", up=draw.random() < 0.8)
             for index in range(3):
                 await asyncio.sleep(draw.random())
-                await nodes.on(index).update("k", Counter.add)
+                await nodes.on(index).update("k", PNCounter.add)
                 total += 1
             await nodes.restart(await nodes.kill(draw.randrange(3)))
         for node in nodes.nodes:
@@ -125,10 +125,10 @@ async def counters_stay_exact_and_small_through_crashes(seed: int = 0) -> None:
 
 
 async def a_copied_disk_and_its_original_continue_totals_that_were_folded() -> None:
-    async with Nodes(Counter, 1) as nodes:
-        await nodes.on(0).update("k", Counter.add)
+    async with Nodes(PNCounter, 1) as nodes:
+        await nodes.on(0).update("k", PNCounter.add)
         original = await nodes.restart(await nodes.kill(0))
-        await nodes.on(0).update("k", Counter.add)
+        await nodes.on(0).update("k", PNCounter.add)
         data = original.config.data
         shutil.copytree(
             f"{data}/n.replicas/n-1", f"{data}/copy/n.replicas/n-2", copy_function=shutil.copyfile
@@ -137,7 +137,7 @@ async def a_copied_disk_and_its_original_continue_totals_that_were_folded() -> N
         for total in (4, 6):
             await until(lambda: nodes.entries(0) == nodes.entries(1) == 1, 40)
             for index in range(2):
-                await nodes.on(index).update("k", Counter.add)
+                await nodes.on(index).update("k", PNCounter.add)
             assert await nodes.values(1) == [total] * 2
 
 

@@ -10,7 +10,8 @@ from functools import partial
 
 from safeguards import switch_off
 
-from coterie import AddWinsSet, App, CoterieError, Counter, Record
+from coterie import App, CoterieError
+from coterie.crdt import AddWinsSet, PNCounter, Record
 from coterie.edge import Edge, client, copy, feeds
 from coterie.kernel import Block
 from coterie.ports.background import cancel_and_wait
@@ -25,7 +26,7 @@ KEYS = [f"{prefix}/{number}" for prefix in "abc" for number in range(2)]
 
 
 class Shelf(Record):
-    count: Counter
+    count: PNCounter
     items: AddWinsSet[int]
 
 

@@ -5,14 +5,15 @@ from contextlib import suppress
 
 from safeguards import switch_off
 
-from coterie import App, CoterieError, Counter, idempotent
+from coterie import App, CoterieError, idempotent
+from coterie.crdt import PNCounter
 from coterie.edge import this_edge
 from coterie.testing.simulation.program import Trial
 from coterie.testing.simulation.program.scenario import scenario
 from coterie.testing.simulation.universes.universe import Scenario
 
 app = App("tills")
-sales = app.map("sales", Counter, consistency="eventual")
+sales = app.map("sales", PNCounter, consistency="eventual")
 orders = app.map("orders", int)
 
 

@@ -16,8 +16,9 @@ from functools import partial
 from random import Random
 from typing import Any, NamedTuple, TypeVar
 
-from coterie import App, CoterieError, Outcome, Unavailable
+from coterie import App, CoterieError
 from coterie.engines.memory.network import MemoryNetwork
+from coterie.errors import Outcome, Unavailable
 from coterie.node import Node
 from coterie.ports.store import Commit, Store
 from coterie.ports.wire import Failure

@@ -13,18 +13,8 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from msgspec import Struct
 
-from coterie import (
-    Actor,
-    CoterieError,
-    DeadlineExceeded,
-    Event,
-    Overloaded,
-    Topic,
-    Unavailable,
-    idempotency_key,
-    idempotent,
-    step,
-)
+from coterie import Actor, CoterieError, Event, Topic, idempotency_key, idempotent, step
+from coterie.errors import DeadlineExceeded, Overloaded, Unavailable
 from coterie.gateway.admin.actors import reminders
 from coterie.kernel import Runtime
 
@@ -156,7 +146,7 @@ def workflow_step(stage: Stage) -> Runner:
     async def host(name: str) -> int:
         return await step(work, name)
 
-    return lambda trial, _: _reply(host.run(trial.name, id=trial.name))
+    return lambda trial, _: _reply(host.options(id=trial.name).run(trial.name))
 
 
 class _Finished(Struct):

@@ -25,7 +25,8 @@ import httpx
 import pytest
 from virtual import virtual
 
-from coterie import App, Parked, Retry, once, sleep, step
+from coterie import App, Retry, once, sleep, step
+from coterie.errors import Parked
 from coterie.testing import Cluster
 
 

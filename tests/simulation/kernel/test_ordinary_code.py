@@ -16,20 +16,11 @@ from virtual import Fault, FaultyCluster, deploy, entries, virtual
 from coterie import (
     Actor,
     App,
-    Conflict,
     CoterieError,
-    DeadlineExceeded,
-    EncryptionKeys,
-    InvalidArgument,
-    Overloaded,
-    Parked,
     Policy,
     StrongMap,
-    TimedOut,
     Transaction,
-    Unavailable,
     Workflow,
-    as_tenant,
     deadline,
     fallback,
     first,
@@ -39,6 +30,16 @@ from coterie import (
     sleep,
     step,
     wait_for,
+)
+from coterie.access import EncryptionKeys, as_tenant
+from coterie.errors import (
+    Conflict,
+    DeadlineExceeded,
+    InvalidArgument,
+    Overloaded,
+    Parked,
+    TimedOut,
+    Unavailable,
 )
 from coterie.kernel import read_all
 from coterie.ports.store import Commit, Put
@@ -622,7 +623,7 @@ async def test_a_step_that_is_declared_beside_its_workflow_may_capture_other_set
 
     (old, work), (new, continued) = program("old"), program("new")
     async with Cluster(old, nodes=1) as cluster:
-        await work.start(id="a")
+        await work.options(id="a").start()
         await asyncio.sleep(200)
         await deploy(cluster, new)
         assert await continued.handle("a").result() == "old new"

@@ -18,22 +18,10 @@ from uuid import uuid4
 import pytest
 from virtual import FaultyCluster, entries, virtual
 
-from coterie import (
-    Actor,
-    App,
-    Counter,
-    DeadlineExceeded,
-    EncryptionKeys,
-    InvalidArgument,
-    Parked,
-    RemoteError,
-    Retry,
-    Transaction,
-    Unavailable,
-    idempotent,
-    once,
-    step,
-)
+from coterie import Actor, App, Retry, Transaction, idempotent, once, step
+from coterie.access import EncryptionKeys
+from coterie.crdt import PNCounter
+from coterie.errors import DeadlineExceeded, InvalidArgument, Parked, RemoteError, Unavailable
 from coterie.kernel.executions import execution
 from coterie.state.strong import Transactional
 from coterie.testing import Cluster
@@ -87,15 +75,15 @@ async def test_every_kind_of_read_is_replayed() -> None:
     twice, numbers, done = Twice(app), app.map("numbers", int), app.map("done", bool)
     parity, cache = numbers.index("parity", lambda n: n % 2), numbers.cache(max_staleness_s=0.01)
     counter, ids = app.counter("counter"), app.sequence("ids")
-    likes = app.map("likes", Counter, consistency="eventual")
+    likes = app.map("likes", PNCounter, consistency="eventual")
 
     async def change() -> None:
         key = uuid4().hex
         await numbers.put_many({"a": time.time_ns(), key: 0})
         await counter.add("a")
         await counter.add(key)
-        await likes.update("a", Counter.add)
-        await likes.update(key, Counter.add)
+        await likes.update("a", PNCounter.add)
+        await likes.update(key, PNCounter.add)
 
     async def look() -> object:
         seen = (
@@ -182,7 +170,7 @@ async def test_code_that_reads_too_much_is_refused_its_effect_unless_it_is_repea
 async def test_an_effect_with_a_value_from_outside_is_not_made_twice(how: str) -> None:
     app, numbers = App("outside"), itertools.count(1)
     twice, sums, topic = Twice(app), app.map("sums", int), app.topic("numbers", int, partitions=1)
-    likes = app.map("likes", Counter, consistency="eventual")
+    likes = app.map("likes", PNCounter, consistency="eventual")
 
     @app.transactional
     async def add(txn: Transaction, amount: int) -> None:
@@ -506,7 +494,7 @@ async def test_a_step_controls_another_run_once() -> None:
         return (await run.fork("fail")).id
 
     async with Cluster(app, nodes=1):
-        await doomed.start(id="a")
+        await doomed.options(id="a").start()
         await ended()
         first, second = await twice(control, lambda: asyncio.sleep(5))
         await asyncio.sleep(5)

@@ -18,24 +18,12 @@ from virtual import FaultyCluster, deploy, entries, until, virtual
 
 from coterie import (
     Actor,
-    AddWinsSet,
     App,
-    Conflict,
-    Counter,
-    DeadlineExceeded,
-    EncryptionKeys,
     Event,
-    InvalidArgument,
-    Parked,
-    Principal,
     Retry,
-    TimedOut,
     Topic,
     Transaction,
     Tumbling,
-    Unavailable,
-    acting_as,
-    as_tenant,
     deadline,
     idempotency_key,
     idempotent,
@@ -43,6 +31,9 @@ from coterie import (
     sleep,
     step,
 )
+from coterie.access import EncryptionKeys, Principal, acting_as, as_tenant
+from coterie.crdt import AddWinsSet, PNCounter
+from coterie.errors import Conflict, DeadlineExceeded, InvalidArgument, Parked, TimedOut, Unavailable
 from coterie.events.dead_letters import DeadLetters
 from coterie.kernel import NodeConfig
 from coterie.kernel.commits import erase
@@ -95,7 +86,7 @@ async def test_a_scan_does_not_find_what_the_code_has_written_behind_it(
 ) -> None:
     monkeypatch.setattr("coterie.kernel.executions.steps._SCAN_ITEMS", 4)
     app, fail, seen = App("scans"), failing_once(), list[str]()
-    counts, merged = app.counter("counts"), app.map("merged", Counter, consistency="eventual")
+    counts, merged = app.counter("counts"), app.map("merged", PNCounter, consistency="eventual")
     names = app.map("names", str)
     by_name = names.index("name", lambda name: name)
     writes: dict[str, Callable[[str], Awaitable[object]]] = {
@@ -537,7 +528,7 @@ async def test_the_lock_of_an_earlier_attempt_is_not_taken_for_somebody_at_work(
 @virtual
 async def test_a_write_that_does_no_harm_twice_makes_earlier_reads_final(how: str) -> None:
     app, fail = App("bonus"), failing_once()
-    numbers, seen = app.map("numbers", int), app.map("seen", Counter, consistency="eventual")
+    numbers, seen = app.map("numbers", int), app.map("seen", PNCounter, consistency="eventual")
 
     @app.service
     class Marks:

@@ -16,7 +16,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from msgspec.structs import replace
 from virtual import FaultyCluster
 
-from coterie import App, Ledger, Topic
+from coterie import App, Topic
+from coterie.access import Ledger
 from coterie.ports import Durability
 from coterie.security.ledger.notes import Signer
 

@@ -18,21 +18,17 @@ from msgspec.structs import replace
 from safeguards import fails_without
 from virtual import deploy, entries, simulate, until, virtual
 
-from coterie import (
-    App,
-    EncryptionKeys,
+from coterie import App, Topic, Transaction, step
+from coterie.access import EncryptionKeys, Principal, Role, acting_as, verify_receipt
+from coterie.errors import (
+    CorruptData,
+    CoterieError,
+    InvalidArgument,
+    InvalidConfiguration,
     NotFound,
     PermissionDenied,
-    Principal,
-    Role,
-    Topic,
-    Transaction,
     Unavailable,
-    acting_as,
-    step,
-    verify_receipt,
 )
-from coterie.errors import CorruptData, CoterieError, InvalidArgument, InvalidConfiguration
 from coterie.events.facts import facts_of
 from coterie.gateway.admin.doctor import doctor
 from coterie.ports.log import Record as LogRecord

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from ledger_kit import ORIGIN, Witness, continues, root_of
 
-from coterie import Receipt, verify_receipt
+from coterie.access import Receipt, verify_receipt
 from coterie.errors import CorruptData, InvalidConfiguration
 from coterie.security import merkle
 from coterie.security.ledger.notes import Signer

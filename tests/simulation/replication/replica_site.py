@@ -11,7 +11,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from coterie import AddWinsSet, App, CoterieError, Counter, MergedMap
+from coterie import App, CoterieError, MergedMap
+from coterie.crdt import AddWinsSet, PNCounter
 from coterie.node import Node, NodeConfig
 from coterie.ports.store import Commit, Put
 from coterie.state.merged.block import ReplicationBlock
@@ -27,7 +28,7 @@ app = App("shop")
 carts = app.map("carts", AddWinsSet[str], consistency="eventual")
 stock = app.map("stock", int)
 spread = App("shop")
-likes = spread.map("likes", Counter, consistency="eventual")
+likes = spread.map("likes", PNCounter, consistency="eventual")
 
 
 class Site:
@@ -176,4 +177,4 @@ async def add(key: str, *elements: str, durable: bool = False) -> None:
 
 
 async def like(*keys: str, durable: bool = False) -> None:
-    await asyncio.gather(*(likes.update(key, Counter.add, durable=durable) for key in keys))
+    await asyncio.gather(*(likes.update(key, PNCounter.add, durable=durable) for key in keys))

@@ -10,7 +10,8 @@ import pytest
 from replica_site import Site, add, like, likes, simulated, spread, until
 from safeguards import fails_without
 
-from coterie import App, Counter, MergedMap
+from coterie import App, MergedMap
+from coterie.crdt import PNCounter
 from coterie.edge.client import PATIENCE_S
 from coterie.edge.protocol import SILENCE_S
 from coterie.errors import CorruptData, InvalidConfiguration
@@ -60,7 +61,7 @@ async def test_a_node_that_stops_with_undelivered_changes_says_so(
 
 def expiring(consistency: Any = "eventual", ttl_s: float | None = 30) -> tuple[App, Any]:
     program = App("shop")
-    return program, program.map("visits", Counter, consistency=consistency, ttl_s=ttl_s)
+    return program, program.map("visits", PNCounter, consistency=consistency, ttl_s=ttl_s)
 
 
 @pytest.mark.parametrize("consistency", ["eventual", "causal"])
@@ -80,10 +81,10 @@ async def test_keys_expire_on_all_nodes(site: Site, consistency: str) -> None:
     await site.agree("abcx", {"idle": 5, "busy": 5, "again": 5}, visits)
     site.world.partition("c")
     await asyncio.sleep(12)
-    await site.on("x", visits.update("busy", Counter.add))
+    await site.on("x", visits.update("busy", PNCounter.add))
     await asyncio.sleep(11)
     assert await site.contents("c", visits) == {}  # It needs no keeper for that.
-    assert await site.on("c", visits.update("again", Counter.add)) == 1
+    assert await site.on("c", visits.update("again", PNCounter.add)) == 1
     site.world.heal()
     await site.agree("abcx", {"busy": 6, "again": 1}, visits)
     await asyncio.sleep(25)
@@ -102,7 +103,7 @@ async def test_a_key_that_is_written_during_an_outage_does_not_expire(
     await asyncio.sleep(6)
     site.world.partition(["engine"])
     for key in "x" * 40 + "k":
-        await site.on("a", visits.update(key, Counter.add))
+        await site.on("a", visits.update(key, PNCounter.add))
     await asyncio.sleep(3)
     site.world.heal()
     await asyncio.sleep(3)
@@ -114,19 +115,19 @@ async def test_a_write_without_ttl_ends_an_earlier_deadline(site: Site) -> None:
     for ttl_s in (30, None):
         program, visits = expiring(ttl_s=ttl_s)
         await site.start("a", program)
-        await site.on("a", visits.update("k", Counter.add, durable=True))
+        await site.on("a", visits.update("k", PNCounter.add, durable=True))
     await asyncio.sleep(30)
     program, visits = expiring(ttl_s=3600)
     await site.start("a", program)
     await site.agree("a", {"k": 2}, visits)
 
 
-async def fall_behind(site: Site, visits: MergedMap[Counter], monkeypatch: pytest.MonkeyPatch) -> None:
+async def fall_behind(site: Site, visits: MergedMap[PNCounter], monkeypatch: pytest.MonkeyPatch) -> None:
     """Pause the keeper, while the Log gets many pages of records. The last one adds 1 to the key `k`."""
     monkeypatch.setattr(follower, "_PAGE", 4)
     site.world.pause("a")
     for key in "x" * 40 + "k":
-        await site.on("b", visits.update(key, Counter.add, durable=True))
+        await site.on("b", visits.update(key, PNCounter.add, durable=True))
 
 
 @simulated
@@ -210,7 +211,7 @@ async def test_a_map_that_changes_its_consistency_is_refused(site: Site, begins_
 async def test_the_errors_for_removed_options_name_their_replacements() -> None:
     removed: Any = {"replicas": 3}
     with pytest.raises(TypeError, match="Use copied=False"):
-        App("old").map("likes", Counter, consistency="eventual", **removed)
+        App("old").map("likes", PNCounter, consistency="eventual", **removed)
     with pytest.raises(TypeError, match="use fresh=True"):
         await likes.get("k", read=2)  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="use durable=True"):
@@ -249,7 +250,7 @@ async def test_a_restored_engine_wins_and_the_nodes_say_so(
 @simulated
 async def test_the_files_from_before_a_restore_have_all_maps(site: Site) -> None:
     program = App("shop")
-    maps = [program.map(name, Counter, consistency="eventual") for name in ("likes", "visits")]
+    maps = [program.map(name, PNCounter, consistency="eventual") for name in ("likes", "visits")]
     await site.start("a", program)
     for key in ("first", "second"):
         restore_store, restore_log = site.back_up()
@@ -354,7 +355,7 @@ async def test_steps_count_once_after_the_log_has_lost_the_only_relay(
 
     @program.task
     async def visit() -> None:
-        await visits.update("k", Counter.add)
+        await visits.update("k", PNCounter.add)
 
     await site.start("a", program)
     _, restore_log = site.back_up()

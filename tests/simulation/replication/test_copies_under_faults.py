@@ -20,7 +20,8 @@ import pytest
 from replica_site import Site, simulated
 from safeguards import fails_without
 
-from coterie import AddWinsSet, App, CoterieError, Counter, MultiValue, Record, step
+from coterie import App, CoterieError, step
+from coterie.crdt import AddWinsSet, MultiValue, PNCounter, Record
 from coterie.state.crdt.counters import spent_resets, totals
 from coterie.state.merged import journal, keeper
 
@@ -35,7 +36,7 @@ class Op(NamedTuple):
 
 
 class Post(Record):
-    likes: Counter
+    likes: PNCounter
     tags: AddWinsSet[int]
     title: MultiValue[int]
     ops: AddWinsSet[Op]

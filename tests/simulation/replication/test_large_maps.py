@@ -15,21 +15,9 @@ from replica_site import Site, simulated
 from safeguards import fails_without
 from virtual import FaultyCluster, virtual
 
-from coterie import (
-    AddWinsSet,
-    App,
-    CoterieError,
-    Counter,
-    InvalidArgument,
-    Record,
-    Register,
-    RemoveWinsSet,
-    Transaction,
-    deadline,
-    idempotency_key,
-    idempotent,
-)
-from coterie.errors import InvalidConfiguration, TooLarge, Unsupported
+from coterie import App, CoterieError, Transaction, deadline, idempotency_key, idempotent
+from coterie.crdt import AddWinsSet, PNCounter, Record, Register, RemoveWinsSet
+from coterie.errors import InvalidArgument, InvalidConfiguration, TooLarge, Unsupported
 from coterie.node import NodeConfig, connect
 from coterie.state.large import on_rows
 from coterie.testing import Cluster
@@ -37,7 +25,7 @@ from coterie.testing.simulation.standin.client import StandInRows
 
 
 class Post(Record):
-    likes: Counter
+    likes: PNCounter
     tags: AddWinsSet[str]
     banned: RemoveWinsSet[str]
     title: Register[str]
@@ -45,7 +33,7 @@ class Post(Record):
 
 app = App("shop")
 posts = app.map("posts", Post, consistency="eventual", copied=False)
-counts = app.map("counts", Counter, consistency="eventual", copied=False)
+counts = app.map("counts", PNCounter, consistency="eventual", copied=False)
 sets = app.map("sets", AddWinsSet[str], consistency="eventual", copied=False)
 
 
@@ -61,7 +49,7 @@ class Likes:
     async def like(self) -> int:
         with suppress(ZeroDivisionError):
             await counts.update("n", lambda counter: counter.add(1 // 0))
-        return (await counts.update("n", Counter.add)).value
+        return (await counts.update("n", PNCounter.add)).value
 
 
 # On the Store.
@@ -109,13 +97,13 @@ async def like() -> int:
 async def test_what_no_backend_need_do_is_refused() -> None:
     @(other := App("other")).transactional
     async def in_a_transaction(_txn: Transaction) -> None:
-        await large.update("n", Counter.add)
+        await large.update("n", PNCounter.add)
 
-    large = other.map("large", Counter, consistency="eventual", copied=False)
+    large = other.map("large", PNCounter, consistency="eventual", copied=False)
     options: list[dict[str, Any]] = [{"consistency": "causal"}, {"ttl_s": 5}, {"per_tenant": True}]
     for number, option in enumerate(options):
         with pytest.raises(Unsupported, match="copied=False"):
-            other.map(f"m{number}", Counter, **{"consistency": "eventual", "copied": False, **option})
+            other.map(f"m{number}", PNCounter, **{"consistency": "eventual", "copied": False, **option})
     with pytest.raises(InvalidConfiguration, match="never copied"):
         other.map("strong", int, copied=False)  # type: ignore[call-overload]
     async with FaultyCluster(other):
@@ -134,7 +122,7 @@ async def test_what_no_backend_need_do_is_refused() -> None:
 
 async def test_a_map_does_not_move_silently(tmp_path: Path) -> None:
     url, copied = f"sqlite:///{tmp_path}/shop.db", App("shop")
-    copied.map("counts", Counter, consistency="eventual")
+    copied.map("counts", PNCounter, consistency="eventual")
     async with connect(app, engine=url):
         await counts.put("n", 1)
     async with connect(app, config=NodeConfig(engine=url, rows="cassandra://127.0.0.1:1")):

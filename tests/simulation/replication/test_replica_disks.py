@@ -13,8 +13,10 @@ import pytest
 from replica_site import Site, add, carts, simulated, until
 from safeguards import fails_without
 
-from coterie import AlreadyExists, App, CoterieError, EncryptionKeys, Outcome, Register, Unavailable
-from coterie.errors import CorruptData, ProtocolError
+from coterie import App, CoterieError
+from coterie.access import EncryptionKeys
+from coterie.crdt import Register
+from coterie.errors import AlreadyExists, CorruptData, Outcome, ProtocolError, Unavailable
 from coterie.ports.log import Record, Stored
 from coterie.ports.system import SystemEntropy
 from coterie.security.rekey import rekey

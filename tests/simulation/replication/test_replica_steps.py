@@ -16,21 +16,9 @@ from replica_site import Site, simulated, until
 from safeguards import fails_without
 from virtual import Fault, FaultyCluster, virtual
 
-from coterie import (
-    Actor,
-    AddWinsSet,
-    App,
-    CoterieError,
-    Counter,
-    InvalidArgument,
-    MergedMap,
-    Outcome,
-    Transaction,
-    Unavailable,
-    idempotency_key,
-    idempotent,
-    step,
-)
+from coterie import Actor, App, CoterieError, MergedMap, Transaction, idempotency_key, idempotent, step
+from coterie.crdt import AddWinsSet, PNCounter
+from coterie.errors import InvalidArgument, Outcome, Unavailable
 from coterie.node import Node
 from coterie.ports.context import current
 from coterie.state.merged.outbox import Outbox
@@ -41,11 +29,11 @@ from coterie.testing import Cluster
 @simulated
 async def test_retried_code_counts_once(site: Site, layout: dict[str, Any]) -> None:
     app, runs = App("shop"), collections.Counter[str]()
-    counts = app.map("counts", Counter, **{"consistency": "eventual", **layout})
+    counts = app.map("counts", PNCounter, **{"consistency": "eventual", **layout})
     events = app.topic("events", str, partitions=1)
 
     async def flaky(key: str) -> None:
-        await asyncio.gather(*(counts.update(key, Counter.add) for _ in range(3)))
+        await asyncio.gather(*(counts.update(key, PNCounter.add) for _ in range(3)))
         await counts.update(key, lambda count: count.add(100), once=False)
         runs[key] += 1
         if runs[key] == 1:
@@ -85,7 +73,7 @@ class Interrupted:
 
     def __init__(self, site: Site, monkeypatch: pytest.MonkeyPatch, *, stored: bool = True) -> None:
         self.site, self.app, self.host = site, App("shop"), ""
-        self.counts = self.app.map("counts", Counter, consistency="eventual")
+        self.counts = self.app.map("counts", PNCounter, consistency="eventual")
         self.events = self.app.topic("events", str, partitions=1)
         commit = Outbox._commit
 
@@ -98,7 +86,7 @@ class Interrupted:
 
         @self.events.subscribe(group="count")
         async def count(key: str) -> None:
-            await self.counts.update(key, Counter.add)
+            await self.counts.update(key, PNCounter.add)
 
         monkeypatch.setattr(Outbox, "_commit", hang)
 
@@ -143,13 +131,13 @@ async def test_the_next_owner_counts_the_update_once(
 @simulated
 async def test_a_call_counts_once_however_long_its_node_is_away(site: Site, fault: str, away_s: int) -> None:
     app, hosts = App("shop"), list[str]()
-    counts = app.map("counts", Counter, consistency="eventual")
+    counts = app.map("counts", PNCounter, consistency="eventual")
 
     @app.service
     class Shop:
         @idempotent
         async def count(self) -> None:
-            await counts.update("k", Counter.add)
+            await counts.update("k", PNCounter.add)
             hosts.append(socket.gethostname())
             if len(hosts) == 1:
                 site.world.partition(hosts[:1])
@@ -177,14 +165,14 @@ async def test_a_call_counts_once_however_long_its_node_is_away(site: Site, faul
     await site.agree("ab", {"k": 11}, counts)
 
 
-def counting() -> tuple[App, MergedMap[Counter], Callable[[int], Awaitable[None]]]:
+def counting() -> tuple[App, MergedMap[PNCounter], Callable[[int], Awaitable[None]]]:
     """Return a program, its map, and a workflow with one step that adds 1 so many times."""
     app = App("shop")
-    counts = app.map("counts", Counter, consistency="eventual")
+    counts = app.map("counts", PNCounter, consistency="eventual")
 
     async def add(times: int) -> None:
         for _ in range(times):
-            await counts.update("k", Counter.add)
+            await counts.update("k", PNCounter.add)
 
     @app.workflow
     async def count(times: int) -> None:
@@ -257,14 +245,14 @@ async def test_a_step_removes_what_only_its_own_node_has_seen() -> None:
 @simulated
 async def test_a_transaction_cannot_update(site: Site) -> None:
     app, refused = App("shop"), list[str]()
-    counts = app.map("counts", Counter, consistency="eventual")
+    counts = app.map("counts", PNCounter, consistency="eventual")
     events = app.topic("events", str, partitions=1)
 
     @events.subscribe(group="count")
     async def handle(key: str, txn: Transaction) -> None:
         await counts.get(key)
         try:
-            await asyncio.gather(counts.update(key, Counter.add))
+            await asyncio.gather(counts.update(key, PNCounter.add))
         except InvalidArgument:
             refused.append(key)
 

@@ -13,25 +13,19 @@ import pytest
 from replica_site import Site, add, app, carts, like, likes, simulated, spread, stock, until
 from safeguards import fails_without
 
-from coterie import (
-    AddWinsSet,
-    App,
-    Counter,
+from coterie import App, Transaction
+from coterie.access import Principal, Quota, Role, acting_as, as_tenant
+from coterie.crdt import AddWinsSet, PNCounter, Register
+from coterie.errors import (
     InvalidArgument,
+    InvalidConfiguration,
     Outcome,
     Overloaded,
     PermissionDenied,
-    Principal,
-    Quota,
     RateLimited,
-    Register,
-    Role,
-    Transaction,
+    TooLarge,
     Unavailable,
-    acting_as,
-    as_tenant,
 )
-from coterie.errors import InvalidConfiguration, TooLarge
 from coterie.state.merged import journal, keeper, local, replica
 
 
@@ -90,7 +84,7 @@ class Limits:
 @simulated
 async def test_a_start_without_the_engine_keeps_the_configuration_and_defers_the_rest(site: Site) -> None:
     program, handled = App("shop"), list[str]()
-    program.map("seen", Counter, consistency="eventual")
+    program.map("seen", PNCounter, consistency="eventual")
     orders = program.map("orders", int)
     limits, events = program.config(Limits), program.topic("events", str, partitions=1)
 
@@ -272,7 +266,7 @@ async def test_a_watch_reaches_the_newest_state_despite_overflows_and_failures(
 async def test_two_versions_share_the_maps_that_both_declare(site: Site) -> None:
     newer = App("shop")
     new_carts = newer.map("carts", AddWinsSet[str], consistency="eventual")
-    visits = newer.map("visits", Counter, consistency="eventual")
+    visits = newer.map("visits", PNCounter, consistency="eventual")
     await site.start("c", App("shop"))
     await site.start("a")
     await site.start("b", newer)

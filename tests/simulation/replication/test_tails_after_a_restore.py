@@ -10,13 +10,15 @@ import pytest
 from replica_site import Site, like, likes, simulated, spread, until
 from safeguards import fails_without
 
-from coterie import App, Counter, Overloaded, Unavailable
+from coterie import App
+from coterie.crdt import PNCounter
+from coterie.errors import Overloaded, Unavailable
 from coterie.state.merged import changes, journal
 from coterie.state.merged.follower import Follower
 from coterie.state.merged.logged import Redone
 
 with_steps = App("shop")
-visits = with_steps.map("visits", Counter, consistency="eventual")
+visits = with_steps.map("visits", PNCounter, consistency="eventual")
 
 
 @with_steps.task
@@ -171,7 +173,7 @@ async def test_a_distant_node_gets_through_while_steps_keep_the_keeper_busy(site
     await site.on("a", visit("lost", 1))
     await site.agree("b", {"lost": 1}, visits)
     cuts = site.world.partition("b")
-    await site.on("b", visits.update("k", Counter.add))
+    await site.on("b", visits.update("k", PNCounter.add))
     await restore()
     await site.on("a", visits.get("lost", fresh=True))
     await asyncio.sleep(15)

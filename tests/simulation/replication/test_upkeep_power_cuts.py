@@ -9,13 +9,14 @@ import pytest
 from replica_site import Site, simulated, until
 from test_replica_disks import fail_from
 
-from coterie import App, Counter, Record, RemoveWinsSet
+from coterie import App
+from coterie.crdt import PNCounter, Record, RemoveWinsSet
 from coterie.state.merged import keeper
 
 
 class Post(Record):
-    likes: Counter
-    views: Counter
+    likes: PNCounter
+    views: PNCounter
     members: RemoveWinsSet[str]
 
 

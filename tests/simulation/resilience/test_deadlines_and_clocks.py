@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 
-from coterie import App, DeadlineExceeded, deadline
+from coterie import App, deadline
 from coterie.calls.resilience import remaining_s
 from coterie.calls.services import ServiceBinding
+from coterie.errors import DeadlineExceeded
 from coterie.ports.context import Call
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import connected, run_node

@@ -11,10 +11,11 @@ import msgspec
 import pytest
 from simulated_cluster import run_callers
 
-from coterie import App, CoterieError, Policy, Unavailable
+from coterie import App, CoterieError, Policy
 from coterie.calls.resilience import EjectionConfig
 from coterie.calls.resilience.balance import Target
 from coterie.calls.resilience.ejection import Ejection
+from coterie.errors import Unavailable
 from coterie.ports.context import current
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn

@@ -9,9 +9,10 @@ from collections import Counter
 import pytest
 from simulated_cluster import run_callers
 
-from coterie import App, Hedge, Overloaded, Policy, idempotent
+from coterie import App, Hedge, Policy, idempotent
 from coterie.calls.resilience import Balancer, LeastRequests, PowerOfTwo, RoundRobin
 from coterie.calls.services.routing import Router
+from coterie.errors import Overloaded
 from coterie.ports.context import current
 from coterie.testing.simulation import ProcessFailed
 from coterie.testing.simulation.nodes import connected

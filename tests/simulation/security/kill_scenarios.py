@@ -12,18 +12,10 @@ from typing import Any
 
 from safeguards import switch_off
 
-from coterie import (
-    App,
-    CoterieError,
-    EncryptionKeys,
-    Role,
-    Transaction,
-    Unavailable,
-    idempotency_key,
-    idempotent,
-    principal,
-)
+from coterie import App, CoterieError, Transaction, idempotency_key, idempotent
+from coterie.access import EncryptionKeys, Role, principal
 from coterie.engines.memory.watches import MemoryWatch
+from coterie.errors import Unavailable
 from coterie.kernel import Runtime
 from coterie.node import NodeConfig, connect
 from coterie.ports.store import Batch

@@ -3,7 +3,8 @@
 import random
 import time
 
-from coterie import App, EncryptionKeys, Quota, Transaction, as_tenant, idempotent, principal
+from coterie import App, Transaction, idempotent
+from coterie.access import EncryptionKeys, Quota, as_tenant, principal
 
 KEYS = tuple(letter * 32 for letter in "abc")
 

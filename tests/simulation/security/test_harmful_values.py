@@ -15,7 +15,9 @@ import pydantic
 import pytest
 from virtual import deploy, virtual
 
-from coterie import Actor, App, CoterieError, InvalidArgument, Quota, as_tenant
+from coterie import Actor, App, CoterieError
+from coterie.access import Quota, as_tenant
+from coterie.errors import InvalidArgument
 from coterie.events import Json
 from coterie.ports.codec import codec_for
 from coterie.testing import Cluster

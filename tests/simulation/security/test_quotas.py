@@ -9,8 +9,9 @@ from contextlib import suppress
 import pytest
 from virtual import on_cluster
 
-from coterie import Actor, App, Quota, RateLimited, as_tenant, step
-from coterie.errors import TooLarge
+from coterie import Actor, App, step
+from coterie.access import Quota, as_tenant
+from coterie.errors import RateLimited, TooLarge
 
 app = App("saas")
 app.tenants(Quota(stored_bytes=10_000), slow=Quota(calls_per_s=0.001, burst=3))

@@ -11,7 +11,9 @@ from typing import Any
 import pytest
 from strong_map_scenarios import Program, Universe, row, runtime
 
-from coterie import AlreadyExists, Conflict, CoterieError, EncryptionKeys, Transaction, Unavailable, as_tenant
+from coterie import CoterieError, Transaction
+from coterie.access import EncryptionKeys, as_tenant
+from coterie.errors import AlreadyExists, Conflict, Unavailable
 from coterie.gateway.admin.indexes import drop_index, indexes, reindex
 from coterie.state.strong import index_binding
 from coterie.state.strong.catalog import Catalog

@@ -12,19 +12,10 @@ from typing import Any
 
 import pytest
 
-from coterie import (
-    AlreadyExists,
-    App,
-    CoterieError,
-    EncryptionKeys,
-    InvalidArgument,
-    Transaction,
-    Unavailable,
-    idempotency_key,
-    idempotent,
-)
+from coterie import App, CoterieError, Transaction, idempotency_key, idempotent
+from coterie.access import EncryptionKeys
 from coterie.engines.memory.watches import MemoryWatch
-from coterie.errors import CorruptData
+from coterie.errors import AlreadyExists, CorruptData, InvalidArgument, Unavailable
 from coterie.gateway.admin.diagnosis import Facts, diagnose
 from coterie.gateway.admin.indexes import drop_index, duplicates, indexes, reindex
 from coterie.kernel.reading import read_all

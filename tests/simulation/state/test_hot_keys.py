@@ -16,17 +16,8 @@ import pytest
 from safeguards import fails_without
 from virtual import FaultyCluster, simulate, until, virtual
 
-from coterie import (
-    AlreadyExists,
-    App,
-    CoterieError,
-    DeadlineExceeded,
-    Fenced,
-    Outcome,
-    Transaction,
-    step,
-)
-from coterie.errors import Overloaded, TooLarge
+from coterie import App, CoterieError, Transaction, step
+from coterie.errors import AlreadyExists, DeadlineExceeded, Fenced, Outcome, Overloaded, TooLarge
 from coterie.ports.background import cancel_and_wait
 from coterie.ports.context import enter, leave
 from coterie.ports.store import Fence

@@ -11,28 +11,26 @@ from typing import Any
 
 import pytest
 
-from coterie import (
+from coterie import App, Transaction
+from coterie.access import EncryptionKeys, Principal, Role, acting_as, as_tenant
+from coterie.errors import (
     AlreadyExists,
-    App,
     Conflict,
-    EncryptionKeys,
     Fenced,
     InvalidArgument,
-    Item,
+    InvalidConfiguration,
+    NotRunning,
     PermissionDenied,
-    Principal,
-    Role,
-    Transaction,
-    acting_as,
-    as_tenant,
+    TooLarge,
+    Unsupported,
 )
-from coterie.errors import InvalidConfiguration, NotRunning, TooLarge, Unsupported
 from coterie.gateway.admin.maps import delete_entry, put_entry
 from coterie.kernel.reading import read_all
 from coterie.state.strong import MapBinding
 from coterie.state.strong.catalog import Catalog
 from coterie.testing import Cluster
 from coterie.testing.simulation.world import run
+from coterie.types import Item
 
 
 @dataclass(frozen=True)

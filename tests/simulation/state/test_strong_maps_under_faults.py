@@ -37,7 +37,7 @@ from strong_map_scenarios import (
     wrong_clocks,
 )
 
-from coterie import Unavailable
+from coterie.errors import Unavailable
 from coterie.state.strong import index_binding
 
 STORMS = (

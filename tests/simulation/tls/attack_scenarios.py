@@ -22,7 +22,8 @@ import msgspec
 from safeguards import switch_off
 from tls_scenarios import FAULTS, LIFETIME_S, NODES, Cluster, app
 
-from coterie import CoterieError, EncryptionKeys, Principal, Quota, Role, allow
+from coterie import CoterieError
+from coterie.access import EncryptionKeys, Principal, Quota, Role, allow
 from coterie.engines.tcp import TcpWire, WireConfig
 from coterie.errors import Outcome
 from coterie.kernel.reading import read_all

@@ -13,7 +13,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from coterie import App, CoterieError, Counter
+from coterie import App, CoterieError
+from coterie.crdt import PNCounter
 from coterie.engines.tcp.channel import CallingConnection
 from coterie.node import Node, NodeConfig, Ports, connect
 from coterie.node.engines import open_credentials, open_wire
@@ -157,7 +158,7 @@ async def rotation_drops_no_call(world: World) -> None:
 
 async def a_replica_outlives_its_certificate(world: World) -> None:
     """A node that is cut off stays ready, restarts, and merges once it has a new certificate."""
-    visits, cluster = app.map("visits", Counter, consistency="eventual"), Cluster(world)
+    visits, cluster = app.map("visits", PNCounter, consistency="eventual"), Cluster(world)
 
     def on(name: str, work: Any) -> asyncio.Task[Any]:
         with world.loop.within(world.host(name).running[0].scope):

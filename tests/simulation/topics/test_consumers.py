@@ -17,8 +17,8 @@ from simulation.topics.numbers_topic import DAY_S, WrongClock, collect, declare,
 from stores import WrappedStore
 from virtual import FaultyCluster, entries, until, virtual
 
-from coterie import App, Event, Fenced, InvalidArgument, Overloaded, Retry, Transaction, Unavailable
-from coterie.errors import InvalidConfiguration
+from coterie import App, Event, Retry, Transaction
+from coterie.errors import Fenced, InvalidArgument, InvalidConfiguration, Overloaded, Unavailable
 from coterie.ports.context import current
 from coterie.ports.log import Record
 from coterie.ports.store import Page, Store

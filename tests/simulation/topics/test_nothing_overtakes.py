@@ -15,7 +15,8 @@ from numbers_topic import collect, declare, values
 from safeguards import fails_without
 from virtual import FaultyCluster, deploy, simulate, until, virtual
 
-from coterie import App, Event, InvalidArgument, Retry, Topic, Transaction, Unavailable
+from coterie import App, Event, Retry, Topic, Transaction
+from coterie.errors import InvalidArgument, Unavailable
 from coterie.events.dead_letters import DeadLetters
 from coterie.ports.log import Record
 

@@ -13,8 +13,9 @@ from simulation.topics.numbers_topic import collect, declare, values
 from unit.topics.test_moved_topics import node
 from virtual import Fault, FaultyCluster, entries, simulate, until, virtual
 
-from coterie import Actor, Retry, Transaction, Unavailable
+from coterie import Actor, Retry, Transaction
 from coterie.engines.memory.engine import MemoryEngine
+from coterie.errors import Unavailable
 from coterie.gateway.admin.doctor import doctor
 from coterie.gateway.admin.topics import dead_letters, drop_dead_letters, replay_dead_letters
 from coterie.node import NodeConfig

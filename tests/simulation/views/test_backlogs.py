@@ -14,8 +14,8 @@ import pytest
 from safeguards import fails_without
 from virtual import FaultyCluster, deploy, simulate, until, virtual
 
-from coterie import App, Hopping, Latest, SessionWindow, Sliding, Topic, Transaction, Tumbling, Unavailable
-from coterie.errors import InvalidConfiguration
+from coterie import App, Hopping, Latest, SessionWindow, Sliding, Topic, Transaction, Tumbling
+from coterie.errors import InvalidConfiguration, Unavailable
 from coterie.events.dead_letters import DeadLetters
 
 LATE_S, WINDOW_S, EVERY_S, MOST = 3, 6, 2, 16

@@ -18,7 +18,8 @@ from operating import operating
 from safeguards import switch_off
 from stores import WrappedStore
 
-from coterie import App, Cancelled, Conflict, Handle, Parked, Retry, gather, sleep, step, wait_for
+from coterie import App, Handle, Retry, gather, sleep, step, wait_for
+from coterie.errors import Cancelled, Conflict, Parked
 from coterie.gateway.admin.workflows import RunDetail, show_run
 from coterie.kernel import Ports
 from coterie.ports.store import Commit
@@ -192,7 +193,7 @@ async def a_replaced_owner_starts_no_other_step(world: World, program: Program, 
 
 @on_nodes(1)
 async def a_step_that_cannot_have_started_is_not_undone(world: World, program: Program, show: Show) -> None:
-    runs = [await program.run.start("hangs", after_s=DAY_S), await program.run.start("sleeps")]
+    runs = [await program.run.options(after_s=DAY_S).start("hangs"), await program.run.start("sleeps")]
     await asyncio.sleep(1)
     for run in runs:
         await cancel(run)
@@ -273,7 +274,7 @@ async def deployments_do_not_park_a_run_that_waits_for_its_child(
 async def sixteen_nodes_share_a_burst_without_racing_for_each_run(
     world: World, program: Program, show: Show
 ) -> None:
-    await asyncio.gather(*(program.run.start("quick", after_s=6) for _ in range(400)))
+    await asyncio.gather(*(program.run.options(after_s=6).start("quick") for _ in range(400)))
     await asyncio.sleep(8)
     assert len(program.effects) == 400
     assert program.conflicts < 4 * 400, (program.conflicts, program.nodes)

@@ -17,7 +17,8 @@ from typing import Any
 from operating import check_nothing_is_left
 from safeguards import switch_off
 
-from coterie import App, Cancelled, CoterieError, Transaction, sleep, step
+from coterie import App, CoterieError, Transaction, sleep, step
+from coterie.errors import Cancelled
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
@@ -66,16 +67,9 @@ class Office:
         cancel_after_s, priority = random.choice((None, None, None, 0.0, 2.0)), random.choice((0, 0, 5))
         while True:
             try:
-                handle = await self.visit.start(
-                    run,
-                    customer,
-                    nap_s,
-                    id=run,
-                    queue=self.queue,
-                    key=customer,
-                    priority=priority,
-                    after_s=after_s,
-                )
+                handle = await self.visit.options(
+                    id=run, queue=self.queue, key=customer, priority=priority, after_s=after_s
+                ).start(run, customer, nap_s)
                 if cancel_after_s is not None:
                     await asyncio.sleep(cancel_after_s)
                     await handle.cancel()

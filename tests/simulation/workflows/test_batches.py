@@ -11,7 +11,8 @@ from dataclasses import dataclass
 import pytest
 from virtual import FaultyCluster, entries, on_cluster, simulate, until, virtual
 
-from coterie import App, Principal, Retry, Role, acting_as, allow, step
+from coterie import App, Retry, step
+from coterie.access import Principal, Role, acting_as, allow
 from coterie.errors import (
     Cancelled,
     Conflict,

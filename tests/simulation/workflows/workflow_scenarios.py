@@ -21,18 +21,8 @@ from typing import Any
 from operating import check_nothing_is_left, operating
 from safeguards import switch_off
 
-from coterie import (
-    App,
-    Cancelled,
-    Conflict,
-    CoterieError,
-    Transaction,
-    gather,
-    sleep,
-    step,
-    step_key,
-    wait_for,
-)
+from coterie import App, CoterieError, Transaction, gather, sleep, step, step_key, wait_for
+from coterie.errors import Cancelled, Conflict
 from coterie.gateway.admin.workflows import show_run
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected, run_node
@@ -135,7 +125,7 @@ class Trips:
         run = self.travel.handle(trip)
         while True:
             try:
-                await self.travel.start(trip, nap_s, id=trip, queue=queue)
+                await self.travel.options(id=trip, queue=queue).start(trip, nap_s)
                 with suppress(Conflict):  # It has ended.
                     await run.signal(self.guests, len(trip))
                 if cancel_after_s is not None:
@@ -226,7 +216,7 @@ async def paused_owner(world: World) -> dict[str, Any]:
     async def client() -> None:
         async with operating(engine, trips.app) as operator:
             for trip in ("1-free", "2-free", "3-free"):
-                handle = await fly.start(trip, id=trip)
+                handle = await fly.options(id=trip).start(trip)
                 while not await trips.stories.get(trip):
                     await asyncio.sleep(0.01)
                 owner = (await show_run(operator.runtime, handle.path)).node
@@ -251,7 +241,7 @@ async def racing_signals(world: World) -> dict[str, Any]:
         await world.start(name, run_node, engine, trips.app)
 
     async def tell(number: int) -> None:
-        listener = await trips.listen.start(id=str(number))
+        listener = await trips.listen.options(id=str(number)).start()
         await asyncio.sleep(random.uniform(0, 0.02))
         await listener.signal(trips.guests, number)
         try:

@@ -14,13 +14,14 @@ import msgspec
 import pydantic
 import pytest
 
-from coterie import App, EncryptionKeys
+from coterie import App
+from coterie.access import EncryptionKeys
 from coterie.cli import main
 from coterie.errors import InvalidArgument
 from coterie.events import Json
 from coterie.node.compatibility import compare
 from coterie.ports.codec import codec_for
-from coterie.work.schedules import JobPolicy
+from coterie.work.schedules import SchedulePolicy
 
 
 def app_of(tp: Any = int, name: str = "shop") -> App:
@@ -215,7 +216,7 @@ async def lead(lease: object) -> None: ...
 def coordinating(prices: Any, *, seconds: float, grace_s: float, places: int, name: str) -> App:
     app = App("shop")
     app.config(prices, name="prices")
-    app.every(seconds, name="sweep", policy=JobPolicy(grace_s=grace_s))(job)
+    app.every(seconds, name="sweep", policy=SchedulePolicy(grace_s=grace_s))(job)
     app.cron("0 2 * * *", name=f"count {name}".replace(" ", "-"))(job)
     app.leader(name)(lead)
     app.semaphore("places", places)

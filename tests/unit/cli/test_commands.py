@@ -19,7 +19,8 @@ from coterie.cli.options import RENAMED_COMMANDS
 from coterie.engines.sqlite.lock import WriterLock
 
 PROGRAM = '''
-from coterie import App, CoterieError, InvalidArgument
+from coterie import App, CoterieError
+from coterie.errors import InvalidArgument
 
 app = App("sample")
 numbers = app.map("numbers", int)

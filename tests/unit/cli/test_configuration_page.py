@@ -10,12 +10,13 @@ import click
 import pytest
 
 from coterie.cli.main import _cli
+from coterie.gateway.config import GatewayConfig
 from coterie.kernel.settings.config import OPTIONS
 from coterie.node import NodeConfig
 from coterie.node.settings import resolve
 
 PAGE = (Path(__file__).parents[3] / "docs/configuration.md").read_text()
-CLUSTER = {"engine", "store", "log", "rows", "data", "cluster_key", "certificates", "tls"}
+CLUSTER = {"engine", "store", "events", "rows", "data", "cluster_key", "certificates", "tls"}
 CLUSTER |= {"tls_members", "tls_peers", "edge", "region"}
 TAKES = {
     "run": set(OPTIONS),
@@ -48,8 +49,14 @@ def test_each_command_takes_the_settings_that_the_page_says(command: str) -> Non
 
 
 def test_each_setting_has_a_row() -> None:
-    rows = re.findall(r"^\| `(\w+)` \| `(--[\w-]+)` \| `(COTERIE_\w+)` \|", PAGE, re.MULTILINE)
+    rows = re.findall(r"^\|[^|]*\| `(\w+)` \| `(--[\w-]+)` \| `(COTERIE_\w+)` \|", PAGE, re.MULTILINE)
     assert rows == [(name, option.flag, option.environment) for name, option in OPTIONS.items()]
+
+
+def test_only_what_says_where_the_data_is_has_no_table() -> None:
+    above = [name for name, option in OPTIONS.items() if not option.table]
+    assert above == ["engine", "store", "events", "rows", "data"]
+    assert not OPTIONS.keys() & set(GatewayConfig.__struct_fields__)
 
 
 def test_the_sample_file_is_right(tmp_path: Path) -> None:
@@ -57,11 +64,11 @@ def test_the_sample_file_is_right(tmp_path: Path) -> None:
     (tmp_path / "coterie.toml").write_text(sample)
     config, settings = resolve({}, {}, tmp_path)
     given = tomllib.loads(sample)
+    for table in ("node", "gateway"):
+        given |= given.pop(table)
     assert {name: getattr(config, name) for name in given} == given
-    assert {s.option.name for s in settings if s.source.endswith("coterie.toml")} == set(given) - {
-        "policy",
-        "admission",
-    }
+    from_file = {each.option.name for each in settings if each.source.endswith("coterie.toml")}
+    assert from_file == set(given) - {"policy", "admission"}
 
 
 def test_the_sample_program_is_right() -> None:
@@ -79,13 +86,13 @@ EDGE = ("edge", "sync", "sync_every_s", "local_services")
     "without",
     [
         EDGE,
-        ("engine", "store", "log", "rows", "edge_maps"),
+        ("engine", "store", "events", "rows", "edge_maps"),
         ("certificates", "tls", "tls_members", "tls_peers", *EDGE),
     ],
 )
 def test_each_setting_can_be_given_in_each_place(tmp_path: Path, without: tuple[str, ...]) -> None:
     values = {
-        "name": "n", "engine": "sqlite:///a.db", "store": "sqlite:///b.db", "log": "sqlite:///c.db",
+        "name": "n", "engine": "sqlite:///a.db", "store": "sqlite:///b.db", "events": "sqlite:///c.db",
         "certificates": "c", "tls": "always", "tls_peers": "*",
         "tls_members": "m", "rows": "cassandra://h", "audit_s": 1e7,
         "listen": "127.0.0.1:1", "http": "[::1]:2", "data": "d", "cluster_key": "k" * 16, "http_token": "t",
@@ -102,7 +109,7 @@ def test_each_setting_can_be_given_in_each_place(tmp_path: Path, without: tuple[
     values = {name: value for name, value in values.items() if name not in without}
     assert not any(getattr(NodeConfig(), name) == value for name, value in values.items())
     environ = {OPTIONS[name].environment: str(value) for name, value in values.items()}
-    lines = [f"{name} = {value!r}" for name, value in values.items()]
+    lines = [f"{OPTIONS[name].table}.{name} = {value!r}".lstrip(".") for name, value in values.items()]
     (tmp_path / "file").mkdir()
     (tmp_path / "file/coterie.toml").write_text("\n".join(lines))
     for given in (

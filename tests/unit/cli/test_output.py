@@ -138,7 +138,7 @@ def test_passwords_in_urls_are_masked(url: str, shown: str) -> None:
 
 def test_secrets_are_never_shown(tmp_path: Path) -> None:
     (tmp_path / "sample.py").write_text(PROGRAM)
-    (tmp_path / "coterie.toml").write_text('cluster_key = "cluster-key-in-file"\n')
+    (tmp_path / "coterie.toml").write_text('security.cluster_key = "cluster-key-in-file"\n')
     environment = {**os.environ, "COTERIE_HTTP_TOKEN": "token-in-environment"}
     for extra in ((), ("--json",)):
         done = subprocess.run(

@@ -48,7 +48,9 @@ def test_a_removed_command_says_what_to_use_instead(command: str, capsys: pytest
     assert json.loads(capsys.readouterr().out)["error"]["hint"] == REMOVED_COMMANDS[command]
 
 
-@pytest.mark.parametrize("line", ['store = ["{}"]', 'listen = "{}"', 'http = "{}"', 'advertise = "{}"'])
+@pytest.mark.parametrize(
+    "line", ['store = ["{}"]', 'node.listen = "{}"', 'gateway.http = "{}"', 'node.advertise = "{}"']
+)
 def test_a_url_in_the_wrong_place_does_not_show_its_password(
     line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -58,5 +60,5 @@ def test_a_url_in_the_wrong_place_does_not_show_its_password(
     with pytest.raises(SystemExit):
         main(["config", "shop:app", "--json"])
     printed = capsys.readouterr().out
-    assert f"{line.split(maxsplit=1)[0]} must be" in printed
+    assert f"{line.split(maxsplit=1)[0].rpartition('.')[2]} must be" in printed
     assert "hunter2" not in printed

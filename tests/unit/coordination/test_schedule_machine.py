@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from coterie.ports.store import Batch, Change
-from coterie.work.schedules import Every, JobPolicy, Run, RunStatus
+from coterie.work.schedules import Every, Run, RunStatus, SchedulePolicy
 from coterie.work.schedules.machine import Decided, ScheduleRecord, ScheduleView, Wait, decide, replaced
 
 TENS = Every(10)
@@ -17,7 +17,7 @@ TENS = Every(10)
 def step(
     record: ScheduleRecord | None, now: float, alive: tuple[float, ...] = (), **policy: Any
 ) -> Wait | Decided:
-    chosen = JobPolicy(**{"grace_s": 5, **policy})
+    chosen = SchedulePolicy(**{"grace_s": 5, **policy})
     return decide(TENS, chosen, record, set(alive), now=now, node="n")
 
 
@@ -59,7 +59,9 @@ DAY_S = 86400.0
 def at(
     record: ScheduleRecord, now: float, *, node: str, known_s: float = 0.0, followed: bool = True
 ) -> Wait | Decided:
-    return decide(TENS, JobPolicy(), record, set(), now=now, node=node, known_s=known_s, followed=followed)
+    return decide(
+        TENS, SchedulePolicy(), record, set(), now=now, node=node, known_s=known_s, followed=followed
+    )
 
 
 def test_a_node_whose_clock_jumps_leaves_the_schedule_to_the_others_while_they_go_on() -> None:

@@ -3,7 +3,8 @@
 # ruff: noqa: A002, E702, I001
 # fmt: off
 from dataclasses import dataclass, field
-from coterie import Actor, AddWinsSet, App, Counter, Record, Register, Transaction
+from coterie import Actor, App, Transaction
+from coterie.crdt import AddWinsSet, PNCounter, Record, Register
 app = App("shop")
 # 1. An eventual cart: every node takes writes, also alone; afterwards all agree
 carts = app.map("carts", AddWinsSet[str], consistency="eventual")
@@ -40,7 +41,7 @@ async def place(txn: Transaction, customer: str, order: str, price: int) -> None
     txn.put(orders, f"{customer}/{order}", "new")
 # 5. A sensor: coterie run plant.py --edge wss://centre.example --sync hours=hall-7/
 class Hour(Record):
-    parts: Counter; hottest: Register[float]
+    parts: PNCounter; hottest: Register[float]
 hours = app.map("hours", Hour, consistency="eventual")
 @app.every(60)
 async def measure() -> None:

@@ -14,7 +14,7 @@ import pydantic
 import pytest
 from state_join import merge
 
-from coterie import AddWinsSet, Counter, Flag, MultiValue, Record, Register, RemoveWinsSet
+from coterie.crdt import AddWinsSet, Flag, MultiValue, PNCounter, Record, Register, RemoveWinsSet
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
 from coterie.ports.codec import codec_for
 from coterie.ports.codec.schemas import Schemas
@@ -50,7 +50,7 @@ class Model(pydantic.BaseModel):
 
 
 class Stats(Record):
-    likes: Counter
+    likes: PNCounter
 
 
 class Post(Stats):
@@ -115,15 +115,15 @@ async def _asynchronous(_: object) -> None: ...
 @pytest.mark.parametrize(
     ("tp", "fn", "message"),
     [
-        (Counter, _asynchronous, "must not be async"),
-        (Counter, lambda c: c.value + 1, "did not change its draft"),
-        (Counter, lambda _: Key(Counter).put(1).value, "did not change its draft"),
+        (PNCounter, _asynchronous, "must not be async"),
+        (PNCounter, lambda c: c.value + 1, "did not change its draft"),
+        (PNCounter, lambda _: Key(PNCounter).put(1).value, "did not change its draft"),
         (Flag, lambda f: not f.on, "did not change its draft"),
         (Register[list[int]], lambda _: [], "did not change its draft"),
         (Register[Any], lambda r: r.set({Frozen(): 1}), "hashable"),
-        (Counter, lambda c: c.add(0.5), "adds integers"),
-        (Counter, lambda c: c.add(2**63), "64 bits"),
-        (Counter, lambda _: Counter(), "cannot create"),
+        (PNCounter, lambda c: c.add(0.5), "adds integers"),
+        (PNCounter, lambda c: c.add(2**63), "64 bits"),
+        (PNCounter, lambda _: PNCounter(), "cannot create"),
         (AddWinsSet[str], lambda s: s | {"a"}, "did not change its draft"),
         (AddWinsSet[str], lambda s: s.add(1), "not a valid str"),
         (Register[int], lambda r: r.set(2**70), "cannot store"),
@@ -142,7 +142,7 @@ def test_a_wrong_edit_is_refused(tp: Any, fn: Any, message: str | None) -> None:
     [
         (int, "cannot merge"),
         (AddWinsSet, "does not say what it holds"),
-        (Register[Counter], "do not merge"),
+        (Register[PNCounter], "do not merge"),
         (Record, "no fields"),
         (Loop, "contains itself"),
     ],
@@ -155,7 +155,7 @@ def test_a_wrong_declaration_is_refused(tp: Any, message: str) -> None:
 @pytest.mark.parametrize(
     ("tp", "plain", "json"),
     [
-        (Counter, 3, "3"),
+        (PNCounter, 3, "3"),
         (Flag, True, "true"),
         (Register[bytes], b"a", '"YQ=="'),
         (Register[int], None, "null"),
@@ -220,10 +220,10 @@ def test_an_element_that_is_changed_but_not_stored_is_refused(tp: Any, read: Any
 
 
 def test_a_counter_that_overflows_concurrently_stays_exact_and_can_only_shrink() -> None:
-    a, b, c = (Key(Counter, writer).put(2**62) for writer in (1, 2, 3))
+    a, b, c = (Key(PNCounter, writer).put(2**62) for writer in (1, 2, 3))
     assert a.take(b).take(c).value == 3 * 2**62
     with pytest.raises(InvalidArgument, match="64 bits"):
-        a.update(Counter.add)
+        a.update(PNCounter.add)
     assert a.update(lambda counter: counter.add(-1))
     assert a.put(1).value == 1
 
@@ -272,7 +272,7 @@ def test_elements_and_records_can_gain_fields() -> None:
     [
         (Post, Stats, ""),
         (Register[Item], Register[ColoredItem | None], ""),
-        (Counter, Stats, "`value` is Counter here, but Record there"),
+        (PNCounter, Stats, "`value` is Counter here, but Record there"),
         (AddWinsSet[list[int]], AddWinsSet[list[str]], "`value[][]` is int here, but str there"),
         (Register[int | None], Register[str | None], "`value[]` is int | none here, but none | str there"),
         (Register[PricedItem], Register[Item], "`value[].price` exists only here, and has no default"),
@@ -284,7 +284,7 @@ def test_which_types_can_share_a_map(here: Any, there: Any, reason: str) -> None
 
 
 def test_small_keys_take_little_memory_and_large_sets_are_not_copied() -> None:
-    assert sys.getsizeof(crdt.pack(Key(Counter, 2**61).put(5).entries)) < 60
+    assert sys.getsizeof(crdt.pack(Key(PNCounter, 2**61).put(5).entries)) < 60
     key = Key(AddWinsSet[int]).put(range(20_000))
     tracemalloc.start()
     size = key.update(lambda numbers: numbers.add(-1))

@@ -15,10 +15,11 @@ from coterie.testing import Cluster
 PROGRAM = """\
 from typing import assert_type
 from five import Checkout
-from coterie import AddWinsSet, App, Counter, MultiValue, Record, Register
+from coterie import App
+from coterie.crdt import AddWinsSet, PNCounter, MultiValue, Record, Register
 
 class Hour(Record):
-    parts: Counter
+    parts: PNCounter
     hottest: Register[float]
     owner: MultiValue[str]
 

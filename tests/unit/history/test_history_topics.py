@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coterie import InvalidArgument
+from coterie.errors import InvalidArgument
 from coterie.testing.history import MODELS, Interval
 from coterie.testing.history.operations import NEVER
 

@@ -21,7 +21,9 @@ def sources(settings: list[Any]) -> dict[str, str]:
 
 
 def test_the_command_line_beats_the_environment_beats_the_file(tmp_path: Path) -> None:
-    (tmp_path / "coterie.toml").write_text('name = "file"\nhttp = "127.0.0.1:1"\nlease_s = 9\n')
+    (tmp_path / "coterie.toml").write_text(
+        'gateway.http = "127.0.0.1:1"\n[node]\nname = "file"\nlease_s = 9\n'
+    )
     environ = {"COTERIE_NAME": "environment", "COTERIE_HTTP": "127.0.0.1:2"}
     config, settings = resolve({"name": "line", "engine": None}, environ, tmp_path)
     assert (config.name, config.http, config.lease_s) == ("line", "127.0.0.1:2", 9.0)
@@ -39,13 +41,21 @@ def test_without_anything_the_defaults_hold(tmp_path: Path) -> None:
 
 
 def test_a_file_may_begin_with_a_byte_order_mark(tmp_path: Path) -> None:
-    (tmp_path / "coterie.toml").write_text('name = "a"\n[gateway]\ntimeout_s = 2\n', encoding="utf-8-sig")
+    (tmp_path / "coterie.toml").write_text(
+        'node.name = "a"\n[gateway]\ntimeout_s = 2\n', encoding="utf-8-sig"
+    )
     config, _ = resolve({}, {}, tmp_path)
     assert (config.name, config.gateway) == ("a", {"timeout_s": 2})
 
 
+def test_the_token_does_not_stay_among_the_limits_of_the_gateway(tmp_path: Path) -> None:
+    (tmp_path / "coterie.toml").write_text('[gateway]\nhttp_token = "hunter2"\ntimeout_s = 2')
+    config, _ = resolve({}, {}, tmp_path)
+    assert (config.http_token, config.gateway) == ("hunter2", {"timeout_s": 2})
+
+
 def test_no_message_shows_a_secret(tmp_path: Path) -> None:
-    (tmp_path / "coterie.toml").write_text("http_token = 1234567890123456")
+    (tmp_path / "coterie.toml").write_text("gateway.http_token = 1234567890123456")
     with pytest.raises(InvalidConfiguration) as refused:
         resolve({}, {}, tmp_path)
     config = NodeConfig(http_token="1234567890123456", engine="redis://:1234567890123456@h")
@@ -55,19 +65,31 @@ def test_no_message_shows_a_secret(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        ("nmae = 'x'", "unknown key 'nmae'.*did you mean 'name'"),
-        ("name = 3", "name must be text, not 3"),
-        ("lease_s = 'soon'", "lease_s must be a number, not 'soon'"),
-        ("lease_s = true", "lease_s must be a number, not True .lease_s from .*between 0.2 and 3600 seconds"),
-        ("audit_s = inf", "audit_s must be a finite number, not inf .audit_s from .*30 days"),
-        ("trace_sample = nan", "trace_sample must be a finite number, not nan"),
-        ("tls = 'mash'", "tls must be auto, always or mesh, not 'mash' .tls from .*did you mean 'mesh'"),
+        ("node.nmae = 'x'", "unknown key 'nmae'.*did you mean 'name'"),
+        ("node.name = 3", "name must be text, not 3"),
+        ("node.lease_s = 'soon'", "lease_s must be a number, not 'soon'"),
         (
-            "drain_s = 5\nshutdown_delay_s = 5",
+            "node.lease_s = true",
+            "lease_s must be a number, not True .lease_s from .*between 0.2 and 3600 seconds",
+        ),
+        ("retention.audit_s = inf", "audit_s must be a finite number, not inf .audit_s from .*30 days"),
+        ("telemetry.trace_sample = nan", "trace_sample must be a finite number, not nan"),
+        (
+            "security.tls = 'mash'",
+            "tls must be auto, always or mesh, not 'mash' .tls from .*did you mean 'mesh'",
+        ),
+        (
+            "[node]\ndrain_s = 5\nshutdown_delay_s = 5",
             r"below drain_s \(5\), not 5.0 .drain_s from .*; shutdown_delay_s from",
         ),
-        ("name = ", "cannot be read"),
-        ("http = 'everywhere'", "http must be HOST:PORT, or off.*http from .*coterie.toml"),
+        ("node.name = ", "cannot be read"),
+        ("lease_s = 5", r"has lease_s above all tables.*move it under \[node\]"),
+        ("[work]\ncluster_key_file = 'k'", r"has cluster_key_file under \[work\].*under \[security\]"),
+        ("[gateway]\nengine = 'memory:'", "move it above all tables"),
+        ("[node]\nlog = 'memory:'", "now set by events"),
+        ("[nod]", "unknown key 'nod'.*did you mean 'node'"),
+        ("node = 3", "node must be a table"),
+        ("gateway.http = 'everywhere'", "http must be HOST:PORT, or off.*http from .*coterie.toml"),
     ],
 )
 def test_a_wrong_file_is_explained(tmp_path: Path, content: str, message: str) -> None:

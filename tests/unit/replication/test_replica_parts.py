@@ -9,7 +9,7 @@ import pytest
 from safeguards import fails_without
 
 from coterie.ports.log import Record, Stored
-from coterie.state.crdt import EMPTY, Counter, Entries, kind_of, unpack
+from coterie.state.crdt import EMPTY, Entries, PNCounter, kind_of, unpack
 from coterie.state.merged import table
 from coterie.state.merged.changes import Layer
 from coterie.state.merged.logged import Logged, Turn, Uploaded
@@ -18,13 +18,13 @@ from coterie.state.merged.patches import Patch
 
 def test_a_table_and_its_snapshots_behave_like_sorted_dicts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(table, "_PAGE_KEYS", 3)
-    rng, kind = random.Random(1), kind_of(Counter)
+    rng, kind = random.Random(1), kind_of(PNCounter)
     keys = ["".join(each) for size in (1, 2, 3) for each in itertools.product("\0aé", repeat=size)]
     copies = [(table.Table(), dict[str, Entries]())]
     for step in range(1, 3000):
         actual, model = rng.choice(copies)
         key, prefix, after = rng.choice(keys), rng.choice(keys)[:-1], rng.choice(keys)[:-1]
-        model[key] = rng.choice([EMPTY, kind.update(EMPTY, Counter.add, (1, step), 0)[1]])
+        model[key] = rng.choice([EMPTY, kind.update(EMPTY, PNCounter.add, (1, step), 0)[1]])
         actual.set(key, model[key])
         expected = [(k, v) for k, v in sorted(model.items()) if v and k.startswith(prefix) and k > after]
         assert [(k, unpack(v)) for k, v in actual.items(prefix, after)] == expected
@@ -33,7 +33,7 @@ def test_a_table_and_its_snapshots_behave_like_sorted_dicts(monkeypatch: pytest.
 
 
 def test_an_upload_that_comes_twice_revives_nothing() -> None:
-    logged, entries = Logged(), kind_of(Counter).update(EMPTY, Counter.add, (7, 1), 0)[1]
+    logged, entries = Logged(), kind_of(PNCounter).update(EMPTY, PNCounter.add, (7, 1), 0)[1]
     addition = Uploaded(0, [Patch.between("k", EMPTY, entries)], {7: (0, 1)})
     removal = Uploaded(0, [Patch.between("k", entries, EMPTY)], {7: (1, 2)})
     for offset, (record, expected) in enumerate([(addition, entries), (removal, EMPTY), (addition, EMPTY)]):
@@ -42,12 +42,12 @@ def test_an_upload_that_comes_twice_revives_nothing() -> None:
 
 
 def test_of_two_keepers_that_relay_the_same_intent_one_loses() -> None:
-    logged, kind = Logged(), kind_of(Counter)
+    logged, kind = Logged(), kind_of(PNCounter)
 
     def relay(*keys: str) -> Turn:
         draft = Layer(logged)
         for key in keys:
-            draft.write(key, lambda entries, dot: kind.update(entries, Counter.add, dot, 0), logged.keeper)
+            draft.write(key, lambda entries, dot: kind.update(entries, PNCounter.add, dot, 0), logged.keeper)
         return Turn(0, logged.head.turn, list(draft.changes.values()), list(keys))
 
     for offset, turn in enumerate([relay("b"), relay("a", "b")]):

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from coterie import App, CoterieError, Lease, NotFound, Outcome, PermissionDenied, Tick, Transaction
+from coterie import App, CoterieError, Lease, Tick, Transaction
+from coterie.errors import NotFound, Outcome, PermissionDenied
 from coterie.kernel import Observer, Operation, Operations
 from coterie.kernel.operations import KINDS
 from coterie.testing import Cluster

@@ -10,26 +10,18 @@ import msgspec
 import pytest
 from safeguards import fails_without
 
-from coterie import (
-    ANYONE,
-    MEMBERS,
-    App,
+from coterie import App, Transaction, idempotency_key, idempotent, step
+from coterie.access import ANYONE, MEMBERS, Principal, Role, acting_as, allow, principal
+from coterie.cli.main import main
+from coterie.errors import (
+    CoterieError,
+    InvalidConfiguration,
     KeyReused,
     NotFound,
+    NotRunning,
     Outcome,
     PermissionDenied,
-    Principal,
-    Role,
-    Transaction,
-    acting_as,
-    allow,
-    idempotency_key,
-    idempotent,
-    principal,
-    step,
 )
-from coterie.cli.main import main
-from coterie.errors import CoterieError, InvalidConfiguration, NotRunning
 from coterie.node import connect
 from coterie.security.permissions import Permissions
 from coterie.testing import Cluster
@@ -168,14 +160,14 @@ async def test_conditions_and_overridden_methods(cluster: Cluster) -> None:
 async def test_a_run_belongs_to_who_started_it(cluster: Cluster) -> None:
     ada = Principal("user", ADA.name, "north")
     with acting_as(ada):
-        assert await report.run(id="r") == await report.run(id="r") == ADA.name
-        debounced = await report.start(id="d", debounce_s=600)
+        assert await report.options(id="r").run() == await report.options(id="r").run() == ADA.name
+        debounced = await report.options(id="d", debounce_s=600).start()
     handle = report.handle("r")
     for other in (Principal("user", BOB.name, "north"), Principal("user", ADA.name, "south", ("board",))):
         with acting_as(other):
-            assert (await report.start(id="d", debounce_s=600)).id != debounced.id
+            assert (await report.options(id="d", debounce_s=600).start()).id != debounced.id
             with pytest.raises(KeyReused):
-                await report.start(id="r")
+                await report.options(id="r").start()
             for use in (handle.result, handle.cancel, handle.terminate, handle.retry, handle.resume):
                 with pytest.raises(NotFound):
                     await use()

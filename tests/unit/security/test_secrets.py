@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from coterie import App, EncryptionKeys, InvalidArgument
+from coterie import App
+from coterie.access import EncryptionKeys
 from coterie.cli.options import note_exposed
-from coterie.errors import InvalidConfiguration
+from coterie.errors import InvalidArgument, InvalidConfiguration
 from coterie.node.settings import resolve
 from coterie.testing import Cluster
 
@@ -94,7 +95,7 @@ async def test_a_bad_rotation_keeps_the_old_value(tmp_path: Path, caplog: pytest
 
 def test_settings_from_files_and_commands(tmp_path: Path) -> None:
     (tmp_path / "key").write_text(f"{WORD}1\n{WORD}2\n")
-    (tmp_path / "coterie.toml").write_text('cluster_key_file = "key"\nengine = "memory:"')
+    (tmp_path / "coterie.toml").write_text('security.cluster_key_file = "key"\nengine = "memory:"')
     config, settings = resolve({}, {"COTERIE_ENGINE_COMMAND": f"echo redis://:{WORD}@db"}, tmp_path)
     assert (config.cluster_key, config.engine) == (f"{WORD}1", f"redis://:{WORD}@db")
     assert config.versions("cluster_key") == (f"{WORD}1", f"{WORD}2")
@@ -112,7 +113,7 @@ def test_settings_from_files_and_commands(tmp_path: Path) -> None:
 
 
 def test_credentials_on_a_command_line_get_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
-    given = {"engine": f"redis://:{WORD}@db", "log": "nats://db", "http_token": WORD}
+    given = {"engine": f"redis://:{WORD}@db", "events": "nats://db", "http_token": WORD}
     note_exposed(resolve(given, {"COTERIE_CLUSTER_KEY": WORD})[1])
     said = capsys.readouterr().err
     assert [line.split()[-1] for line in said.splitlines()] == [

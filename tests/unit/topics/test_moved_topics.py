@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 from virtual import virtual
 
-from coterie import App, Event, Transaction, Unavailable
+from coterie import App, Event, Transaction
 from coterie.engines.memory.engine import MemoryEngine
 from coterie.engines.memory.network import MemoryNetwork
+from coterie.errors import Unavailable
 from coterie.node import Node, NodeConfig, Ports, connect
 from coterie.node.data import EngineData, compare, export_data, import_data, open_data
 from coterie.node.data_file import DataFile

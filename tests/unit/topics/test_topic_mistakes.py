@@ -15,9 +15,9 @@ from msgspec import msgpack
 from simulation.topics.numbers_topic import WrongClock, collect, declare
 from virtual import FaultyCluster, virtual
 
-from coterie import App, Event, InvalidArgument, Transaction
+from coterie import App, Event, Transaction
 from coterie.engines.memory.engine import MemoryEngine
-from coterie.errors import InvalidConfiguration
+from coterie.errors import InvalidArgument, InvalidConfiguration
 from coterie.events import Json
 from coterie.ports.log import Record
 from coterie.testing import Cluster

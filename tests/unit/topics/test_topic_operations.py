@@ -12,7 +12,8 @@ import pytest
 from safeguards import fails_without
 from virtual import FaultyCluster, entries, until, virtual
 
-from coterie import App, Event, Retry, Transaction, Unavailable
+from coterie import App, Event, Retry, Transaction
+from coterie.errors import Unavailable
 from coterie.events.rewinding import plan_rewind, rewind
 from coterie.gateway.admin.topics import Letter, dead_letters, replay_dead_letters, topics
 from coterie.node import Node

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from virtual import on_cluster, until
 
-from coterie import App, Event, InvalidArgument, Retry, Transaction, Unavailable
-from coterie.errors import InvalidConfiguration
+from coterie import App, Event, Retry, Transaction
+from coterie.errors import InvalidArgument, InvalidConfiguration, Unavailable
 from coterie.testing import Cluster
 
 

@@ -11,7 +11,8 @@ from uuid import uuid4
 import pytest
 from virtual import FaultyCluster, deploy, on_cluster, until, virtual
 
-from coterie import App, Cancelled, Parked, Transaction, first, gather, now, sleep, step, wait_for
+from coterie import App, Transaction, first, gather, now, sleep, step, wait_for
+from coterie.errors import Cancelled, Parked
 from coterie.testing import Cluster
 
 app = App("branches")
@@ -107,7 +108,7 @@ async def decision() -> list[Any]:
 
 @on_cluster(app)
 async def test_a_wait_that_loses_leaves_its_signal() -> None:
-    run = await decision.start(after_s=1)
+    run = await decision.options(after_s=1).start()
     await run.signal(no, "never")
     await run.signal(yes, 1)
     assert await run.result() == [[0, 1], [1, "never"], [2, None]]
@@ -239,7 +240,7 @@ async def test_a_cancel_runs_the_handlers_of_all_branches_before_the_undos(clust
 
 @on_cluster(app)
 async def test_a_run_that_never_began_has_nothing_to_clean_up() -> None:
-    await cancelled(await build.start(after_s=60))
+    await cancelled(await build.options(after_s=60).start())
     assert told == []
 
 

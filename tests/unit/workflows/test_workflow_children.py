@@ -11,8 +11,8 @@ from typing import assert_type
 import pytest
 from virtual import FaultyCluster, deploy, entries, on_cluster, simulate, virtual
 
-from coterie import App, Cancelled, Parked, Transaction, first, sleep, step, step_key
-from coterie.errors import DeadlineExceeded, NotFound
+from coterie import App, Transaction, first, sleep, step, step_key
+from coterie.errors import Cancelled, DeadlineExceeded, NotFound, Parked
 from coterie.node import Node, NodeConfig
 from coterie.testing import Cluster, run_workflow
 
@@ -168,9 +168,9 @@ async def keys() -> list[str]:
 
 async def use_an_id_twice() -> None:
     async with keeping_runs_for_an_hour():
-        before = await keys.run(id="monthly")
+        before = await keys.options(id="monthly").run()
         await asyncio.sleep(4000)
-        assert len({*before, *await keys.run(id="monthly")}) == 4
+        assert len({*before, *await keys.options(id="monthly").run()}) == 4
 
 
 def test_a_later_run_with_the_same_id_has_other_keys() -> None:

@@ -9,8 +9,8 @@ from safeguards import without
 from stores import WrappedStore
 from virtual import on_cluster, simulate, until, virtual
 
-from coterie import App, Cancelled, Conflict, Parked, RemoteError, Retry, Unavailable, gather, step, wait_for
-from coterie.errors import NotFound, Outcome
+from coterie import App, Retry, gather, step, wait_for
+from coterie.errors import Cancelled, Conflict, NotFound, Outcome, Parked, RemoteError, Unavailable
 from coterie.node import Node, NodeConfig
 from coterie.ports.store import Commit, Store
 from coterie.testing import Cluster, run_workflow
@@ -163,7 +163,7 @@ async def start_late() -> None:
     try:
         await asyncio.Event().wait()
     finally:
-        await two_pivots.start(id="late")
+        await two_pivots.options(id="late").start()
 
 
 @app.workflow
@@ -186,7 +186,7 @@ async def test_a_step_of_a_cancelled_run_cannot_start_a_child() -> None:
 class Desk:
     async def order(self) -> None:
         effects.append("order")
-        await stubborn.start(after_s=3600)
+        await stubborn.options(after_s=3600).start()
         await stubborn.handle("never started").result()
 
 
@@ -242,7 +242,7 @@ async def keep_for_an_hour() -> None:
     node = Node(app, NodeConfig(engine="memory://", http="off", lease_s=60, runs_s=3600))
     await node.start()
     try:
-        await downloads.run(id="1")
+        await downloads.options(id="1").run()
         await asyncio.sleep(3599)
         assert await downloads.handle("1").result() == 40_000
         await asyncio.sleep(400)

@@ -7,7 +7,8 @@ import asyncio
 import pytest
 from virtual import FaultyCluster, on_cluster, virtual
 
-from coterie import App, Parked, sleep, step, wait_for
+from coterie import App, sleep, step, wait_for
+from coterie.errors import Parked
 from coterie.testing import Cluster, run_workflow
 from coterie.work.workflows import Queue
 
@@ -92,7 +93,7 @@ async def test_the_last_step_is_recorded_if_the_run_cannot_end(how: str) -> None
 async def test_a_node_that_shuts_down_records_the_step_that_has_just_ended() -> None:
     async with FaultyCluster(app) as cluster:
         cluster.once("/log/", ("slow", 1.0))
-        await count.start(2, id="c")
+        await count.options(id="c").start(2)
         await asyncio.sleep(0.5)
         cluster.fault = lambda _: None
         await cluster.stop(0)

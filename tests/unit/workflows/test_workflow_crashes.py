@@ -6,7 +6,8 @@ import pytest
 from safeguards import without
 from virtual import virtual
 
-from coterie import App, InvalidArgument, Transaction, gather, sleep, step, wait_for
+from coterie import App, Transaction, gather, sleep, step, wait_for
+from coterie.errors import InvalidArgument
 from coterie.testing import run_workflow
 
 app = App("trips")

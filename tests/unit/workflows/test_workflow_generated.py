@@ -13,20 +13,8 @@ from typing import Any
 import pytest
 from virtual import Fault, FaultyCluster, simulate
 
-from coterie import (
-    App,
-    Cancelled,
-    Conflict,
-    Handle,
-    Parked,
-    Transaction,
-    first,
-    gather,
-    now,
-    sleep,
-    step,
-    wait_for,
-)
+from coterie import App, Handle, Transaction, first, gather, now, sleep, step, wait_for
+from coterie.errors import Cancelled, Conflict, Parked
 
 app = App("bodies")
 held = app.map("held", int)

@@ -87,7 +87,7 @@ async def test_a_loan_counts_once_its_lender_is_gone(cluster: Cluster) -> None:
 @on_cluster(app)
 async def test_loans_go_on_after_a_crash(cluster: Cluster) -> None:
     for id_ in "ab":
-        await crawl.start(2, id=id_)
+        await crawl.options(id=id_).start(2)
     await until(lambda: len(together) > 2)
     await cluster.kill(0)
     await cluster.add()

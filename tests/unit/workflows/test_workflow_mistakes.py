@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 from virtual import on_cluster
 
-from coterie import App, Parked, RemoteError, Retry, Workflow, gather, sleep, step
+from coterie import App, Retry, Workflow, gather, sleep, step
+from coterie.errors import Parked, RemoteError
 
 TEXT = "x" * 2_000_000
 app = App("mistakes")

@@ -9,8 +9,9 @@ import pytest
 from safeguards import without
 from virtual import deploy, entries, on_cluster, virtual
 
-from coterie import App, EncryptionKeys, Parked, step, wait_for
-from coterie.errors import CorruptData, InvalidConfiguration, TooLarge
+from coterie import App, step, wait_for
+from coterie.access import EncryptionKeys
+from coterie.errors import CorruptData, InvalidConfiguration, Parked, TooLarge
 from coterie.ports.store import Entry
 from coterie.testing import Cluster
 
@@ -47,7 +48,7 @@ async def test_large_values_do_not_travel_with_each_write() -> None:
     text = "x" * 300_000
     async with Cluster(app, nodes=2) as cluster:
         broken.append(1)
-        run = await large.start(text, 5, id="1")
+        run = await large.options(id="1").start(text, 5)
         with pytest.raises(Parked):
             await run.result()
         assert await lasting_bytes(cluster) > 1_800_000
@@ -60,7 +61,7 @@ async def test_large_values_do_not_travel_with_each_write() -> None:
         broken.clear()
         await run.resume()
         assert await run.result() == 1_800_000
-        assert await (await large.start(text, 5, id="1")).result() == 1_800_000
+        assert await (await large.options(id="1").start(text, 5)).result() == 1_800_000
         assert await lasting_bytes(cluster) == 0, "all of it ends with the run"
 
 
@@ -150,11 +151,11 @@ def secret_app(keys: EncryptionKeys | None) -> tuple[App, Any]:
 async def test_encrypted_values_can_be_read_only_with_the_key() -> None:
     app, whisper = secret_app(EncryptionKeys(OLD))
     async with Cluster(app, nodes=1) as cluster:
-        run = await whisper.start("secret", id="1")
+        run = await whisper.options(id="1").start("secret")
         await run.signal(go, " told secretly")
         assert await run.result() == "secretsecret told secretly"
         assert await run.query(shown) == "secret shown"
-        await whisper.start("secret", id="2")
+        await whisper.options(id="2").start("secret")
         await asyncio.sleep(1)
         found = await stored(cluster)
         assert len(found) > 5
@@ -165,7 +166,7 @@ async def test_encrypted_values_can_be_read_only_with_the_key() -> None:
 async def test_keys_can_be_replaced_while_runs_wait() -> None:
     app, whisper = secret_app(EncryptionKeys(OLD))
     async with Cluster(app, nodes=1) as cluster:
-        await whisper.start("secret", id="1")
+        await whisper.options(id="1").start("secret")
         await asyncio.sleep(1)
 
         app, whisper = secret_app(None)
@@ -176,7 +177,7 @@ async def test_keys_can_be_replaced_while_runs_wait() -> None:
         app, whisper = secret_app(EncryptionKeys(NEW, OLD))
         await deploy(cluster, app)
         await whisper.handle("1").signal(go, "!")
-        assert await whisper.run("secret", id="1") == "secretsecret!"
+        assert await whisper.options(id="1").run("secret") == "secretsecret!"
 
 
 def test_keys_that_are_none_are_refused() -> None:

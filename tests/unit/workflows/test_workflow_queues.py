@@ -10,8 +10,8 @@ import pytest
 from safeguards import without
 from virtual import FaultyCluster, deploy, entries, on_cluster, until, virtual
 
-from coterie import App, Cancelled, Parked, sleep, step, wait_for
-from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie import App, sleep, step, wait_for
+from coterie.errors import Cancelled, InvalidArgument, InvalidConfiguration, Parked
 from coterie.gateway.admin.workflows import show_run
 from coterie.testing import Cluster
 
@@ -113,8 +113,8 @@ async def test_a_run_that_is_parked_or_cancelled_leaves_its_place_to_others() ->
     for run in parked:
         with pytest.raises(Parked, match="KeyError"):
             await run.result()
-    assert await (await print_page.start(1, id="next", queue=printers)).result() == 1
-    later = await print_page.start(2, id="later", after_s=60, queue=printers)
+    assert await (await print_page.options(id="next", queue=printers).start(1)).result() == 1
+    later = await print_page.options(id="later", after_s=60, queue=printers).start(2)
     await later.cancel()
     with pytest.raises(Cancelled):
         await later.result()
@@ -122,11 +122,11 @@ async def test_a_run_that_is_parked_or_cancelled_leaves_its_place_to_others() ->
 
 @on_cluster(app)
 async def test_the_highest_priority_goes_first_and_equal_ones_in_their_order() -> None:
-    gate = await wait_long.start("gate", id="gate", queue=single)
+    gate = await wait_long.options(id="gate", queue=single).start("gate")
     await _began("gate")
     for name, priority in (("low", -9), ("first", 0), ("second", 0), ("high", 9)):
-        await wait_long.start(name, id=name, queue=single, priority=priority)
-    later = await wait_long.start("later", id="later", queue=single, priority=9, after_s=10)
+        await wait_long.options(id=name, queue=single, priority=priority).start(name)
+    later = await wait_long.options(id="later", queue=single, priority=9, after_s=10).start("later")
     for name in ("gate", "high", "first", "second", "low"):
         await _began(name)
         await wait_long.handle(name).signal(go, True)
@@ -170,7 +170,7 @@ async def test_runs_that_no_node_knows_any_more_do_not_hold_up_the_others() -> N
         async with Cluster(before, nodes=1) as cluster:
             await forgotten.start_many([(number,) for number in range(100)], id=str, queue=narrow)
             await deploy(cluster, app)
-            assert await (await print_page.start(1, queue=printers)).result() == 1
+            assert await (await print_page.options(queue=printers).start(1)).result() == 1
             await deploy(cluster, before)
             for number in (1, 99):  # They are still there, and wait for their turn again.
                 await forgotten.handle(str(number)).cancel()
@@ -191,7 +191,7 @@ async def test_keys_take_turns() -> None:
     for customer, count in (("ada", 4), ("bob", 2), ("eve", 1)):
         for number in range(count):
             name = f"{customer} {number}"
-            await wait_long.start(name, id=name, queue=single, key=customer)
+            await wait_long.options(id=name, queue=single, key=customer).start(name)
     for number in range(7):
         await asyncio.sleep(1)
         await wait_long.handle(began[number]).signal(go, True)
@@ -212,23 +212,23 @@ async def test_no_more_runs_begin_than_the_rate_allows() -> None:
 
 @on_cluster(app, nodes=2)
 async def test_a_debounced_run_has_the_last_arguments_and_begins_once_it_is_left_alone() -> None:
-    runs = [await print_page.start(page, id="book", debounce_s=0.3) for page in range(5)]
+    runs = [await print_page.options(id="book", debounce_s=0.3).start(page) for page in range(5)]
     assert len({run.path for run in runs}) == 1
     assert await runs[0].result() == 4
-    later = await print_page.start(5, id="book", debounce_s=0.01)
+    later = await print_page.options(id="book", debounce_s=0.01).start(5)
     assert await later.result() == 5
     assert later.path != runs[0].path
-    cancelled = await print_page.start(6, id="book", debounce_s=60)
+    cancelled = await print_page.options(id="book", debounce_s=60).start(6)
     await cancelled.cancel()
-    assert await (await print_page.start(7, id="book", debounce_s=0.01, queue=printers)).result() == 7
+    assert await (await print_page.options(id="book", debounce_s=0.01, queue=printers).start(7)).result() == 7
 
 
 @on_cluster(app)
 async def test_debouncing_ends_after_the_longest_time() -> None:
-    first = await print_page.start(0, id="book", debounce_s=0.2, longest_s=0.5)
+    first = await print_page.options(id="book", debounce_s=0.2, longest_s=0.5).start(0)
     async with asyncio.timeout(30):
         while True:
-            again = await print_page.start(1, id="book", debounce_s=0.2, longest_s=0.5)
+            again = await print_page.options(id="book", debounce_s=0.2, longest_s=0.5).start(1)
             if again.path != first.path:  # It has begun, although it was never left alone.
                 break
             await asyncio.sleep(0.02)
@@ -237,9 +237,9 @@ async def test_debouncing_ends_after_the_longest_time() -> None:
 
 @on_cluster(app)
 async def test_a_run_that_is_retried_waits_for_a_place_again() -> None:
-    await wait_long.start("gate", id="gate", queue=single)
+    await wait_long.options(id="gate", queue=single).start("gate")
     await _began("gate")
-    run = await wait_long.start("next", id="next", queue=single)
+    run = await wait_long.options(id="next", queue=single).start("next")
     await run.cancel()
     with pytest.raises(Cancelled):
         await run.result()
@@ -289,7 +289,7 @@ def test_a_queue_that_makes_no_sense_is_refused(options: Any, told: str) -> None
 @on_cluster(app)
 async def test_a_start_that_makes_no_sense_is_refused(options: Any, told: str) -> None:
     with pytest.raises(InvalidArgument, match=told):
-        await print_page.start(1, **options)
+        await print_page.options(**options).start(1)
 
 
 async def _began(name: str) -> None:

@@ -14,7 +14,8 @@ import msgspec
 import pytest
 from virtual import simulate
 
-from coterie import App, EncryptionKeys, gather, now, patched, sleep, step, wait_for
+from coterie import App, gather, now, patched, sleep, step, wait_for
+from coterie.access import EncryptionKeys
 from coterie.errors import CorruptData, InvalidArgument
 from coterie.gateway.admin.workflows import runs_of
 from coterie.testing import Cluster, replay_workflows
@@ -75,7 +76,9 @@ def recorded(folder: Path, app: App, *runs: tuple[Any, ...]) -> Path:
     async def record() -> RecordedRuns:
         async with Cluster(app, nodes=1) as cluster:
             checkout, runtime = app.workflows["checkout"], cluster.nodes[0].runtime
-            handles = [await checkout.start(*given, id=str(number)) for number, given in enumerate(runs)]
+            handles = [
+                await checkout.options(id=str(number)).start(*given) for number, given in enumerate(runs)
+            ]
             await asyncio.sleep(1)
             found = [await record_run(runs_of(runtime), handle.path) for handle in handles]
             return RecordedRuns(app=app.name, runs=tuple(found))

@@ -8,8 +8,9 @@ from contextlib import suppress
 import pytest
 from virtual import FaultyCluster, entries, on_cluster, until, virtual
 
-from coterie import App, Conflict, NotFound, Transaction, Unavailable, as_tenant, step, wait_for
-from coterie.errors import InvalidArgument, KeyReused, TooLarge
+from coterie import App, Transaction, step, wait_for
+from coterie.access import as_tenant
+from coterie.errors import Conflict, InvalidArgument, KeyReused, NotFound, TooLarge, Unavailable
 from coterie.gateway.admin.workflows import show_run
 
 app = App("post")
@@ -67,8 +68,9 @@ async def test_options_leave_their_names_to_the_parameters() -> None:
     assert (await starter.start("tea", copies=2)).id == "7"
     assert await ship(key="cup") == "cup"
     assert shipped == ["tea", "cup"]
-    with pytest.raises(InvalidArgument, match="both an option and a parameter"):
-        await ship.start(key="pot")
+    assert await ship.run(key="pot") == "pot"
+    with pytest.raises(InvalidArgument, match=r"write ship\.options\(id=\.\.\.\)"):
+        await ship.start("pot", id="8")  # type: ignore[call-arg]
 
 
 @on_cluster(app, nodes=2)
@@ -123,7 +125,7 @@ async def test_a_transaction_sees_its_own_starts_and_signals() -> None:
 async def test_a_transaction_does_not_commit_if_its_start_or_signal_is_refused(
     cluster: FaultyCluster,
 ) -> None:
-    await ship.run("tea", id="done")
+    await ship.options(id="done").run("tea")
     refused = {
         KeyReused: lambda txn: txn.start(ship.options(id="done"), "cup"),
         Conflict: lambda txn: txn.signal(ship.handle("done"), added, 1),
@@ -194,7 +196,7 @@ async def test_a_signal_that_races_with_the_end_is_refused_or_reported(
 ) -> None:
     async with FaultyCluster(app) as cluster:
         cluster.once("/past/", ("slow", delay_s))
-        run, accepted = await instant.start(id="i"), False
+        run, accepted = await instant.options(id="i").start(), False
         await asyncio.sleep(0.1)
         with suppress(Conflict):
             await run.signal(added, 1)

@@ -7,8 +7,9 @@ import asyncio
 import pytest
 from virtual import FaultyCluster, entries, on_cluster, virtual
 
-from coterie import ANYONE, App, DeadlineExceeded, NotFound, Parked, Role, as_tenant, sleep, step, wait_for
-from coterie.errors import InvalidArgument
+from coterie import App, sleep, step, wait_for
+from coterie.access import ANYONE, Role, as_tenant
+from coterie.errors import DeadlineExceeded, InvalidArgument, NotFound, Parked
 from coterie.gateway.admin.workflows import run_counts
 from coterie.kernel.rules import acting_as
 from coterie.ports.context import Principal

@@ -8,21 +8,8 @@ from datetime import datetime, timedelta
 import pytest
 from virtual import entries, on_cluster, virtual
 
-from coterie import (
-    App,
-    Cancelled,
-    Conflict,
-    InvalidArgument,
-    Parked,
-    Retry,
-    Transaction,
-    gather,
-    now,
-    sleep,
-    step,
-    step_key,
-    wait_for,
-)
+from coterie import App, Retry, Transaction, gather, now, sleep, step, step_key, wait_for
+from coterie.errors import Cancelled, Conflict, InvalidArgument, Parked
 from coterie.gateway.admin.workflows import list_runs
 from coterie.testing import Cluster, run_workflow
 from coterie.work.workflows import Status
@@ -123,14 +110,14 @@ async def test_a_run_that_begins_anew_does_each_turn_once_whichever_write_its_no
 
 @on_cluster(app, nodes=2)
 async def test_each_turn_has_keys_of_its_own_and_leaves_nothing(cluster: Cluster) -> None:
-    run = await count.start("a", 4, id="1")
+    run = await count.options(id="1").start("a", 4)
     assert await run.result() == 10
     assert len(set(keys)) == len(keys) == 4
     assert await run.query(progress) == 4
     assert all(
         each.lease for each in await entries(cluster.nodes[0].runtime.ports.store, app) if "count" in each.key
     )
-    assert await count.run("a", 4, id="1") == 10, "the arguments of the first turn count"
+    assert await count.options(id="1").run("a", 4) == 10, "the arguments of the first turn count"
 
 
 @virtual
@@ -217,14 +204,14 @@ async def test_everybody_can_see_what_a_run_shows() -> None:
     assert await run.result() == 3
     assert await run.query(progress) == 3
     assert [number async for number in run.follow(progress)] == [3]
-    later = await shows.start(0, after_s=60)
+    later = await shows.options(after_s=60).start(0)
     assert await later.query(progress) is None
 
 
 @on_cluster(app, nodes=2)
 async def test_a_run_can_begin_with_the_steps_of_another() -> None:
     broken.append("mail")
-    run = await order.start("cup", "card", "mail", id="1")
+    run = await order.options(id="1").start("cup", "card", "mail")
     with pytest.raises(Parked):
         await run.result()
     broken.clear()
@@ -235,13 +222,13 @@ async def test_a_run_can_begin_with_the_steps_of_another() -> None:
     assert await fork.result() == "paid"
     assert await sums.get("cup") == 1, "the step before was copied"
 
-    failed = await order.start("cup", "refused", id="3")
+    failed = await order.options(id="3").start("cup", "refused")
     with pytest.raises(Refused):
         await failed.result()
     with pytest.raises(Conflict, match="has undone a step before 'pay': undo add"):
         await failed.fork("pay")
 
-    assert await order.run("cup", "card", id="4") == "paid"
+    assert await order.options(id="4").run("cup", "card") == "paid"
     with pytest.raises(InvalidArgument, match="has 2 steps 'pay'"):
         await order.handle("4").fork("pay")
     assert await (await order.handle("4").fork("3")).result() == "paid"
@@ -283,9 +270,9 @@ async def test_runs_are_found_by_their_attributes(cluster: Cluster) -> None:
         listed = await list_runs(cluster.nodes[0].runtime, statuses=statuses, attributes=attributes)
         return {each.run for each in listed.runs}
 
-    first = await order.start("tea", "card", "", attributes={"customer": "ada/b"})
-    await order.start("tea", "card", "", attributes={"customer": "bob"})
-    later = await order.start("tea", "card", "", after_s=60, attributes={"customer": "ada/b"})
+    first = await order.options(attributes={"customer": "ada/b"}).start("tea", "card", "")
+    await order.options(attributes={"customer": "bob"}).start("tea", "card", "")
+    later = await order.options(after_s=60, attributes={"customer": "ada/b"}).start("tea", "card", "")
     await first.result()
     assert await found(*Status, customer="ada/b") == {first.path, later.path}
     await later.cancel()
@@ -295,4 +282,4 @@ async def test_runs_are_found_by_their_attributes(cluster: Cluster) -> None:
     assert first.path in await found(Status.DONE)
     for wrong in ({"a b": "x"}, {"a": ""}, {"a": "x" * 200}, {"a": 1}, {str(n): "x" for n in range(11)}):
         with pytest.raises(InvalidArgument, match="attribute"):
-            await order.start("tea", "card", "", attributes=wrong)  # type: ignore[arg-type]
+            await order.options(attributes=wrong).start("tea", "card", "")  # type: ignore[arg-type]

@@ -7,8 +7,9 @@ import asyncio
 import pytest
 from virtual import FaultyCluster, entries, on_cluster, until, virtual
 
-from coterie import App, Conflict, EncryptionKeys, Parked, step, wait_for
-from coterie.errors import InvalidArgument, InvalidConfiguration, KeyReused
+from coterie import App, step, wait_for
+from coterie.access import EncryptionKeys
+from coterie.errors import Conflict, InvalidArgument, InvalidConfiguration, KeyReused, Parked
 from coterie.testing import Cluster
 
 app = App("bank")
@@ -106,14 +107,14 @@ def test_signals_and_updates_share_their_names() -> None:
 
 @on_cluster(app)
 async def test_a_retried_step_sends_its_update_once() -> None:
-    await account.start(5, id="a")
+    await account.options(id="a").start(5)
     assert await customer() == "4 cents are left"
     assert seen[:2] == seen[2:]
 
 
 @on_cluster(app)
 async def test_a_step_continues_from_its_own_progress(cluster: Cluster) -> None:
-    await copy.start(id="c")
+    await copy.options(id="c").start()
     await until(lambda: "a2" in seen)
     await cluster.kill(0)
     await cluster.add()

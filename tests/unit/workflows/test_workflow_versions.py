@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from virtual import deploy, virtual
 
-from coterie import App, Parked, patched, step, wait_for
-from coterie.errors import InvalidConfiguration
+from coterie import App, patched, step, wait_for
+from coterie.errors import InvalidConfiguration, Parked
 from coterie.gateway.admin.workflows import show_run
 from coterie.testing import Cluster
 
@@ -51,7 +51,7 @@ async def test_a_version_knows_whether_it_can_continue_a_run(
     ours.workflow(checkout)
     workflow = theirs.workflow(name="checkout")(other)
     async with Cluster(theirs, nodes=1) as cluster:
-        run = await workflow.start(*arguments, after_s=5)
+        run = await workflow.options(after_s=5).start(*arguments)
         await deploy(cluster, ours)
         await asyncio.sleep(20)
         shown = await show_run(cluster.nodes[0].runtime, run.path)
@@ -95,18 +95,18 @@ async def test_a_run_stays_with_its_version_and_its_patches() -> None:
         return await step(say, "please") if patched("polite") else await step(say, "old")
 
     async with Cluster(old, nodes=1) as cluster:
-        await old_greet.start(id="1")
-        await old_part.start(id="1")
+        await old_greet.options(id="1").start()
+        await old_part.options(id="1").start()
         await asyncio.sleep(1)
 
         await deploy(cluster, new)
-        runs = [await greet_again.start(id=id_) for id_ in "12"] + [
-            await new_part.start(id=id_) for id_ in "12"
+        runs = [await greet_again.options(id=id_).start() for id_ in "12"] + [
+            await new_part.options(id=id_).start() for id_ in "12"
         ]
         for run in runs:
             await run.signal(go_on, True)
         assert [await run.result() for run in runs] == ["old", "new", "old", "please"]
-        waits = await new_part.start(id="3")
+        waits = await new_part.options(id="3").start()
         await asyncio.sleep(1)
 
         await deploy(cluster, old)

@@ -11,28 +11,22 @@ from typing import Any
 import pytest
 from virtual import on_cluster, until, virtual
 
-from coterie import (
-    App,
+from coterie import App, Handle, Retry, Transaction, deadline, gather, sleep, step, step_key, wait_for
+from coterie.errors import (
     Cancelled,
     Conflict,
-    Handle,
+    DeadlineExceeded,
     InvalidArgument,
+    InvalidConfiguration,
     KeyReused,
     NotFound,
+    NotRunning,
+    Outcome,
     Overloaded,
     Parked,
     RemoteError,
-    Retry,
-    Transaction,
     Unavailable,
-    deadline,
-    gather,
-    sleep,
-    step,
-    step_key,
-    wait_for,
 )
-from coterie.errors import DeadlineExceeded, InvalidConfiguration, NotRunning, Outcome
 from coterie.gateway.admin.workflows import RunDetail, show_run
 from coterie.testing import Cluster
 
@@ -107,15 +101,15 @@ def _forget() -> None:
 
 @on_cluster(app, nodes=2)
 async def test_a_run_has_one_result_for_each_id() -> None:
-    assert await checkout.run("tea", 2, id="1") == "2 tea"
-    assert await checkout.run("tea", 2, id="1") == "2 tea"
+    assert await checkout.options(id="1").run("tea", 2) == "2 tea"
+    assert await checkout.options(id="1").run("tea", 2) == "2 tea"
     assert await checkout.handle("1").result() == "2 tea"
     assert await stock.get("tea") == 8
     with pytest.raises(KeyReused, match="checkout/1 was started with other arguments"):
-        await checkout.start("tea", 3, id="1")
+        await checkout.options(id="1").start("tea", 3)
     with pytest.raises(NotFound, match="no run checkout/2"):
         await checkout.handle("2").result()
-    both = await asyncio.gather(*(checkout.run("cup", 1, id="a/b%") for _ in range(5)))
+    both = await asyncio.gather(*(checkout.options(id="a/b%").run("cup", 1) for _ in range(5)))
     assert both == ["1 cup"] * 5
     assert await stock.get("cup") == 9
 
@@ -224,14 +218,14 @@ async def test_a_child_ends_before_the_step_that_waits_for_it() -> None:
 @on_cluster(app, nodes=2)
 async def test_a_run_can_begin_later() -> None:
     began = asyncio.get_running_loop().time()
-    later = await checkout.start("tea", 1, id="later", after_s=20)
-    then = await checkout.start("tea", 1, at=datetime.now(UTC) + timedelta(seconds=20))
+    later = await checkout.options(id="later", after_s=20).start("tea", 1)
+    then = await checkout.options(at=datetime.now(UTC) + timedelta(seconds=20)).start("tea", 1)
     assert [await later.result(), await then.result()] == ["1 tea", "1 tea"]
     assert asyncio.get_running_loop().time() - began >= 20
     with pytest.raises(InvalidArgument, match="time zone"):
-        await checkout.start("tea", 1, at=datetime(2030, 1, 1))  # noqa: DTZ001
+        await checkout.options(at=datetime(2030, 1, 1)).start("tea", 1)  # noqa: DTZ001
     with pytest.raises(InvalidArgument, match="after_s"):
-        await checkout.start("tea", 1, after_s=-1)
+        await checkout.options(after_s=-1).start("tea", 1)
 
 
 class declared:  # noqa: N801
@@ -442,7 +436,7 @@ async def test_a_run_takes_each_signal_once_and_in_order() -> None:
     place = declared(body)
     number = place.app.signal("number", int)
     async with place as workflow:
-        run = await workflow.start(id="1")
+        run = await workflow.options(id="1").start()
         for value in (1, 2, 3, 4):
             await run.signal(number, value)
             if value > 1:
@@ -454,7 +448,7 @@ async def test_a_run_takes_each_signal_once_and_in_order() -> None:
             await run.signal(number, "6")
         with pytest.raises(NotFound):
             await workflow.handle("2").signal(number, 7)
-        later = await workflow.start(after_s=60)
+        later = await workflow.options(after_s=60).start()
         for _ in range(100):
             await later.signal(number, 1)
         with pytest.raises(Overloaded, match="yet to take 100 signals"):
@@ -478,7 +472,7 @@ async def test_what_follows_a_gather_that_has_failed_is_undone_too() -> None:
     place = declared(body)
     number = place.app.signal("number", int)
     async with place as workflow:
-        run = await workflow.start(id="1")
+        run = await workflow.options(id="1").start()
         await asyncio.sleep(1)
         await run.cancel()
         with pytest.raises(Cancelled):
@@ -495,7 +489,7 @@ async def test_a_step_goes_on_while_the_run_waits_beside_it(waits: Callable[[Any
     place = declared(body)
     number = place.app.signal("number", int)
     async with place as workflow:
-        run = await workflow.start(id="1")
+        run = await workflow.options(id="1").start()
         await until(lambda: told)
         await asyncio.sleep(5)
         assert (await place.show(run)).status == "running"
@@ -570,7 +564,7 @@ async def test_what_cannot_be_declared_or_used_is_refused() -> None:
     with pytest.raises(InvalidArgument, match="str"):
         await checkout.start(3)  # type: ignore[call-overload]
     with pytest.raises(InvalidArgument, match="id of a run"):
-        await checkout.start("tea", 1, id="a\nb")
+        await checkout.options(id="a\nb").start("tea", 1)
 
     async def stranger() -> None: ...
 

@@ -84,7 +84,7 @@ def settle(*cents: int) -> None:
         async with Cluster(app, nodes=1, engine="sqlite:///.coterie/flows.db"):
             buy = app.workflows["buy"]
             for each in cents:
-                await buy.start(each, id=str(each))
+                await buy.options(id=str(each)).start(each)
             for each in (5, 13, 500, *cents):
                 with suppress(Exception):  # The commands show it.
                     await buy.handle(str(each)).result()
@@ -175,7 +175,7 @@ def test_a_person_answers_a_run_that_waits(run: Run) -> None:
 
     async def work(*, until_done: bool) -> None:
         async with Cluster(app, nodes=1, engine="sqlite:///.coterie/flows.db"):
-            handle = await app.workflows["ask"].start(id="1")
+            handle = await app.workflows["ask"].options(id="1").start()
             while not until_done and (await handle.workflow.runs().read(handle.path)).status != "due":
                 await asyncio.sleep(0.01)
             if until_done:
@@ -259,7 +259,7 @@ def settle_one(target: str) -> None:
 
     async def work() -> None:
         async with connect(app, config=NodeConfig(engine="sqlite:///.coterie/flows.db")):
-            await app.workflows["ask"].start(id="1")
+            await app.workflows["ask"].options(id="1").start()
 
     asyncio.run(work())
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from coterie import AddWinsSet, App, MergedMap, Register, StrongMap
+from coterie import App, MergedMap, StrongMap
+from coterie.crdt import AddWinsSet, Register
 
 __all__ = ["Shop", "app"]
 

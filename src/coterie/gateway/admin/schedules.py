@@ -12,7 +12,7 @@ from ...state.coordination import Coordination
 from ...work.schedules import Job, Run, RunStatus, Schedules, StoredJob
 from ...work.schedules.cron import Cron, Every
 from ...work.schedules.inspection import JobState, job_states
-from ...work.schedules.machine import JobPolicy, Unparking
+from ...work.schedules.machine import SchedulePolicy, Unparking
 from ...work.schedules.words import in_words
 from .registry import action, query
 
@@ -52,7 +52,7 @@ class ScheduleSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     when: When
-    policy: JobPolicy
+    policy: SchedulePolicy
     next: float | None
     paused: bool
     scheduled: bool

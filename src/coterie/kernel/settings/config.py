@@ -35,6 +35,7 @@ DEFAULT_URL = "sqlite:///{data}/{app}.db"
 MIN_AUDIT_S = 30 * DAY_S
 
 REMOVED: dict[str, str] = {
+    "log": "the engine for events is now set by events, --events or COTERIE_EVENTS",
     "wire": "nodes call each other directly, at their --listen addresses; see docs/deploy.md#behind-nat",
     "tunnel": "connect the hosts by a VPN, or run the one behind NAT as an edge node, with --edge",
     "ca": "nodes do not issue certificates: run `coterie security ca issue --ca FILE`, "
@@ -42,6 +43,17 @@ REMOVED: dict[str, str] = {
     "join_token": "run `coterie security ca issue` where the CA is, and copy the files to this host",
 }
 """The settings that no longer exist, each with what to use instead."""
+
+_IN_TABLES = {
+    "node": "name listen advertise lease_s gossip_s drain_s shutdown_delay_s region zone release weight",
+    "gateway": "http grpc http_token",
+    "security": "cluster_key certificates tls tls_members tls_peers",
+    "edges": "edge_maps edge sync sync_every_s local_services edge_token edge_ca edge_certificate",
+    "work": "queues threads workers pool",
+    "retention": "replies_s runs_s audit_s",
+    "telemetry": "tracing trace_sample trace_slow_s trace_incoming_per_s log_level log_format",
+}
+"""The settings in each table of the file. Those that say where the data is stand above all tables."""
 
 _SPLIT = re.compile(r"(?:^|\s)[A-Za-z][\w-]*=\w+:|,\s*(?:postgres|postgresql|sqlite)://")
 """Finds `NAME=URL`, or a second database after a comma."""
@@ -73,6 +85,11 @@ class Option(msgspec.Struct, frozen=True, kw_only=True):
         return f"--{self.name.replace('_', '-')}"
 
     @property
+    def table(self) -> str:
+        """Its table in the file; empty if it has none."""
+        return next((table for table, names in _IN_TABLES.items() if self.name in names.split()), "")
+
+    @property
     def indirect_keys(self) -> tuple[str, ...]:
         """The keys that name a file or a command from which to get it. Only credentials have them."""
         return (f"{self.name}_file", f"{self.name}_command") if self.url or self.secret else ()
@@ -91,7 +108,7 @@ class NodeConfig:
     name: str = _setting("", "The node's name; by default one made up at the start.", "NAME")
     engine: str = _setting("", "The engine; by default SQLite in `data`.", url=True, for_clients=True)
     store: str = _setting("", "The engine for state, if it is not `engine`.", url=True, for_clients=True)
-    log: str = _setting("", "The engine for events, if it is not `engine`.", url=True, for_clients=True)
+    events: str = _setting("", "The engine for events, if it is not `engine`.", url=True, for_clients=True)
     rows: str = _setting("", "The engine for large maps; by default the store.", url=True, for_clients=True)
     listen: str = _setting(
         "127.0.0.1:0",
@@ -289,7 +306,7 @@ class NodeConfig:
         for name, url in {
             "engine": self.engine,
             "store": self.store,
-            "log": self.log,
+            "events": self.events,
             "rows": self.rows,
         }.items():
             if url and ":" not in url:
@@ -313,7 +330,7 @@ class NodeConfig:
 
     def _check_edge(self) -> None:
         parse_sync(self.sync)
-        for name in ("engine", "store", "log", "rows", "edge_maps"):
+        for name in ("engine", "store", "events", "rows", "edge_maps"):
             if getattr(self, name):
                 raise InvalidConfiguration(
                     f"{name} is a setting of the centre, and has no effect on an edge", hint="remove it here"

@@ -45,7 +45,7 @@ from coterie.state.strong.maps import MapChange, StrongMap
 from coterie.state.strong.transactions import Transactional
 from coterie.state.strong.values import Item
 from coterie.work.schedules.job import Job
-from coterie.work.schedules.machine import JobPolicy, Run, Unparking
+from coterie.work.schedules.machine import Run, SchedulePolicy, Unparking
 from coterie.work.schedules.stored import Schedules, StoredJob
 from coterie.work.tables.steps import SqlStep
 from coterie.work.workflows.batch import Batch, Progress
@@ -162,26 +162,10 @@ class BlockingWorkflow(_Form, Generic[_P, _R]):
         expires: float | datetime | None = None,
     ) -> BlockingStarter[_P, _R]:
         """Say how to start a run: `await checkout.options(id=order.id).start(order)`."""
-    @overload
-    def run(self, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
-    @overload
-    def run(self: Callable[[*_Ts], _A], *args: *_Ts, id: str) -> _A: ...
-    @overload
-    def start(self, *args: _P.args, **kwargs: _P.kwargs) -> BlockingHandle[_R]: ...
-    @overload
-    def start(
-        self: Callable[[*_Ts], _A],
-        *args: *_Ts,
-        id: str = "",
-        after_s: float = 0.0,
-        at: datetime | None = None,
-        queue: Queue | None = None,
-        key: str = "",
-        priority: int = 0,
-        attributes: Mapping[str, str] = ...,
-        debounce_s: float = 0.0,
-        longest_s: float = ...,
-    ) -> BlockingHandle[_A]: ...
+    def run(self, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Start a run, and wait for its result. `options` gives it an id, a delay or a queue."""
+    def start(self, /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingHandle[_R]:
+        """Start a run, and return its handle. `options` gives it an id, a delay or a queue."""
     def start_many(
         self: Callable[[*_Ts], _A],
         many: Iterable[tuple[*_Ts]],
@@ -359,7 +343,7 @@ class BlockingSchedules(_Form, Generic[*_Ts]):
         cron: str | None = None,
         tz: str = "UTC",
         every_s: float | None = None,
-        policy: JobPolicy | None = None,
+        policy: SchedulePolicy | None = None,
     ) -> BlockingStoredJob:
         """Start the workflow with `args` at the times of `cron` in the time zone `tz`, or `every_s` seconds."""
     def get(self, id: str) -> BlockingStoredJob:

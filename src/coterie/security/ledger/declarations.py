@@ -16,7 +16,7 @@ from ...ports.context import bound
 from ...ports.ranges import DAY_S
 from ...state.coordination import Lease
 from ...state.coordination.declarations import CoordinationDeclarations
-from ...work.schedules import JobPolicy
+from ...work.schedules import SchedulePolicy
 from ...work.schedules.declarations import ScheduleDeclarations
 from .ledger import Ledger
 from .records import Storage
@@ -79,7 +79,7 @@ class LedgerDeclarations(CoordinationDeclarations, ScheduleDeclarations):
         async def seal(lease: Lease) -> None:
             await bound(Sealer, ledger).lead(lease)
 
-        self.every(verify_s, name=f"verify-{topic.name}", policy=JobPolicy(repeatable=True))(verify)
+        self.every(verify_s, name=f"verify-{topic.name}", policy=SchedulePolicy(repeatable=True))(verify)
         self.leader(f"seal-{topic.name}")(seal)
         return ledger
 

@@ -1,6 +1,6 @@
 """Conflict-free replicated data types: the values of eventual and causal maps. Nothing here does I/O."""
 
-from .counters import Counter
+from .counters import PNCounter
 from .dots import Dot, VersionVector
 from .entries import EMPTY, Delta, Entries, pack, unpack
 from .kinds import Kind, Mergeable, Record, kind_of
@@ -19,7 +19,6 @@ from .untyped import (
 __all__ = [
     "EMPTY",
     "AddWinsSet",
-    "Counter",
     "Delta",
     "Dot",
     "Entries",
@@ -27,6 +26,7 @@ __all__ = [
     "Kind",
     "Mergeable",
     "MultiValue",
+    "PNCounter",
     "Record",
     "Register",
     "RemoveWinsSet",

@@ -1,4 +1,4 @@
-"""`Counter`: a PN-counter with observed reset.
+"""`PNCounter`: a PN-counter with observed reset.
 
 Each writer keeps a running total. A *run* of additions is identified by the dot of its first one. A reset
 removes the totals that it sees. Their writers may be continuing them concurrently, so it also leaves a
@@ -26,13 +26,13 @@ from .entries import Draft, Entries, Entry
 from .kinds import Kind, Mergeable
 from .paths import CLAIM, FOLDED, RESET, read_claim, read_total
 
-__all__ = ["Counter", "fold", "is_total", "missed_resets", "run_of", "spent_resets", "tombstone", "totals"]
+__all__ = ["PNCounter", "fold", "is_total", "missed_resets", "run_of", "spent_resets", "tombstone", "totals"]
 
 _RANGE = range(-(2**63), 2**63)
 _LARGE = 2**48
 
 
-class Counter(Mergeable):
+class PNCounter(Mergeable):
     """An integer that every node can increase and decrease. Every addition counts exactly once.
 
     It cannot enforce a limit, such as "never below zero". Use a strong map for that.
@@ -40,6 +40,10 @@ class Counter(Mergeable):
 
     __slots__ = ()
     _tag = paths.COUNTER
+
+    @classmethod
+    def _name(cls) -> str:
+        return "Counter" if cls is PNCounter else super()._name()  # Stored shapes and edges know it by this.
 
     @property
     def value(self) -> int:
@@ -52,7 +56,7 @@ class Counter(Mergeable):
         draft, path = self._draft(), self._kind.path
         if type(amount) is not int:
             raise InvalidArgument(
-                f"a Counter adds integers, not {amount!r}", hint="count in a smaller unit, such as cents"
+                f"a PNCounter adds integers, not {amount!r}", hint="count in a smaller unit, such as cents"
             )
         writer, number = draft.dot
         own = tree.between(draft.entries.root, (path, writer), (path, writer + 1))
@@ -60,7 +64,7 @@ class Counter(Mergeable):
         # Summing all totals takes time, so only large ones are checked.
         if abs(total + amount) > _LARGE and (total + amount not in _RANGE or self._overflows(amount)):
             raise InvalidArgument(
-                "a Counter, and the total that each node adds to it, must fit in 64 bits",
+                "a PNCounter, and the total that each node adds to it, must fit in 64 bits",
                 hint="count in a larger unit, or reset it",
             )
         if amount:

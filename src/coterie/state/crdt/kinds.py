@@ -159,7 +159,7 @@ class Record(Mergeable):
     """Named fields that merge independently. Each is of a mergeable type, which may be another record.
 
         class Hour(Record):
-            parts: Counter
+            parts: PNCounter
             hottest: Register[float]
 
     Fields always exist, and start empty. A node keeps and passes on fields that it does not declare.
@@ -362,7 +362,7 @@ def kind_of(tp: type[M], prefix: bytes = b"") -> Kind[M]:
     if not isinstance(cls, type) or not issubclass(cls, Mergeable) or cls is Mergeable:
         raise InvalidConfiguration(
             f"the type {name} cannot merge concurrent changes",
-            hint=f"use Register[{type_name(tp)}] to let the last writer win, or Counter, Flag, MultiValue, "
+            hint=f"use Register[{type_name(tp)}] to let the last writer win, or PNCounter, Flag, MultiValue, "
             "AddWinsSet, RemoveWinsSet, or a Record of these",
         )
     kind: Kind[Any]
@@ -401,7 +401,7 @@ def _fields(cls: type[Record], prefix: bytes) -> list[tuple[str, Any]]:
         raise refusal(f"has an unknown type: {error}", "define the type at the top of a module") from error
     fields = [(k, tp) for k, tp in hints.items() if get_origin(tp) is not ClassVar and not hasattr(Record, k)]
     if not fields:
-        raise refusal("has no fields", "subclass Record and annotate some, as in `likes: Counter`")
+        raise refusal("has no fields", "subclass Record and annotate some, as in `likes: PNCounter`")
     for name, _ in fields:
         if hasattr(cls, name):
             raise refusal(f"gives `{name}` a default", "remove it: fields always start empty")

@@ -31,7 +31,7 @@ def shape_of(kind: Kind[Any]) -> Shape:
     """Return the shape of a type."""
     if not kind.fields:
         base = next(cls for cls in kind.cls.__mro__ if "_tag" in vars(cls))
-        return Shape((base.__name__,), inside={"[]": _of_element(kind.codec.info, ())})
+        return Shape((Kind(base).name,), inside={"[]": _of_element(kind.codec.info, ())})
     return Shape(_RECORD, inside={f".{name}": shape_of(field) for name, field in kind.fields.items()})
 
 

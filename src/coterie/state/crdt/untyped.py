@@ -9,7 +9,7 @@ import msgspec
 
 from ...errors import CorruptData
 from . import paths
-from .counters import Counter, fold, spent_resets, totals
+from .counters import PNCounter, fold, spent_resets, totals
 from .dots import Dot, VersionVector
 from .entries import Delta, Draft, Entries
 from .kinds import Kind, Mergeable
@@ -30,7 +30,7 @@ __all__ = [
 
 _TYPES: dict[bytes, type[Mergeable]] = {
     paths.ADD_WINS: AddWinsSet,
-    paths.COUNTER: Counter,
+    paths.COUNTER: PNCounter,
     paths.FLAG: Flag,
     paths.MULTI_VALUE: MultiValue,
     paths.REGISTER: Register,
@@ -54,7 +54,7 @@ def delete(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
 def erase(draft: Draft) -> None:
     """Do the same within a draft."""
     for kind in _kinds(draft.entries):
-        if kind.cls is Counter:
+        if kind.cls is PNCounter:
             kind.view(draft).reset()
         else:
             draft.clear(kind.path)

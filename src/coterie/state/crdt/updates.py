@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from ...ports.codec import ENCODER
 from . import paths, tree
-from .counters import Counter, is_total, run_of, tombstone
+from .counters import PNCounter, is_total, run_of, tombstone
 from .dots import Dot, VersionVector
 from .entries import CLEAR, Delta, Draft, Entries
 from .kinds import Kind
@@ -78,4 +78,4 @@ def redo(
             draft.put(path, None if path in continued else content, over)
         # Otherwise it would subtract a total that a restore has lost.
     for path, amount in zip(continued, added, strict=True):
-        Kind(Counter, path[:-1]).view(draft).add(amount)
+        Kind(PNCounter, path[:-1]).view(draft).add(amount)

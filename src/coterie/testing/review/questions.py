@@ -97,7 +97,7 @@ def _within(use: Use, manager: object) -> Iterator[ast.expr]:
 def _single_point(program: Program, engine: EngineFacts) -> _Said:
     if (store := engine.store) is None:
         return _UNKNOWN, [engine.trouble]
-    log = ["the engine for events was not asked"] if program.config.log and program.app.topics else []
+    log = ["the engine for events was not asked"] if program.config.events and program.app.topics else []
     if store.scope < Scope.NETWORK:
         return f"one {store.scope}", [f"{store.engine} keeps the state, so all nodes must share it", *log]
     if store.durability < Durability.MACHINE_LOSS:

@@ -75,7 +75,7 @@ class Trips:
     async def run(self, trip: str, plan: Mapping[str, Any]) -> str:
         """Start a trip unless it was started, cancel it if that is planned, and return how it has ended."""
         with deadline(_ANSWER_S):
-            run = await self._travel.start(trip, plan["full"], plan["nap_s"], id=trip)
+            run = await self._travel.options(id=trip).start(trip, plan["full"], plan["nap_s"])
             if plan["cancel_after_s"] is not None:
                 await asyncio.sleep(plan["cancel_after_s"])
                 await run.cancel()

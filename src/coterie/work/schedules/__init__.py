@@ -3,17 +3,17 @@
 from .block import ScheduleBlock
 from .cron import Cron, Every
 from .job import Job, Tick
-from .machine import JobPolicy, Run, RunStatus
+from .machine import Run, RunStatus, SchedulePolicy
 from .stored import Schedules, StoredJob
 
 __all__ = [
     "Cron",
     "Every",
     "Job",
-    "JobPolicy",
     "Run",
     "RunStatus",
     "ScheduleBlock",
+    "SchedulePolicy",
     "Schedules",
     "StoredJob",
     "Tick",

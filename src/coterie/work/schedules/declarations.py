@@ -11,7 +11,7 @@ from ...kernel.synchronous import as_async
 from ..workflows import Workflow
 from .cron import Cron, Every, Schedule
 from .job import Job
-from .machine import JobPolicy, default_policy
+from .machine import SchedulePolicy, default_policy
 from .stored import Schedules
 
 __all__ = ["ScheduleDeclarations"]
@@ -28,18 +28,23 @@ class ScheduleDeclarations(Declarations):
         return self.declared(Job)
 
     def every(
-        self, seconds: float, *, name: str | None = None, policy: JobPolicy | None = None
+        self, seconds: float, *, name: str | None = None, policy: SchedulePolicy | None = None
     ) -> Callable[[Callable[..., object]], Job]:
         """Run `f()` or `f(tick)`, `async` or plain, every `seconds`, once in the whole cluster.
 
         The ticks are the multiples of `seconds` since 1970, so that all nodes mean the same moments.
         `policy` says what happens to a tick when no node is up, when the last run has not ended, or when its
-        node dies; by default `JobPolicy()`.
+        node dies; by default `SchedulePolicy()`.
         """
         return self._scheduled(Every(seconds), name, policy)
 
     def cron(
-        self, expression: str, *, tz: str = "UTC", name: str | None = None, policy: JobPolicy | None = None
+        self,
+        expression: str,
+        *,
+        tz: str = "UTC",
+        name: str | None = None,
+        policy: SchedulePolicy | None = None,
     ) -> Callable[[Callable[..., object]], Job]:
         """Run `f()` or `f(tick)`, `async` or plain, at the times of a cron expression in the time zone `tz`.
 
@@ -69,7 +74,7 @@ class ScheduleDeclarations(Declarations):
         return self.declare("set of schedules", Schedules[*Ts](workflow, limit))
 
     def _scheduled(
-        self, schedule: Schedule, name: str | None, policy: JobPolicy | None
+        self, schedule: Schedule, name: str | None, policy: SchedulePolicy | None
     ) -> Callable[[Callable[..., object]], Job]:
         def declare(function: Callable[..., object]) -> Job:
             function = as_async(function)

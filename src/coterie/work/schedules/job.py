@@ -26,7 +26,7 @@ from ...state.coordination.coordination import Coordination, bound
 from ...state.coordination.lease import Lease
 from ...state.coordination.names import checked_name
 from .cron import Schedule, due
-from .machine import JobPolicy, Run, RunStatus, ScheduleRecord, Unparking, unparked
+from .machine import Run, RunStatus, SchedulePolicy, ScheduleRecord, Unparking, unparked
 
 __all__ = ["Job", "Tick", "send_with"]
 
@@ -58,14 +58,14 @@ class Job(Synchronous):
         name: str,
         function: Callable[..., Awaitable[object]],
         schedule: Schedule,
-        policy: JobPolicy,
+        policy: SchedulePolicy,
         *,
         start: Callable[[float], Awaitable[Started]] | None = None,
     ) -> None:
         self.name: str = checked_name("a scheduled function", name)
         self.function: Callable[..., Awaitable[object]] = function
         self.schedule: Schedule = schedule
-        self.policy: JobPolicy = policy
+        self.policy: SchedulePolicy = policy
         parameters = len(signature_of(function).parameters) if start is None else 0
         if parameters > 1:
             raise InvalidConfiguration(

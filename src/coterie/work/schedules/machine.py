@@ -35,9 +35,9 @@ from .cron import Every, Schedule, due
 __all__ = [
     "MAX_PARKED",
     "Decided",
-    "JobPolicy",
     "Run",
     "RunStatus",
+    "SchedulePolicy",
     "ScheduleRecord",
     "ScheduleView",
     "Unparking",
@@ -166,7 +166,7 @@ class ScheduleView(msgspec.Struct):
                 self.alive[float(text)] = change.version
 
 
-class JobPolicy(msgspec.Struct, frozen=True, kw_only=True):
+class SchedulePolicy(msgspec.Struct, frozen=True, kw_only=True):
     """What happens to a tick when no node is up, when another run is under way, or when its node dies."""
 
     missed: Missed = "latest"
@@ -189,9 +189,13 @@ class JobPolicy(msgspec.Struct, frozen=True, kw_only=True):
         check_fields(self)
 
 
-def default_policy(schedule: Schedule) -> JobPolicy:
+def default_policy(schedule: Schedule) -> SchedulePolicy:
     """Return the policy of a schedule that has none of its own."""
-    return JobPolicy(grace_s=min(60.0, schedule.seconds)) if isinstance(schedule, Every) else JobPolicy()
+    return (
+        SchedulePolicy(grace_s=min(60.0, schedule.seconds))
+        if isinstance(schedule, Every)
+        else SchedulePolicy()
+    )
 
 
 class Wait(msgspec.Struct, frozen=True):
@@ -213,7 +217,7 @@ class Decided(msgspec.Struct, frozen=True):
 
 def decide(
     schedule: Schedule,
-    policy: JobPolicy,
+    policy: SchedulePolicy,
     record: ScheduleRecord | None,
     alive: Set[float],
     *,
@@ -266,7 +270,7 @@ def _compare_clocks(
 
 
 def _decide_due(
-    policy: JobPolicy,
+    policy: SchedulePolicy,
     record: ScheduleRecord,
     ticks: list[float],
     cut: bool,
@@ -304,7 +308,7 @@ def _decide_due(
 
 
 def _continue_run(
-    policy: JobPolicy, record: ScheduleRecord, alive: Set[float], now: float, node: str
+    policy: SchedulePolicy, record: ScheduleRecord, alive: Set[float], now: float, node: str
 ) -> Decided | None:
     """Return what to do for a run that is stale, has lost its node, or waits. None if there is none."""
     for run in record.runs:
@@ -330,7 +334,7 @@ def _continue_run(
     return None
 
 
-def _has_room(policy: JobPolicy, record: ScheduleRecord) -> bool:
+def _has_room(policy: SchedulePolicy, record: ScheduleRecord) -> bool:
     return policy.overlap == "allow" or not any(run.status is RunStatus.RUNNING for run in record.runs)
 
 

@@ -47,7 +47,7 @@ from ..workflows import Handle, Workflow
 from ..workflows.options import Options
 from .cron import Cron, Every
 from .job import Job, Tick, send_with
-from .machine import JobPolicy, ScheduleRecord, default_policy, read_record
+from .machine import SchedulePolicy, ScheduleRecord, default_policy, read_record
 from .runner import JobRunner
 
 __all__ = ["Schedules", "StoredJob", "StoredRunners"]
@@ -70,7 +70,7 @@ _MAX_SLEEP_S = 600.0
 class _Definition(msgspec.Struct, frozen=True):
     when: float | tuple[str, str]
     """An interval in seconds, or a cron expression and its time zone."""
-    policy: JobPolicy
+    policy: SchedulePolicy
     arguments: bytes
     """Encrypted, if those of the workflow's runs are."""
     owner: Principal | None
@@ -147,7 +147,7 @@ class Schedules(Synchronous, Generic[*Ts]):
         cron: str | None = None,
         tz: str = "UTC",
         every_s: float | None = None,
-        policy: JobPolicy | None = None,
+        policy: SchedulePolicy | None = None,
     ) -> StoredJob:
         """Start the workflow with `args` at the times of `cron` in the time zone `tz`, or `every_s` seconds.
 
@@ -162,8 +162,8 @@ class Schedules(Synchronous, Generic[*Ts]):
                 f"the arguments of a schedule may have at most {_MAX_ARGUMENT_BYTES:,} bytes",
                 hint="put them into a map, and pass their key",
             )
-        if not isinstance(cast("object", policy), JobPolicy | None):
-            raise InvalidArgument(f"policy must be a JobPolicy, not {policy!r:.60}")
+        if not isinstance(cast("object", policy), SchedulePolicy | None):
+            raise InvalidArgument(f"policy must be a SchedulePolicy, not {policy!r:.60}")
         when = schedule.seconds if isinstance(schedule, Every) else (schedule.expression, schedule.zone)
         policy, arguments = policy or default_policy(schedule), sealed(start.arguments, workflow.encrypt)
         definition = ENCODER.encode(_Definition(when, policy, arguments, current().principal))

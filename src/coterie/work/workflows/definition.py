@@ -16,6 +16,7 @@ from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, EncryptionKeys, Find, codec_for, field_finder, result_codec
 from ...ports.ranges import Range
 from .body import PlayedBody, Stuck
+from .options import Options
 from .queues import Queue
 from .records import Head
 from .steps import Body, Coro
@@ -141,7 +142,11 @@ class WorkflowDefinition(Generic[P, R]):
         try:
             return self._signature.bind(*args, **kwargs).arguments
         except TypeError as error:
-            raise InvalidArgument(f"the {self.kind} {self.name}: {error}") from None
+            options = [name for name in Options.__struct_fields__ if name in kwargs.keys() - self._defaults]
+            hint = (
+                f"for an option of the run, write {self.base}.options({options[0]}=...)" if options else None
+            )
+            raise InvalidArgument(f"the {self.kind} {self.name}: {error}", hint=hint) from None
 
     def _encode(self, given: dict[str, Any]) -> bytes:
         try:

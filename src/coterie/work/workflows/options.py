@@ -13,7 +13,7 @@ from ...errors import InvalidArgument
 from .queues import HIGHEST, Queue
 from .records import FOREVER_S, LATEST
 
-__all__ = ["OPTIONS", "Options", "check_attributes"]
+__all__ = ["Options", "check_attributes"]
 
 _MAX_ATTRIBUTES = 10
 _MAX_NAME = 100
@@ -76,7 +76,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         if wait_s and (not self.id or self.after_s or self.at is not None):
             raise InvalidArgument(
                 "debounce_s needs an id, and cannot be combined with after_s or at",
-                hint="start(page, id=page, debounce_s=5)",
+                hint="options(id=page, debounce_s=5).start(page)",
             )
         if longest_s != math.inf and not wait_s:
             raise InvalidArgument("longest_s limits how long debounce_s may delay a run: add debounce_s")
@@ -87,10 +87,6 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         if due >= LATEST:
             raise InvalidArgument(f"a run must begin before {datetime.fromtimestamp(LATEST, UTC):%Y}")
         return due
-
-
-OPTIONS: frozenset[str] = frozenset(Options.__struct_fields__) - {"timeout_s", "expires"}
-"""Those that `Workflow.start` also takes among the arguments of the workflow."""
 
 
 def _is_time(seconds: object) -> bool:

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from functools import partial
 from itertools import islice
 from operator import attrgetter
-from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, cast, overload
+from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, cast
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -40,7 +40,7 @@ from ...ports.context import CURRENT, acting, current, load_session
 from ...state.strong.draft import Chore, Draft
 from .definition import WorkflowDefinition
 from .history import Filter, find_runs, fork, terminate
-from .options import OPTIONS, Options, check_attributes
+from .options import Options, check_attributes
 from .queries import Query
 from .queues import Queue
 from .records import Head, Status, checked_id, path_of
@@ -328,10 +328,7 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
     @counts_as_async
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coro[R]:
         """Start a run and wait for its result. As a step of another workflow, it is a child of that one."""
-        chosen: dict[str, Any] = {
-            name: kwargs.pop(name) for name in OPTIONS & kwargs.keys() - self._defaults.keys()
-        }
-        return self.options(**chosen).run(*args, **kwargs)
+        return self.options().run(*args, **kwargs)
 
     def options(
         self,
@@ -383,54 +380,18 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         )
         return Starter(self, options)
 
-    def _with_options_in(self, kwargs: dict[str, Any]) -> Starter[..., R]:
-        """Take the options out of keyword arguments."""
-        chosen = {name: kwargs.pop(name) for name in OPTIONS & kwargs.keys()}
-        if both := chosen.keys() & self._defaults.keys():
-            raise InvalidArgument(
-                f"{min(both)!r} is both an option and a parameter of the workflow {self.name}",
-                hint=f"keep them apart: {self.base}.options(...).start(...)",
-            )
-        if "id" in chosen:
-            checked_id("a run", chosen["id"])
-        return self.options(**chosen)
+    async def run(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Start a run, and wait for its result. `options` gives it an id, a delay or a queue."""
+        return await self.options().run(*args, **kwargs)
 
-    @overload
-    def run(self, *args: P.args, **kwargs: P.kwargs) -> Coro[R]: ...
-    @overload
-    def run(self: Callable[[*Ts], Coro[A]], *args: *Ts, id: str) -> Coro[A]: ...
-    async def run(self: Any, *args: Any, **options: Any) -> Any:  # type: ignore[misc] # it takes them all
-        """Start a run, or find the one with this `id`, and wait for its result. See `start`."""
-        return await self._with_options_in(options).run(*args, **options)
-
-    @overload
-    def start(self, *args: P.args, **kwargs: P.kwargs) -> Coro[Handle[R]]: ...
-    @overload
-    def start(
-        self: Callable[[*Ts], Coro[A]],
-        *args: *Ts,
-        id: str = "",
-        after_s: float = 0.0,
-        at: datetime | None = None,
-        queue: Queue | None = None,
-        key: str = "",
-        priority: int = 0,
-        attributes: Mapping[str, str] = {},
-        debounce_s: float = 0.0,
-        longest_s: float = math.inf,
-    ) -> Coro[Handle[A]]: ...
-    @counts_as_async  # type: ignore[misc] # as well
-    def start(self: Any, *args: Any, **options: Any) -> Any:
-        """Start a run, and return its handle.
-
-        This also takes what `options` describes, except for `timeout_s` and `expires`. Then pass the
-        workflow's arguments by position.
-        """
-        return self._with_options_in(options).start(*args, **options)
+    @counts_as_async
+    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coro[Handle[R]]:
+        """Start a run, and return its handle. `options` gives it an id, a delay or a queue."""
+        return self.options().start(*args, **kwargs)
 
     def staged(self, draft: Draft, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Implement `Transaction.start`."""
-        return self._with_options_in(kwargs).staged(draft, *args, **kwargs)
+        return self.options().staged(draft, *args, **kwargs)
 
     async def start_many(
         self: Callable[[*Ts], Coro[A]],

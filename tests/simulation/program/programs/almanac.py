@@ -9,8 +9,8 @@ from zoneinfo import ZoneInfo
 from coterie import (
     Actor,
     App,
-    JobPolicy,
     Lease,
+    SchedulePolicy,
     Transaction,
     Tumbling,
     idempotency_key,
@@ -88,14 +88,14 @@ async def keeper(_lease: Lease) -> None:
         await note("leader", began[0] + DAY_S)
 
 
-@app.cron("30 2 * * *", tz="Europe/Berlin", policy=JobPolicy(missed="skip"))
+@app.cron("30 2 * * *", tz="Europe/Berlin", policy=SchedulePolicy(missed="skip"))
 async def nightly() -> None:
     before = await seen.get("night", time.time() - DAY_S)
     await seen.put("night", time.time())
     await late.put("cron", max(0.0, time.time() - before - 25 * 3600))
 
 
-@app.every(1, policy=JobPolicy(missed="all"))
+@app.every(1, policy=SchedulePolicy(missed="all"))
 async def heartbeat() -> None:
     await seen.put("beat", time.time(), ttl_s=30)
 

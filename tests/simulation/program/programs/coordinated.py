@@ -7,7 +7,7 @@ import random
 
 from coterie import App
 from coterie.state.coordination import Lease
-from coterie.work.schedules import JobPolicy, Tick
+from coterie.work.schedules import SchedulePolicy, Tick
 
 locked = App("locked")
 _counts = locked.map("counts", int)
@@ -51,13 +51,13 @@ ticking = App("ticking")
 _runs = ticking.map("runs", int)
 
 
-@ticking.every(1.0, policy=JobPolicy(missed="all", overlap="queue"))
+@ticking.every(1.0, policy=SchedulePolicy(missed="all", overlap="queue"))
 async def often(tick: Tick) -> None:
     await asyncio.sleep(0.5 * random.random())
     await _runs.update("often", lambda runs: runs + 1, default=0, fence=tick)
 
 
-@ticking.every(2.0, policy=JobPolicy(crashed="leave"))
+@ticking.every(2.0, policy=SchedulePolicy(crashed="leave"))
 async def seldom() -> None:
     await asyncio.sleep(3.0 * random.random())
 

@@ -8,7 +8,8 @@ from contextlib import suppress
 from functools import partial
 from uuid import uuid4
 
-from coterie import App, CoterieError, Outcome, Transaction, idempotent, step
+from coterie import App, CoterieError, Transaction, idempotent, step
+from coterie.errors import Outcome
 
 app = App("hot")
 sold = app.map("sold", int)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import random
 
-from coterie import App, Policy, RateLimited
+from coterie import App, Policy
+from coterie.errors import RateLimited
 
 app = App("limited", policy=Policy(timeout_s=5.0, retry=None, breaker=None))
 _quick = app.rate_limit("quick", rate=10, per=1.0, burst=8)

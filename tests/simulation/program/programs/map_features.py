@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 from contextlib import suppress
 
-from coterie import AlreadyExists, App, Transaction
+from coterie import App, Transaction
+from coterie.errors import AlreadyExists
 
 app = App("features")
 seats = app.map("seats", int)

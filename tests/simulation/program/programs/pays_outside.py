@@ -79,7 +79,7 @@ async def checkout(order: str) -> None:
 @app.workload(clients=2)
 async def buyer() -> None:
     order = f"{random.choice(list(CLIENTS))}.{random.getrandbits(32)}"
-    await checkout.run(order, id=order)
+    await checkout.options(id=order).run(order)
 
 
 @app.always

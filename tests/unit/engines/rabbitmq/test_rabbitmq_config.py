@@ -42,10 +42,10 @@ def test_mistakes_are_explained(url: str, message: str) -> None:
 @pytest.mark.parametrize(
     "words",
     [
-        "topics shop --log amqp://mq/jobs",
-        "topics shop --log rabbitmq://mq:5552",
+        "topics shop --events amqp://mq/jobs",
+        "topics shop --events rabbitmq://mq:5552",
         "status shop --engine rabbitmqs://mq",
-        "up shop --log rabbitmq",
+        "up shop --events rabbitmq",
         "verify postgres+rabbitmq",
     ],
 )

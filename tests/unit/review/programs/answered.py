@@ -3,11 +3,12 @@
 from urllib.request import urlopen
 from uuid import uuid4
 
-from coterie import App, Counter, Policy, deadline, fallback, idempotent, policy
+from coterie import App, Policy, deadline, fallback, idempotent, policy
+from coterie.crdt import PNCounter
 
 app = App("answered")
 stock = app.map("stock", int)
-likes = app.map("likes", Counter, consistency="eventual")
+likes = app.map("likes", PNCounter, consistency="eventual")
 
 
 @app.service(policy=Policy(timeout_s=30))

@@ -1,7 +1,8 @@
 """Retries that multiply, and those that do not."""
 
-from coterie import Actor, App, Conflict, Policy, Retry, Unavailable, idempotent
+from coterie import Actor, App, Policy, Retry, idempotent
 from coterie.calls.resilience import Guard
+from coterie.errors import Conflict, Unavailable
 
 app = App("retries")
 EAGER = Policy(retry=Retry(attempts=5))

@@ -65,7 +65,7 @@ class NodeSystem(System):
             environment = {
                 **{key: value for key, value in os.environ.items() if not key.startswith("COTERIE_")},
                 "COTERIE_ENGINE": url,
-                "COTERIE_LOG": base.log_url(),
+                "COTERIE_EVENTS": base.log_url(),
                 "COTERIE_DATA": str(folder),
                 "COTERIE_HTTP": "off",
                 "COTERIE_LEASE_S": str(_LEASE_S),
@@ -78,7 +78,7 @@ class NodeSystem(System):
             for node in self._nodes:
                 stack.push_async_callback(node.kill)
             await asyncio.gather(*(node.start() for node in self._nodes))
-            config = NodeConfig(engine=url, log=base.log_url(), http="off", lease_s=_LEASE_S)
+            config = NodeConfig(engine=url, events=base.log_url(), http="off", lease_s=_LEASE_S)
             await stack.enter_async_context(self.trips.app.connect(config=config))
             self._resources = stack.pop_all()
 

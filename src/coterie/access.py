@@ -1,0 +1,26 @@
+"""Who may do what: principals, roles, tenants, secrets and keys, and receipts of what was done."""
+
+from .kernel.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
+from .kernel.secrets import Secret
+from .kernel.tenancy import Quota, as_tenant
+from .ports.codec import EncryptionKeys
+from .ports.context import Principal
+from .security.ledger import Ledger, Receipt, verify_receipt
+
+__all__ = [
+    "ANYONE",
+    "MEMBERS",
+    "EncryptionKeys",
+    "Ledger",
+    "Principal",
+    "Question",
+    "Quota",
+    "Receipt",
+    "Role",
+    "Secret",
+    "acting_as",
+    "allow",
+    "as_tenant",
+    "principal",
+    "verify_receipt",
+]

@@ -1,0 +1,25 @@
+"""Types that a program gets from its app and its handles, and names only in annotations."""
+
+from .kernel.sessions.session import Session
+from .ports import SqlConnection
+from .state.strong import Database, Item, MapChange
+from .state.strong.caches import MapCache
+from .state.strong.counters import StrongCounter
+from .state.strong.indexes import Index
+from .work.workflows import Batch, Query, Queue, RunStatus, Signal
+
+__all__ = [
+    "Batch",
+    "Database",
+    "Index",
+    "Item",
+    "MapCache",
+    "MapChange",
+    "Query",
+    "Queue",
+    "RunStatus",
+    "Session",
+    "Signal",
+    "SqlConnection",
+    "StrongCounter",
+]
