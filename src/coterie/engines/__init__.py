@@ -115,7 +115,7 @@ def _offers(engine: EngineDescriptor, kind: type) -> bool:
 
 
 def engines_that_outlive(durability: Durability) -> list[str]:
-    """Return the engines whose writes outlive that much, each with the configuration that it takes."""
+    """Return the engines whose writes have at least this durability, each with the setup that it needs."""
     found = []
     for engine in all_engines():
         offered = configurations(engine)

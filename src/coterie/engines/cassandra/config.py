@@ -22,7 +22,7 @@ class CassandraConfig(ClientConfig):
         "coterie"
     )
     datacenter: str = ""
-    """Whose members take the requests; by default that of the first server which answers."""
+    """The datacenter that takes the requests; by default that of the first server which answers."""
     replicas: Annotated[int, Range(0, 9)] = 0
     """For each datacenter, if the keyspace has to be created. By default 3, or 1 for a single member."""
     operation_timeout_s: Timeout = 10.0

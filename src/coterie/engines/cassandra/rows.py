@@ -120,5 +120,5 @@ class CassandraRows:
     async def close(self) -> None:
         opening, self._opening, self._is_closed = self._opening, None, True
         if opening is not None:
-            with suppress(Exception):  # Then nothing is open.
+            with suppress(Exception):  # If opening has failed, nothing is open.
                 await aside((await opening).driver.cluster.shutdown)

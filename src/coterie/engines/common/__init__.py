@@ -1,1 +1,1 @@
-"""What engines of several kinds share: parts without an opinion on any server."""
+"""What several engines share. Nothing here depends on a particular server."""

@@ -10,7 +10,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from ...errors import Outcome, Overloaded, Unavailable
 from ...ports.background import cancel_and_wait
 from ...ports.usage import Usage
-from .shared import fail
+from .shared import engine_closed, fail
 
 __all__ = ["Batcher", "ServerConfig"]
 
@@ -107,7 +107,7 @@ class Batcher(Generic[T, R]):
         Raises `Overloaded` when `max_waiting` requests wait, and `Unavailable` after `drain` or `close`.
         """
         if self._closed:
-            raise _closed(Outcome.NOT_APPLIED)
+            raise engine_closed()
         queue, future = self._queue, self._loop.create_future()
         if self._equal is not None and (equal := self._equal.get(request)) is not None:
             equal.futures.append(future)
@@ -138,7 +138,7 @@ class Batcher(Generic[T, R]):
         self._closed = True
         await cancel_and_wait(tuple(self._workers))
         while self._queue:
-            fail(self._queue.popleft().futures, _closed(Outcome.NOT_APPLIED))
+            fail(self._queue.popleft().futures, engine_closed())
 
     def _start_worker(self) -> None:
         if self._queue and len(self._workers) < self._max_under_way:
@@ -187,12 +187,14 @@ class Batcher(Generic[T, R]):
                         if not future.done():
                             future.set_result(result)
         except asyncio.CancelledError:
-            error = _closed(Outcome.UNKNOWN) if self._closed else Unavailable("the request was cancelled")
+            error = (
+                engine_closed(Outcome.UNKNOWN) if self._closed else Unavailable("the request was cancelled")
+            )
             _fail_all(batch, error)
             worker = asyncio.current_task()
             if worker is None or worker.cancelling():
                 raise
-            # Not the worker was cancelled, but something that `send` waited for.
+            # Something that `send` waited for was cancelled. The worker itself was not, and goes on.
         except Exception as error:  # noqa: BLE001 - callers wait, whatever it is
             _fail_all(batch, error)
 
@@ -200,7 +202,3 @@ class Batcher(Generic[T, R]):
 def _fail_all(batch: Sequence[_Request[T, R]], error: Exception) -> None:
     for request in batch:
         fail(request.futures, error)
-
-
-def _closed(outcome: Outcome) -> Unavailable:
-    return Unavailable("the engine is closed", outcome=outcome)

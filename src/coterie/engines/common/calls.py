@@ -102,8 +102,8 @@ class Failed(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
 class Refused(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
     """The request or stream `id` reached no method.
 
-    `code` is `unavailable`, `overloaded` or `deadline_exceeded`, or says that the node does not know the
-    method or an argument: `not_found` or `invalid_argument`.
+    `code` names the reason, such as `unavailable`, `overloaded` or `deadline_exceeded`. `not_found` and
+    `invalid_argument` say that the node does not know the method or an argument.
     """
 
     id: Id

@@ -1,4 +1,4 @@
-"""Numbers of commits and leases that servers can hold, and the error for a lease that has ended."""
+"""Checks that the numbers in a commit fit into 64 bits, and what engines share about leases."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ GRACE_S = 60
 Long leases are not renewed: they let entries expire, which frequent restarts must not prevent.
 """
 RECONNECT_S = 2
-"""It adds this, for the pauses that clients make between their attempts to connect."""
+"""The server also adds this, because clients pause between their attempts to connect."""
 _BEYOND = 2**63
 
 

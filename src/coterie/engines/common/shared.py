@@ -1,4 +1,4 @@
-"""Errors for the callers that wait for the same operation, or that have left."""
+"""Errors for callers: those of a closed engine, and those that wait for the same operation."""
 
 from __future__ import annotations
 
@@ -6,15 +6,20 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
-from ...errors import CoterieError
+from ...errors import CoterieError, Outcome, Unavailable
 
-__all__ = ["copy_of", "fail"]
+__all__ = ["engine_closed", "fail"]
 
 E = TypeVar("E", bound=Exception)
 
 
-def copy_of(error: E) -> E:
-    """Return a copy if `error` is one of Coterie's: one that several callers raise collects tracebacks."""
+def engine_closed(outcome: Outcome = Outcome.NOT_APPLIED) -> Unavailable:
+    """Return the error for a call to an engine that is closed."""
+    return Unavailable("the engine is closed", outcome=outcome)
+
+
+def _copy_of(error: E) -> E:
+    """Return a copy if `error` is one of Coterie's. A shared error would collect each caller's traceback."""
     if not isinstance(error, CoterieError):
         return error
     copy = type(error)(error.message, hint=error.hint, outcome=error.outcome)
@@ -26,5 +31,5 @@ def fail(waiting: Iterable[asyncio.Future[Any]], error: Exception) -> None:
     """End the futures that are not done, each with its own copy of `error`."""
     for future in waiting:
         if not future.done():
-            future.set_exception(copy_of(error))
+            future.set_exception(_copy_of(error))
             future.exception()  # Or asyncio would log it if nobody waits any more.

@@ -12,7 +12,7 @@ import asyncio
 import sys
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context, copy_context
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 __all__ = ["Steps"]
 
@@ -147,7 +147,7 @@ class _Spare(Coroutine[Any, Any, Any]):
 
     def throw(self, error: Any, value: Any = None, trace: Any = None, /) -> Any:
         if self._work is None:
-            _raise(error, value)
+            raise error if value is None else value
         if self._blocking:
             self._blocking = False
             # As a task does: it cancels what it waits for, which may be another task, and not itself.
@@ -174,7 +174,3 @@ class _Spare(Coroutine[Any, Any, Any]):
 
 def _is_cancellation(error: Any) -> bool:
     return error is asyncio.CancelledError or isinstance(error, asyncio.CancelledError)
-
-
-def _raise(error: Any, value: Any) -> NoReturn:
-    raise error if value is None else value

@@ -97,7 +97,7 @@ def split_url(url: str) -> SplitResult:
     """Return the parts of an engine's URL.
 
     Raises `InvalidConfiguration` if the login has characters that end it too early. The error quotes nothing:
-    any part could be one of the password.
+    any part could belong to the password.
     """
     try:
         parts = _split(url)

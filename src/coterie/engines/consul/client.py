@@ -51,7 +51,7 @@ def denied(config: ConsulConfig) -> PermissionDenied:
 
 
 class Client:
-    """Each request is sent once."""
+    """An HTTP client for the agents of Consul. It sends each request once."""
 
     def __init__(self, config: ConsulConfig, entropy: Entropy) -> None:
         self._config = config

@@ -55,7 +55,7 @@ class _Agent(msgspec.Struct, rename="pascal"):
 
 
 class Consul:
-    """A `Server`."""
+    """`Server` on the key-value store of Consul."""
 
     checks_ranges: bool = False
 
@@ -75,7 +75,7 @@ class Consul:
     async def _is_dev(self) -> bool:
         try:
             about = (await self._client.ask("agent/self")).body
-        except PermissionDenied:  # Nobody protects a server for development so.
+        except PermissionDenied:  # Nobody protects a development server with ACLs.
             return False
         return bool(msgspec.json.decode(about, type=_Agent).debug_config.get("DevMode"))
 
@@ -101,7 +101,11 @@ class Consul:
         return [_record(each) for each in pairs if each.flags == lease]
 
     async def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[Record], int], None]:
-        """For a prefix without keys, Consul's index is that of the latest write by any program."""
+        """Yield a scan whenever the prefix may have changed.
+
+        For a prefix without keys, Consul's index is that of the latest write by any program. So a scan that
+        finds no change is followed by a pause.
+        """
         index, before = 0, None
         while True:
             records, revision = await self.scan(prefix, prefix + END, None)

@@ -19,6 +19,7 @@ from ...errors import (
 )
 from ...ports.background import Background, wait_at_most
 from ...ports.entropy import Entropy
+from ..common.shared import engine_closed
 from ..common.urls import with_latest_login
 from .config import EtcdConfig
 from .messages import RANGE, credentials, first_text, range_request
@@ -101,7 +102,7 @@ class Client:
         `Compacted`, and what `failed_call` returns.
         """
         if self._closed:
-            raise Unavailable("the engine is closed", outcome=Outcome.NOT_APPLIED)
+            raise engine_closed()
         if self.under_way >= self.config.max_waiting:
             raise Overloaded(f"{self.under_way} calls wait for etcd", hint="send less at once")
         self.under_way += 1

@@ -23,7 +23,7 @@ _log = logging.getLogger("coterie.etcd")
 class Compactor:
     """Compacts what is older than five minutes, once a minute.
 
-    All clients do so. Who comes second has nothing to do.
+    All clients do so. Whoever comes second has nothing to do.
     """
 
     every_s: float = 60.0

@@ -11,10 +11,12 @@ from ...ports.store import StoreGuarantees
 __all__ = ["CONFIGURATIONS", "guarantees"]
 
 _STALE = (3, 6, 9)
+"""Versions before this one may return stale reads."""
 _CORRUPTS = ((3, 5, 0), (3, 5, 3))
+"""The first version that can corrupt its data, and the version that fixed it."""
 
 
-def guarantees(members: int = 3, version: str = "3.6.16") -> StoreGuarantees:
+def guarantees(members: int, version: str = "3.6.16") -> StoreGuarantees:
     """Return what a cluster guarantees. `members` that vote may be 0 and `version` empty: unknown."""
     number = _number(version)
     notes = []

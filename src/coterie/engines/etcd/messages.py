@@ -182,7 +182,7 @@ def _revision(header: bytes) -> int:
 
 
 def term_of(response: bytes) -> int:
-    """Return the term that the member was in which sent a response; 0 for nothing."""
+    """Return the Raft term in the header of a response; 0 for an empty response."""
     for name, _, header in fields(response):
         if name == 1:
             return first_number(header, 4)

@@ -29,19 +29,19 @@ def _varint(value: int) -> bytes:
 
 
 def number(field: int, value: int) -> bytes:
-    """Return a field that holds an int64, a bool or an enum; its number is below 16, as are all of ours."""
+    """Return a field that holds an int64, a bool or an enum. Its number must be below 16."""
     return _SHORT[field << 3] + _varint(value)
 
 
 def part(field: int, value: bytes) -> bytes:
-    """Return a field that holds bytes, text or a message; its number is below 16, as are all of ours."""
+    """Return a field that holds bytes, text or a message. Its number must be below 16."""
     size = len(value)
     length = _SHORT[size] if size < 0x80 else _varint(size)
     return _SHORT[field << 3 | _BYTES] + length + value
 
 
 def distant_part(field: int, value: bytes) -> bytes:
-    """Return the same for a field whose number is 16 or more."""
+    """Do as `part` for a field whose number is 16 or more."""
     return _varint(field << 3 | _BYTES) + _varint(len(value)) + value
 
 

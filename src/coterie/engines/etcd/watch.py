@@ -78,7 +78,6 @@ class EtcdWatch(Watch):
                 if self._revision is None:
                     await self._put(await self._snapshot())
                 await self._follow()
-                continue
             except Compacted:
                 self._begin_again()
                 continue
@@ -110,7 +109,7 @@ class EtcdWatch(Watch):
         self._revision = None
 
     async def _follow(self) -> None:
-        """Put commits after `_revision` on `_ready` until the stream ends."""
+        """Put commits after `_revision` on `_ready` until the stream ends, and raise the reason."""
         client = self._client
         member = client.member
         start, end = self._keys.range_of(self._prefix)

@@ -28,7 +28,7 @@ class Sent:
     call: Any
     since: float
     last_response: bytes
-    """The last response before the call was sent. It names the term of then."""
+    """The last response before the call was sent. It names the term at that time."""
     suspected: bool = False
     given_up: bool = False
 
@@ -69,7 +69,7 @@ class Watchdog:
                 self._check(member, term_of(await self._ask(member)), asked_at=now)
 
     def _check(self, member: int, term: int, *, asked_at: float) -> None:
-        """Give up calls of an earlier term when they are found again: the answer may still be under way."""
+        """Give up a call of an earlier term at the second check: at the first, its answer may yet come."""
         for sent in tuple(self._sent):
             if sent.member != member or sent.since >= asked_at - _SLOW_S:
                 continue

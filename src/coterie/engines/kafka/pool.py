@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Generic, Protocol, TypeVar
 
-from ...errors import Outcome, Overloaded, Unavailable
+from ...errors import Overloaded
 from ...ports.threads import aside
 from ...ports.usage import Usage
+from ..common.shared import engine_closed
 from ..common.urls import latest_url
 
 __all__ = ["Pool"]
@@ -58,7 +59,7 @@ class Pool(Generic[C]):
         Raises `Overloaded` if `max_waiting` calls wait.
         """
         if self._closed:
-            raise _closed(Outcome.NOT_APPLIED)
+            raise engine_closed()
         if self._waiting >= self._max_waiting:
             raise Overloaded(f"{self._waiting} requests wait for Kafka", hint="send less at once")
         self._waiting += 1
@@ -69,7 +70,7 @@ class Pool(Generic[C]):
 
     def _run(self, work: Callable[[C], R]) -> R:
         if self._closed:
-            raise _closed(Outcome.NOT_APPLIED)
+            raise engine_closed()
         client = self._take()
         try:
             result = work(client)
@@ -106,7 +107,3 @@ class Pool(Generic[C]):
         while self._idle:
             self._idle.pop().close()
         self._clients.clear()
-
-
-def _closed(outcome: Outcome) -> Unavailable:
-    return Unavailable("the engine is closed", outcome=outcome)

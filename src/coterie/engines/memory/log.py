@@ -81,7 +81,7 @@ class MemoryLog:
         validate_limit(limit)
         found = self._partition(topic, partition)
         start = max(offset, found.first)
-        records = tuple(found.records[start - found.first :][:limit])
+        records = tuple(found.records[start - found.first : start - found.first + limit])
         return Segment(records, start + len(records))
 
     async def wait(self, topic: str, partition: int, offset: int) -> None:

@@ -16,6 +16,7 @@ from nats.errors import FlushTimeoutError, NoServersError
 from ...errors import CoterieError, Outcome, PermissionDenied, Unavailable
 from ...ports.background import Background
 from ...ports.entropy import Entropy
+from ..common.shared import engine_closed
 from ..common.urls import with_latest_login
 from .client import EndableClient
 from .config import NatsConfig
@@ -29,7 +30,7 @@ PAUSE_S = 0.05
 """How long to wait before that."""
 _MAX_PAUSE_S = 2.0
 _LEAVE_AFTER_S = 5.0
-"""After how long of failures the client goes to another member: about as long as an election takes."""
+"""How long requests may fail before the client turns to another member: about one election."""
 _LEAVE_NEXT_AFTER_S = 2.0
 """The same for the members that it tries next."""
 
@@ -180,7 +181,7 @@ class NatsConnection:
     def check(self) -> None:
         """Raise `Unavailable` if the engine was closed."""
         if self.closed:
-            raise Unavailable("the engine is closed", outcome=Outcome.NOT_APPLIED)
+            raise engine_closed()
 
     async def attempt(
         self, subject: str, body: bytes, headers: dict[str, str] | None, deadline: float, *, sent: bool
@@ -208,7 +209,7 @@ class NatsConnection:
         while True:
             if self.closed:
                 outcome = Outcome.UNKNOWN if sent else Outcome.NOT_APPLIED
-                raise Unavailable("the engine is closed", outcome=outcome)
+                raise engine_closed(outcome)
             left = deadline - loop.time()
             if left <= 0:
                 raise self.unavailable(sent=sent)

@@ -22,12 +22,13 @@ from nats.errors import Error as NatsError
 from ...errors import CoterieError, InvalidConfiguration, Outcome, TooLarge, Unavailable
 from .connection import PAUSE_S, NatsConnection, NoAnswer
 
-__all__ = ["NOT_FOUND", "WRONG_LAST", "Answer", "ApiError", "JetStream", "StoredMessage", "stored_message"]
+__all__ = ["NO_STREAM", "WRONG_LAST", "Answer", "ApiError", "JetStream", "StoredMessage", "stored_message"]
 
 _log = logging.getLogger("coterie.nats")
 _parse = msgspec.json.Decoder().decode
-NOT_FOUND = {10037, 10059, 10014}
-"""No message, no stream, no consumer."""
+_NO_MESSAGE, NO_STREAM, _NO_CONSUMER = 10037, 10059, 10014
+_OTHER_SETTINGS = 10058
+"""The stream exists with other settings."""
 _NOT_LED = {10008, 10009, 10118}
 """Another server is the leader now, or will be soon."""
 _NOT_ENABLED = {10039, 10076}
@@ -43,7 +44,7 @@ _CANNOT_STORE = {10002, 10023, 10047, 10077}
 """There is no space, or a limit is reached. The server may have stored the message."""
 
 _SILENCE_S = 0.5
-"""After how long without a message a member has no more to say: it may have been stopped."""
+"""How long a direct read waits for the next message. The member may have been stopped."""
 
 
 class ApiError(Exception):
@@ -56,8 +57,8 @@ class ApiError(Exception):
 
     @property
     def not_found(self) -> bool:
-        """Whether there is no such stream or message."""
-        return self.code in NOT_FOUND
+        """Whether there is no such stream, message or consumer."""
+        return self.code in {_NO_MESSAGE, NO_STREAM, _NO_CONSUMER}
 
     @property
     def misses_members(self) -> bool:
@@ -80,7 +81,7 @@ class StoredMessage:
 
 
 class Answer(NamedTuple):
-    """Messages that a member has sent, and the headers behind them.
+    """Messages that a member has sent, and the headers of the status message that ends them.
 
     Their `Status` is 204, or 404 if there are no messages, or 413 if there are too many.
     """
@@ -92,11 +93,11 @@ class Answer(NamedTuple):
 class JetStream(NatsConnection):
     """JetStream over one connection."""
 
-    connections: int = 0
+    disconnects: int = 0
     """How many connections were lost. The servers may have been put back to a backup meanwhile."""
 
     async def disconnected(self) -> None:
-        self.connections += 1
+        self.disconnects += 1
 
     async def api(
         self, subject: str, request: dict[str, Any] | None = None, *, timeout_s: float | None = None
@@ -225,7 +226,7 @@ class JetStream(NatsConnection):
         try:
             reply = await self.api(f"STREAM.MSG.GET.{stream}", request)
         except ApiError as error:
-            if error.code == 10037:
+            if error.code == _NO_MESSAGE:
                 return None
             raise
         found = reply["message"]
@@ -270,7 +271,7 @@ class JetStream(NatsConnection):
         try:
             known = (await self.api(f"STREAM.CREATE.{name}", config))["config"]
         except ApiError as error:
-            if error.code != 10058:  # The stream exists with other settings.
+            if error.code != _OTHER_SETTINGS:
                 raise self.refusal(error) from error
             known = (await self.api(f"STREAM.INFO.{name}"))["config"]
         for setting, wanted in config.items():

@@ -70,7 +70,7 @@ class Keyspace:
         """The subjects that only this client writes begin with it."""
         self._number = 0
         self._lanes: list[str] = []
-        """Subjects that nothing was written to. Each is relied on by one write at a time; see `write`."""
+        """Subjects that are still empty. One write at a time relies on each; see `write`."""
         self._deleted: dict[str, float] = {}
         """Subjects whose last message is a deletion, and when they can be purged."""
         self._background = Background(entropy.random)
@@ -148,7 +148,7 @@ class Keyspace:
         for start in range(0, len(subjects), _AT_ONCE):
             part = subjects[start : start + _AT_ONCE]
             found = (await self.read(part, at)).records
-            # What was written so often since is only there as it is now.
+            # A subject that was written often since then has lost that message: read its newest.
             dropped = [subject for subject in part if subject not in found and kept[subject] >= _HISTORY // 2]
             found |= (await self.read(dropped)).records if dropped else {}
             records |= found

@@ -28,12 +28,13 @@ __all__ = ["Judge", "Leases"]
 
 _log = logging.getLogger("coterie.nats")
 _POLL_S = 2.0
-"""How often leases are looked at, at least. A lease that is shorter than five times that has more looks."""
+"""The longest pause between two looks at the leases. It is at most a fifth of the shortest lease."""
 _GAP_S = 1.0
-"""If a look comes later than it should by so much, all leases have their full time again."""
+"""If a look is late by more than this, all leases get their full time again."""
 _MANY = 32
+"""With more leases than this, only the clients that hold a seat judge them."""
 _SEATS = ("j.0", "j.1", "j.2")
-"""Of many leases, each judge rewrites one of these before it looks."""
+"""The subjects of the seats. A judge keeps its seat by rewriting it before each look."""
 _RETRY_S = 0.01
 _AT_ONCE = 256
 """How many entries are deleted at once when a lease ends."""
@@ -177,7 +178,7 @@ class Leases:
             return False
         return True
 
-    # Those whose time is over
+    # Expiry
 
     async def _judge(self) -> None:
         judge, pause_s, leases = Judge(), 0.0, dict[int, LeaseRecord]()

@@ -28,7 +28,7 @@ from ...ports.log import (
 from ...ports.store import ABSENT, Check, Commit, Put
 from ...ports.usage import Usage, queues_of
 from ..common.log import BaseLog
-from .jetstream import ApiError, JetStream
+from .jetstream import NO_STREAM, ApiError, JetStream
 from .notifications import Notifications, republish
 from .partition import SPAN, PartitionStream
 from .store import NatsStore
@@ -37,7 +37,6 @@ __all__ = ["NatsLog"]
 
 _TOPICS = "\0topic/"
 _TRIMS = "\0trim/"
-_NO_STREAM = 10059
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_topic = msgspec.msgpack.Decoder(tuple[str, int]).decode
@@ -86,7 +85,7 @@ class NatsLog(BaseLog):
             try:
                 await asyncio.gather(*(self._create_stream(uid, number) for number in range(partitions)))
                 put = Put(_TOPICS + topic, _encode((uid, partitions)))
-                version = await self._commit(Commit((put,), (), (Check(put.key, ABSENT),)))
+                version = await self._store.apply(Commit((put,), (), (Check(put.key, ABSENT),)))
             except Conflict:
                 await self._delete_streams(uid, partitions)
             else:
@@ -189,7 +188,7 @@ class NatsLog(BaseLog):
         trimmed, version = await self._trimmed(stream.name)
         if before > trimmed:
             put = Put(_TRIMS + stream.name, _encode(before))
-            await self._commit(Commit((put,), (), (Check(put.key, version),)))
+            await self._store.apply(Commit((put,), (), (Check(put.key, version),)))
         # Also if another client has trimmed further: it may have died before its purge.
         oldest = max(before, trimmed) // SPAN
         if oldest > int(state["first_seq"]):
@@ -201,7 +200,7 @@ class NatsLog(BaseLog):
             return
         check = Check(_TOPICS + topic, known.version)
         with suppress(Conflict):
-            await self._commit(Commit((), (check.key,), (check,)))
+            await self._store.apply(Commit((), (check.key,), (check,)))
             await self._delete_streams(known.uid, known.partitions)
 
     async def close(self) -> None:
@@ -213,12 +212,10 @@ class NatsLog(BaseLog):
 
     # Topics and their streams
 
-    async def _commit(self, commit: Commit) -> int:
-        return await self._store.apply(commit)
-
     async def _find(self, topic: str, *, fresh: bool = False) -> _Topic | None:
-        """Return a topic, or None if there is none. A topic that this client has seen may be deleted since,
-        unless `fresh` is asked for.
+        """Return a topic, or None if there is none.
+
+        Without `fresh`, it may be one that this client has seen and that has been deleted since.
         """
         self._check()
         validate_partition(topic, 0)
@@ -273,11 +270,11 @@ class NatsLog(BaseLog):
                 if not error.not_found:
                     raise self._jetstream.refusal(error) from error
             await self._notifications.deleted(name)
-        await self._commit(Commit((), tuple(_TRIMS + name for name in names)))
+        await self._store.apply(Commit((), tuple(_TRIMS + name for name in names)))
 
     async def _check_deleted(self, error: ApiError, topic: str) -> None:
         """Return if the topic's stream was deleted but there is such a topic again. Otherwise raise."""
-        if error.code != _NO_STREAM:
+        if error.code != NO_STREAM:
             raise self._jetstream.refusal(error) from error
         if await self._find(topic, fresh=True) is None:
             raise no_partition(topic, 0, 0) from error

@@ -93,7 +93,7 @@ class Notifications:
     @property
     def _connection(self) -> object:
         """What tells the present connection from all others."""
-        return self._jetstream.client, self._jetstream.connections
+        return self._jetstream.client, self._jetstream.disconnects
 
     async def feed(self, stream: str) -> Feed:
         """Return the feed of a stream. Wait on it at once: it ends when it has no waiters."""

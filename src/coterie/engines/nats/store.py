@@ -52,7 +52,7 @@ class NatsStore(BaseStore):
         )
         self._known: dict[str, SubjectRecord] = {}
         self._connection = 0
-        """During which connection the client has learned what it knows."""
+        """The number of lost connections when `_known` was filled. Another loss clears it."""
         self._gets: Batcher[str, SubjectRecord] = Batcher(
             self._read, config, max_batch=64, max_under_way=_MAX_READS, merge_equal=True
         )
@@ -152,7 +152,7 @@ class NatsStore(BaseStore):
     async def _apply_to(
         self, results: dict[int, int | Exception], commits: list[Commit], deadline: float
     ) -> None:
-        # Most keys that must be absent are new. So that is assumed, and the server checks it like any memory.
+        # Most keys that must be absent are new. So assume that. The server checks it, like all of `_known`.
         absent = (subject_of(c.key) for commit in commits for c in commit.checks if c.version == ABSENT)
         self._remember([(subject, SubjectRecord()) for subject in absent if subject not in self._known])
         must_read = False
@@ -189,8 +189,8 @@ class NatsStore(BaseStore):
 
     def _remember(self, records: Iterable[tuple[str, SubjectRecord]]) -> None:
         """Remember records, without the values of programs. A server may come back with an older state."""
-        if self._connection != self._jetstream.connections:
-            self._connection = self._jetstream.connections
+        if self._connection != self._jetstream.disconnects:
+            self._connection = self._jetstream.disconnects
             self._known.clear()
         for subject, record in records:
             self._known.pop(subject, None)

@@ -5,7 +5,7 @@ engine itself, `f.` for fences, `l.` for leases, `p.` for pages with the keys of
 looks at the leases, `w.` for what writers keep there, and `first`.
 
 A `/` in a key becomes the dot between two tokens, so that the server can filter by a prefix that ends in `/`.
- An empty token is written `%`, and whatever a subject cannot hold is written `%XX`.
+An empty token is written `%`, and whatever a subject cannot hold is written `%XX`.
 """
 
 from __future__ import annotations

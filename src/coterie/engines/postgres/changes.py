@@ -124,9 +124,8 @@ class Changes:
             state = _decode(head["key"])
             if state.epoch:
                 break
-            await self._database.query(
-                _BEGIN_EPOCH, listener=True
-            )  # The first poll of an epoch only begins it.
+            # The first poll of an epoch only begins it.
+            await self._database.query(_BEGIN_EPOCH, listener=True)
             self._begin_again(None, None)
         self._prunable = state.prunable
         if state.lost or state.epoch != self.epoch:

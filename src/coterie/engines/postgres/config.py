@@ -25,7 +25,7 @@ class PostgresConfig:
     dsn: str = field(repr=False)
     """The URL for asyncpg: credentials, hosts, database, and options such as `sslmode` and `sslrootcert`."""
     schema: _Schema = "coterie"
-    """The schema with the engine's tables and functions, which creates it if there is none."""
+    """The schema with the engine's tables and functions. The engine creates it if it is missing."""
     operation_timeout_s: Timeout = 10.0
     """How long a call is tried, on one connection after another, before it fails."""
     poll_s: Timeout = 0.02

@@ -44,12 +44,12 @@ class Database:
         self.config: PostgresConfig = config
         self.pool: Pool = Pool(config)
         self.listen: Callable[[Any], Awaitable[None]] | None = None
-        """Is called with a connection before it becomes the listener."""
+        """Called with a connection before it becomes the listener."""
         self._entropy = entropy
         self._loop = asyncio.get_running_loop()
         self._tag = tag_of(config)
         self._resting: dict[str, float] = {}
-        """Until when each statement that came too late is not sent again."""
+        """For each statement that has timed out, when it may be sent again."""
         self._queries = asyncio.Semaphore(QUERIES_AT_ONCE)
         self._listeners_turn = asyncio.Semaphore()
         self._pending = 0
@@ -91,7 +91,7 @@ class Database:
         idempotent: bool = True,
         listener: bool = False,
     ) -> list[Any]:
-        """Do the same until `deadline`, in the loop's time, for a caller that is never cancelled."""
+        """Do as `fetch` until `deadline`, in the loop's time, for a caller that is never cancelled."""
         self._pending += 1
         try:
             async with self._listeners_turn if listener else self._queries:
@@ -109,7 +109,7 @@ class Database:
         idempotent: bool = True,
         listener: bool = False,
     ) -> list[Any]:
-        """Do the same ahead of the queries that wait, for a caller that runs one statement at a time."""
+        """Do as `fetch_in_turn` ahead of waiting queries, for a caller that runs one statement at a time."""
         outcome = Outcome.NOT_APPLIED
         pause_s = _BACK_OFF_S[0]
         if statement in self._resting:

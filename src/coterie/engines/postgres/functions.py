@@ -62,7 +62,7 @@ _RECORD = """
   END IF;
 """
 
-# Also ends those that were left behind. A foreign key would make each batch a fifth dearer.
+# Also ends abandoned sessions. A foreign key would make each batch cost a fifth more.
 _END_SESSION = """
 CREATE FUNCTION @.end_session(p_id text) RETURNS void LANGUAGE plpgsql AS $body$
 DECLARE

@@ -16,7 +16,7 @@ __all__ = ["CONFIGURATIONS", "Settings", "guarantees"]
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Settings:
-    """The server's settings that durability hangs on, by its own names. The defaults are a server's."""
+    """The settings that durability depends on, with PostgreSQL's own names and defaults."""
 
     fsync: str = "on"
     full_page_writes: str = "on"

@@ -195,7 +195,7 @@ class PostgresLog(BaseLog):
 
     def _unpack_appends(self, appends: Sequence[Append], answer: Answer) -> list[int | Exception]:
         results = unpack_appends(appends, answer)
-        # Here, as a caller may have left meanwhile.
+        # Wake the readers here and not in `append`, whose caller may have been cancelled.
         last = {(each.topic, each.partition): result for each, result in zip(appends, results, strict=True)}
         for place, offset in last.items():
             if isinstance(offset, int):

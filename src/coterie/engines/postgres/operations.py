@@ -53,8 +53,8 @@ def commit_operation(commit: Commit) -> Operation:
 
 
 def _end(read: Range) -> bytes | None:
-    """Return the first text beyond a range; None for no end. No key has a NUL, which the server cannot
-    hold."""
+    """Return the first text beyond a range, or None if it has no end."""
+    # No key has a NUL, which the server cannot hold. So \x01 is the least character that can follow.
     end = read.last + "\x01" if read.last else end_of(read.prefix)
     return None if end is None else end.encode()
 

@@ -20,7 +20,7 @@ from .database import Database
 __all__ = ["PostgresBranch", "PostgresParticipant"]
 
 _MAX_CONNECTIONS = 10
-"""How many transactions of a node have a connection at once. Others wait for as long as for an answer."""
+"""How many transactions of a node have a connection at once. Others wait up to `operation_timeout_s`."""
 _AGAIN = (asyncpg.SerializationError, asyncpg.DeadlockDetectedError, asyncpg.LockNotAvailableError)
 """The transaction lost a race, or waited too long for a lock."""
 _LOST = (asyncpg.PostgresError, asyncpg.InterfaceError, OSError)
@@ -63,7 +63,7 @@ class PostgresBranch:
 
     @contextmanager
     def meanings(self) -> Iterator[None]:
-        """Let errors of the database say what they mean."""
+        """Translate the errors of the database into Coterie's, by `meaning`."""
         try:
             yield
         except Exception as error:

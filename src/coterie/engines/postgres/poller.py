@@ -41,7 +41,7 @@ _OUTLOOK = """json_build_object(
   'next_due_s', (SELECT date_part('epoch', min(ends) - statement_timestamp()) FROM @.leases
     WHERE ends > statement_timestamp()))"""
 _PAUSE_PER_POLL = 4
-"""How many times as long as a poll the pause after it is: polls take at most a fifth of the time."""
+"""The pause after a poll is this many times as long as the poll: polls take at most a fifth of the time."""
 _PAUSE_PER_QUIET = 0.25
 """Without hints, the pause is this part of the time since the last news."""
 _SPREAD_S = 0.05

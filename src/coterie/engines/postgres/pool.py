@@ -1,4 +1,4 @@
-"""The connections of one engine. Each statement borrows one, so all can do with those that there are.
+"""The connections of one engine. Each statement borrows one, so any number of them is enough.
 
 The pool grows while statements have to wait, and shrinks to two connections when they do not. If the server
 has none to spare, statements take turns.
@@ -13,7 +13,7 @@ from typing import Any
 
 from ...errors import CoterieError, Outcome, Unavailable
 from ...ports.background import cancel_and_wait
-from ..common.shared import fail
+from ..common.shared import engine_closed, fail
 from .config import PostgresConfig
 from .connection import connect
 
@@ -54,7 +54,7 @@ class Pool:
 
     @property
     def locked(self) -> str:
-        """Who had locked a table when it recently connected, as it does after each late statement."""
+        """Who had locked a table when the pool last connected, as it does after each late statement."""
         return self._locked if self._loop.time() < self._locked_until else ""
 
     async def take(self, deadline: float, *, listener: bool = False) -> Any:
@@ -63,7 +63,7 @@ class Pool:
         Raises `Unavailable` at `deadline`, and as `connect` does if there is no connection at all.
         """
         if self.closed:
-            raise _closed()
+            raise engine_closed()
         if self._loop.time() >= deadline:
             raise self._too_late()
         idle = self._idle
@@ -110,7 +110,7 @@ class Pool:
         self._locked_until = self._loop.time() + 2 * self._config.operation_timeout_s
         if self.closed:  # Meanwhile.
             connection.terminate()
-            raise _closed()
+            raise engine_closed()
         self.connects += 1
         self._refusal = ""
         self.give(connection)
@@ -122,7 +122,7 @@ class Pool:
         for pending in (self._growing, self._shrinking):
             if pending is not None:
                 pending.cancel()
-        self._fail_all(_closed())
+        self._fail_all(engine_closed())
         for connection in self._open:
             connection.terminate()
 
@@ -177,7 +177,3 @@ class Pool:
 
     def _too_late(self) -> CoterieError:
         return Unavailable(f"no connection became free in time{self._refusal}", outcome=Outcome.NOT_APPLIED)
-
-
-def _closed() -> Unavailable:
-    return Unavailable("the engine is closed", outcome=Outcome.NOT_APPLIED)

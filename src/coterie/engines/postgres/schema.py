@@ -43,7 +43,7 @@ async def inspect(database: Database, deadline: float) -> Settings:
     """
     config = database.config
     await database.pool.connect(deadline)  # Only once, as the error of the first attempt is the most precise.
-    [[version]] = await database.query("SELECT version()")  # By itself: they may lack some of the settings.
+    [[version]] = await database.query("SELECT version()")  # By itself: lookalikes may lack settings.
     for mark, name in _LOOKALIKES.items():
         if mark in version:
             raise InvalidConfiguration(

@@ -139,13 +139,13 @@ class PostgresStore(BaseStore):
 
     def _unpack(self, operations: Sequence[Operation], answer: Answer) -> list[int | Exception]:
         results = unpack(operations, answer)
-        # Here, as a caller may have left meanwhile.
+        # Tell the poller here and not in `_commit`, whose caller may have been cancelled.
         applied = (each for each, code in zip(operations, answer[0], strict=True) if code == 0)
         self._poller.changed([key for operation in applied for key in operation.written()])
         return results
 
     async def _check_versions(self, checks: tuple[Check, ...]) -> int:
-        # A check that always holds brings the last version where there are none.
+        # Without checks, one that always holds makes the query return the last version.
         keys = [check.key for check in checks] or [""]
         versions = [check.version for check in checks] or [0]
         [row] = await self._database.query(_CHECK, keys, versions)
@@ -198,5 +198,5 @@ class PostgresStore(BaseStore):
         return await self.changes.snapshot(prefix)
 
 
-async def _nothing(*_: Any) -> None:
+async def _nothing() -> None:
     """A snapshot is itself a poll, after which every commit is published."""

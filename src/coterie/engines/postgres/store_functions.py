@@ -1,5 +1,4 @@
-"""The SQL that keeps keys: a commit locks only what it touches, so commits that share nothing run side by
-side.
+"""The SQL of the Store. A commit locks only what it touches, so unrelated commits run side by side.
 
 A commit is one call. It takes advisory locks on the names that it writes or checks, then checks, then takes
 its version from a sequence, then writes. The locks are released when the commit is visible. So versions are a
@@ -56,8 +55,8 @@ BEGIN = """
   END IF;
 """
 
-# Names of kinds have negative numbers, groups positive ones. Two names with one number only wait for each
-# other.
+# Groups get positive lock ids, and all other kinds negative ones. If two names collide, they only wait for
+# each other.
 _LOCKS = """
 CREATE FUNCTION @.lock_id(p_kind text, p_name text) RETURNS bigint LANGUAGE sql IMMUTABLE AS $body$
   SELECT CASE p_kind WHEN 'group' THEN hashtextextended('@' || p_name, 7) & 9223372036854775807

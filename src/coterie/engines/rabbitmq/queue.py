@@ -272,9 +272,8 @@ class AmqpQueue:
         self._changed.set()
         try:
             if channel is not None:
-                with suppress(
-                    CoterieError
-                ):  # The broker handles the last acknowledgements before it answers.
+                # The broker handles the last acknowledgements before it answers.
+                with suppress(CoterieError):
                     async with self._receiver.guarded(), asyncio.timeout(_CLOSE_S):
                         await channel.close()
         finally:

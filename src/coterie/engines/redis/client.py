@@ -21,6 +21,7 @@ from ...errors import CoterieError, Outcome, Overloaded, Unavailable
 from ...ports.background import Background
 from ...ports.entropy import Entropy
 from ...ports.forks import keep_transport_from_children
+from ..common.shared import engine_closed
 from ..common.urls import with_latest_login
 from .config import RedisConfig
 from .refusals import connection_error, demoted, refusal
@@ -160,7 +161,7 @@ class Client:
 
     def _call(self, *command: Word) -> asyncio.Future[Any]:
         if self._closed:
-            raise Unavailable("the engine is closed", outcome=Outcome.NOT_APPLIED)
+            raise engine_closed()
         if self.waiting >= self._config.max_waiting:
             raise Overloaded(f"{self.waiting} operations wait for {self._config.server_name}")
         answer: asyncio.Future[Any] = self._loop.create_future()
@@ -258,6 +259,6 @@ class Client:
 
     def _unavailable(self, outcome: Outcome) -> Unavailable:
         if self._closed:
-            return Unavailable("the engine is closed", outcome=outcome)
+            return engine_closed(outcome)
         why = f": {self._connect_error.message}" if self._connect_error is not None else ""
         return Unavailable(f"{self._config.server_name} does not answer{why}", outcome=outcome)

@@ -13,10 +13,11 @@ from typing import Any
 from redis.asyncio.connection import Connection
 from redis.exceptions import RedisError
 
-from ...errors import CoterieError, Outcome, Unavailable
+from ...errors import CoterieError
 from ...ports.background import Background
 from ...ports.store import Change
 from ..common.feed import Feed
+from ..common.shared import engine_closed
 from ..common.waiters import Waiters
 from .client import connect, disconnect, execute
 from .config import RedisConfig
@@ -58,7 +59,7 @@ class Follower:
     def close(self) -> None:
         """End the callers that wait for the follower to begin. Idempotent."""
         if not self._ready.done():
-            self._ready.set_exception(Unavailable("the engine is closed", outcome=Outcome.NOT_APPLIED))
+            self._ready.set_exception(engine_closed())
             self._ready.exception()  # It may be that nobody waits.
 
     def begin_again(self) -> None:
@@ -102,7 +103,7 @@ class Follower:
         self._identity = server.identity
 
     async def _read(self, connection: Connection) -> None:
-        """Read both streams until the connection ends, or they are others."""
+        """Read both streams until the connection ends, or `begin_again` is called."""
         prefix = self._config.key_prefix
         streams = (f"{prefix}changes", f"{prefix}appended")
         while self._identity:

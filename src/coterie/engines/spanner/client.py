@@ -52,7 +52,7 @@ class _Aborted(Unavailable):
 
 
 class Client:
-    """Make it with `connect`."""
+    """A gRPC channel to one database, with a pool of sessions. Create it with `connect`."""
 
     def __init__(self, config: SpannerConfig, channel: Any) -> None:
         self.expiries: int = 0
@@ -65,7 +65,7 @@ class Client:
 
     @classmethod
     async def connect(cls, config: SpannerConfig) -> Self:
-        """Return a client that connects at its first call. Only Spanner itself makes it seek credentials."""
+        """Return a client that connects at its first call. The emulator needs no credentials."""
         if config.emulator:
             return cls(config, grpc.aio.insecure_channel(config.emulator, _OPTIONS + _NO_OTHER_ADDRESS))
         try:

@@ -23,7 +23,7 @@ _CREATE_S = 300.0
 
 
 class SpannerEngine(RecordEngine):
-    """It has `coterie status` say that it is experimental."""
+    """`Engine` on Spanner. Its statistics warn, in `coterie status`, that it is experimental."""
 
     def statistics(self) -> dict[str, int | float | str]:
         return {**super().statistics(), "warning": EXPERIMENTAL}

@@ -24,13 +24,13 @@ _QUICK_S, _IDLE_S = 0.025, 2.5
 """The pause between polls after a change, and what it grows to while nothing happens."""
 _GROWTH = 1.5
 _MAX_CHANGES = 10_000
-"""A poll that finds so many gives them up for new snapshots."""
+"""If a poll finds this many changes, the watches start over with snapshots."""
 _MAX_GAP_US = 3600 * 10**6
-"""So does one that is this late. Spanner keeps changes for a day."""
+"""They also do if the last poll was this long ago. Spanner keeps changes for a day."""
 
 
 class SpannerStore(BaseRecordStore):
-    """`open` it before its first use."""
+    """`Store` on Spanner. Call `open` before its first use."""
 
     def __init__(
         self, server: Spanner, config: SpannerConfig, guarantees: StoreGuarantees, entropy: Entropy
@@ -65,7 +65,7 @@ class SpannerStore(BaseRecordStore):
             _, now = await self.requests.read(partial(self._spanner.scan, KEY, KEY + b"\0", 1))
             if not self._after:
                 self._after, self._expiries = now, self._spanner.client.expiries
-        self._spanner.wrote.set()  # Who begins to watch often expects a change soon.
+        self._spanner.wrote.set()  # A new watch is often followed by a change.
 
     async def _poll(self) -> None:
         wake, pause_s = self._spanner.wrote, _IDLE_S

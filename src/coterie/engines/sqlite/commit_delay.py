@@ -14,7 +14,7 @@ from collections.abc import Iterable
 __all__ = ["CommitDelay"]
 
 _MAX_SKIPS = 64
-"""After how many results at most the writer waits again for a process that submitted nothing in time."""
+"""The most results that a slow process gets before the writer tries waiting for it again."""
 
 
 class CommitDelay:

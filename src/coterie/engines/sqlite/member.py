@@ -15,6 +15,7 @@ from ...errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
 from ...ports.background import Background
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
+from ..common.shared import engine_closed
 from .batch import Applied
 from .config import SqliteConfig
 from .follower import Follower
@@ -137,7 +138,7 @@ class Member:
     def submit(self, operation: Operation) -> asyncio.Future[int]:
         """Have the writer do `operation`, and return the future of its result or error."""
         if self._closed:
-            raise Unavailable("the engine is closed", outcome=Outcome.NOT_APPLIED)
+            raise engine_closed()
         if self._writer is not None:
             # The writer lives and dies with this process, so no other writer is ever sent this operation.
             return self._writer.submit(operation)
@@ -223,7 +224,7 @@ class Member:
         while True:
             try:
                 if self._lock.acquire():
-                    if self._writer is None:  # Not so after a cancellation that nobody asked for.
+                    if self._writer is None:  # After a stray cancellation, it may lead already.
                         await self._lead()
                     if not await self._lost_lock():
                         return

@@ -8,8 +8,7 @@ from typing import Any
 
 import msgspec
 
-from ... import errors as _errors
-from ...errors import CoterieError, Outcome, Overloaded
+from ...errors import CoterieError, Outcome, Overloaded, error_of_code
 from ...ports.log import Record
 from ...ports.store import Commit
 
@@ -96,10 +95,6 @@ class Failed(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 Result = int | Failed
 
-_BY_CODE: dict[str, type[CoterieError]] = {
-    cls.code: cls for cls in vars(_errors).values() if isinstance(cls, type) and issubclass(cls, CoterieError)
-}
-
 
 def failed(error: CoterieError) -> Failed:
     """Return `error` as a result."""
@@ -113,7 +108,7 @@ def resolve(future: asyncio.Future[int], result: Result) -> None:
     if isinstance(result, int):
         future.set_result(result)
     else:
-        cls: Any = _BY_CODE.get(result.code, CoterieError)
+        cls = error_of_code(result.code)
         future.set_exception(cls(result.message, hint=result.hint, outcome=Outcome(result.outcome)))
 
 

@@ -244,7 +244,7 @@ def _is_ours(connection: sqlite3.Connection, path: Path) -> bool:
     return True
 
 
-def _why_not(path: Path) -> str | None:
+def _why_not(path: Path) -> str:
     if not path.parent.is_dir():
         return f"there is no folder {path.parent}"
     return "may this user write in its folder?"

@@ -29,7 +29,7 @@ class Space:
 
     @property
     def idle(self) -> bool:
-        """Whether nobody will look."""
+        """Whether no look at the file is scheduled."""
         return self._timer is None
 
     def look_later(self, loop: asyncio.AbstractEventLoop, after_s: float = _PAUSE_S) -> None:
@@ -39,10 +39,8 @@ class Space:
 
     def _look(self, loop: asyncio.AbstractEventLoop) -> None:
         self._timer = None
-        with (
-            self._lock,
-            suppress(sqlite3.Error),
-        ):  # A full disk for instance, of which the next commit will tell.
+        # The next commit reports an error such as a full disk.
+        with self._lock, suppress(sqlite3.Error):
             [free] = self._execute("PRAGMA freelist_count").fetchone()
             [pages] = self._execute("PRAGMA page_count").fetchone()
             if free > max(_KEPT_PAGES, pages // 4):

@@ -122,7 +122,7 @@ class WriterThread:
     def _write_here(self, submitted: list[tuple[Operation, asyncio.Future[int]]]) -> bool:
         """Write on this thread, and return whether that was done.
 
-        It is if no other process takes part, nothing else is being written, and the disk is so quick that
+        It writes if no other process takes part, nothing else is being written, and the disk is so quick that
         going to the other thread would take longer.
         """
         leader, writer = self.leader, self.leader.writer

@@ -366,7 +366,7 @@ class TcpChannel:
                 caller = asyncio.current_task()
                 if caller is None or caller.cancelling() or not self.closed:
                     raise
-                # Not the caller was cancelled, but the attempt to connect, by `close`.
+                # `close` has cancelled the attempt to connect. The caller itself was not cancelled.
 
     def start_tls(self, connection: CallingConnection) -> TlsStream | None:
         """Return TLS for a new connection, if this address needs it."""

@@ -60,7 +60,7 @@ class TcpLinks:
 
 
 class _LinkChannel(TcpChannel):
-    """It has one connection, and cannot make another."""
+    """A channel over a link. It has one connection, and cannot make another."""
 
     def __init__(self, link: Link, entropy: Entropy) -> None:
         super().__init__("link:0", _CONFIG, entropy)
@@ -129,7 +129,7 @@ class _LinkTransport(asyncio.Transport):
         return self._bytes
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """It has those of the configuration."""
+        """Do nothing: `write` takes its limit from the configuration."""
 
     def pause_reading(self) -> None:
         self._is_reading.clear()

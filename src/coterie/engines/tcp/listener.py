@@ -81,8 +81,8 @@ class ServedCall:
 class AcceptedConnection(TcpConnection):
     """A connection from a caller: runs a handler for each call and sends what it returns."""
 
-    portion = 64
     # So that the caller can continue with the first answers while it gets the next ones.
+    portion = 64
 
     def __init__(self, listener: TcpListener, nonce: bytes) -> None:
         super().__init__(listener.config)
@@ -361,7 +361,7 @@ class TcpListener:
         self.handlers = handlers
         self.steps = steps
         self.connections: dict[AcceptedConnection, None] = {}
-        """In the order in which they came, and so are they closed."""
+        """Oldest first. They are closed in this order."""
         self.draining: bool = False
         self.closed: bool = False
         self._idle = asyncio.Event()

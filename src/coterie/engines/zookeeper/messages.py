@@ -59,7 +59,6 @@ class Code(IntEnum):
     BAD_VERSION = -103
     NODE_EXISTS = -110
     NOT_EMPTY = -111
-    AUTH_FAILED = -115
     LOGIN_REQUIRED = -124
     QUOTA_EXCEEDED = -125
 

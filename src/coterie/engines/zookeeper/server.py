@@ -49,7 +49,7 @@ _READ_AT_ONCE = 512
 
 
 class ZooKeeper:
-    """A `Server`."""
+    """`Server` on the znodes of ZooKeeper."""
 
     checks_ranges: bool = False
 
@@ -62,7 +62,7 @@ class ZooKeeper:
         self._watched: Connection | None = None
         self._watches: dict[asyncio.Event, str] = {}
         self._guesses: dict[bytes, Node | None] = {}
-        """They save a read. The server checks each, and only a new read refuses a plan."""
+        """Znodes as last seen, which save a read. The server checks them; only a new read refuses a plan."""
         self._listed: dict[bytes, list[bytes]] = {}
         """The keys that the latest scan from a start has found."""
 
@@ -85,7 +85,10 @@ class ZooKeeper:
         await self._check_rights()
 
     async def _check_rights(self) -> None:
-        """Each znode has its own. Clients with and without a login would make some open, and some closed."""
+        """Raise unless this client has a login exactly if the root was created with one.
+
+        Each znode has its own ACL. A mix of clients would leave some znodes open to all, and others closed.
+        """
         connection = await self._client.connection()
         _, rights = await connection.answer(connection.send(Op.GET_ACL, sized(self._root)))
         if OPEN not in rights and not self._config.user:
@@ -120,7 +123,7 @@ class ZooKeeper:
         return records, max([parent.pzxid, *(each.version for each in records)])
 
     async def owned(self, lease: int) -> list[Record]:
-        """Unlike a scan, this does not begin again when a key is added."""
+        """Return the records of a lease. Unlike a scan, this does not start over when a key is added."""
         folder, owned = self._path(KEY)[:-2], list[Record]()
         [names] = await self._read([children(folder)])
         if not isinstance(names, list):
@@ -236,7 +239,7 @@ class ZooKeeper:
             for each in found:
                 if isinstance(each, Failed) and each.code != Code.NO_NODE:
                     raise self._failure(each.code)
-            if barrier and found[0] is not None:  # Its keys must not pass for absent.
+            if barrier and found[0] is not None:  # Without the root, all keys would seem absent.
                 raise CorruptData(f"{self._root} is gone from {self._config.server_name}")
             if len(parts) <= 1 or found == before:
                 return found[len(waited) :]

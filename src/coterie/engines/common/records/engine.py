@@ -12,7 +12,7 @@ __all__ = ["RecordEngine"]
 
 
 class RecordEngine:
-    """Make it with `open`."""
+    """`Engine` with a store on records, and no log. Create it with `open`."""
 
     log: None = None
 

@@ -6,7 +6,7 @@ and an outage does not count.
 
 Long leases must also end if no client lives that long. So the clients advance a shared counter of steps,
 each after it has stood for `_STEP_S`, and the timer of a long lease names its last step. The counter also
-lists the versions that it had of late, which tell for how many steps a short timer has not changed.
+lists its own recent versions, which tell for how many steps a short timer has not changed.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class Leases:
                 break
 
     async def expire(self) -> None:
-        """End leases whose time is over, for ever."""
+        """Keep ending the leases whose time is over, until the task is cancelled."""
         left_s: dict[Record, float] = {}
         pause_s = 0.0
         while True:

@@ -21,7 +21,7 @@ _Job = Callable[[float], Awaitable[Any]]
 
 
 class Requests:
-    """Each runs in a task of its own, so that a caller who is cancelled leaves no locks on the server."""
+    """Runs each request in a task of its own, so that a cancelled caller leaves no locks on the server."""
 
     def __init__(self, server: BaseServer, config: RecordConfig, entropy: Entropy) -> None:
         self.server: BaseServer = server

@@ -30,7 +30,7 @@ __all__ = [
 KINDS = KEY, FENCE, STAMP, ALIVE, SHORT, LONG, FORMAT = b"k", b"f", b"s", b"a", b"t", b"l", b"v"
 """The first byte of a record's key. No scan spans two kinds."""
 END = b"\xff"
-"""It follows all keys with a given start, since UTF-8 never has this byte."""
+"""Added to a prefix, it sorts after all keys with that prefix, since UTF-8 never has this byte."""
 
 
 @dataclass(frozen=True, kw_only=True)

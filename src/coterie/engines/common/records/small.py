@@ -36,7 +36,7 @@ class MembersConfig(RecordConfig):
 
     @classmethod
     def from_url(cls, url: str) -> Self:
-        """Return the configuration for a URL. An `s` after the scheme is for TLS, as certificates are."""
+        """Return the configuration for a URL. An `s` after the scheme turns TLS on, as do certificates."""
         parts, scheme = split_url(url), cls.scheme
         if not parts.netloc or parts.path not in {"", "/"} or parts.fragment:
             raise InvalidConfiguration(
@@ -84,7 +84,7 @@ def shared_start(start: bytes, end: bytes) -> bytes:
 
 
 def escaped(key: bytes) -> str:
-    """Return a readable name without slashes or dots. That of a prefix is a prefix of that of the key."""
+    """Return a readable name without slashes or dots. Escaping preserves prefixes."""
     return _SPECIAL.sub(lambda found: b"~%02x" % found[0][0], key).decode().replace("/", ":")
 
 

@@ -43,7 +43,7 @@ _MAX_REMEMBERED = 10_000
 
 
 class BaseRecordStore(BaseStore):
-    """All but watches. `open` it before its first use. It closes the server."""
+    """A Store on records, without watches. Call `open` before its first use. `close` closes the server."""
 
     def __init__(
         self, server: BaseServer, config: RecordConfig, guarantees: StoreGuarantees, entropy: Entropy
@@ -167,7 +167,7 @@ class BaseRecordStore(BaseStore):
 
 
 class RecordStore(BaseRecordStore):
-    """Its watches scan again after each change."""
+    """A Store on records whose watches scan again after each change."""
 
     def __init__(
         self, server: Server, config: RecordConfig, guarantees: StoreGuarantees, entropy: Entropy
@@ -187,6 +187,6 @@ class RecordStore(BaseRecordStore):
 
 
 def _stamp(key: bytes) -> bytes:
-    """Return the stamp of all keys that begin so: one for `app/map/name/`, or else the one for all keys."""
+    """Return the stamp that covers `key`: that of its prefix `app/map/name/`, or else that of all keys."""
     *family, _ = key.split(b"/", 3)
     return STAMP + b"%d" % (zlib.crc32(b"/".join(family)) % _STAMPS) if len(family) == 3 else STAMP

@@ -25,7 +25,7 @@ def snapshot_of(records: list[Record], revision: int) -> Batch:
 class RescanWatch(Watch):
     """Each batch is a snapshot. It reads only when it is asked, and so needs no buffer.
 
-    `check` raises if the store is closed. The watch is in `running` while that has to `interrupt` it.
+    `check` raises if the store is closed. While the watch is in `running`, closing must `interrupt` it.
     """
 
     def __init__(
