@@ -276,7 +276,7 @@ def test_marks_enter_the_trace_and_are_kept_on_demand() -> None:
     for trace in (silent, kept):
         for number in range(3):
             trace.mark(float(number), "a", "note", number=number)
-    assert silent.digest() == kept.digest()
+    assert silent.hash == kept.hash
     assert not silent.events
     assert [event.detail["number"] for event in kept.events] == [1, 2]
 

@@ -82,7 +82,7 @@ def test_other_prefixes_are_not_looked_for() -> None:
     book.find(book.scan("t"), ("tea", tea))
     assert book.sentence() is None
     book.find(book.scan("t"), ("cup", 1))
-    assert 'found "stock/cup" which has not the prefix' in str(book.sentence())
+    assert 'found "stock/cup" which lacks the prefix' in str(book.sentence())
 
 
 def test_keys_come_in_order_and_once() -> None:

@@ -166,10 +166,9 @@ def _pair(history: History) -> list[Interval]:
         if start is None:
             problem = f"process {process!r} completes {operation.f!r}, which it did not begin"
             raise _wrong(history, position, problem, "expected an earlier record of type invoke")
-        if operations[start].f != operation.f or operations[start].key != operation.key is not None:
-            problem = (
-                f"process {process!r} completes {_name(operation)}, but it began {_name(operations[start])}"
-            )
+        invoked = operations[start]
+        if invoked.f != operation.f or (operation.key is not None and invoked.key != operation.key):
+            problem = f"process {process!r} completes {_name(operation)}, but it began {_name(invoked)}"
             raise _wrong(history, position, problem, "a completion has the `f` and `key` of its invocation")
         ends[start] = position
     intervals = [

@@ -3,8 +3,9 @@
     engine = StandIn(world)
     await engine.start()
     for name in ("a", "b", "c"):
-        await world.start(name, run_node, engine, "shop:app")
-    await world.start("client", run_client, engine, "shop:app", buy)
+        await world.start(name, run_node, engine, app)
+    async with connected(engine, app):
+        await shop.buy(order)
 
 The app is given as an `App`, which all hosts then share, or as `module:attribute`, of which each
 host executes its own copy.
@@ -15,10 +16,10 @@ from __future__ import annotations
 import asyncio
 import signal
 import socket
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
-from typing import Any, cast
+from typing import cast
 
 from ...engines.memory.engine import MemoryEngine
 from ...engines.tcp import TcpWire, WireConfig
@@ -30,7 +31,7 @@ from .host.process import Process
 from .network.loop import SimulationLoop
 from .standin import StandIn
 
-__all__ = ["WIRE_PORT", "Watch", "connected", "load_app", "open_ports", "run_client", "run_edge", "run_node"]
+__all__ = ["WIRE_PORT", "Watch", "connected", "load_app", "open_ports", "run_edge", "run_node"]
 
 WIRE_PORT = 7400
 DATA = "/simulated"
@@ -51,7 +52,7 @@ class Watch:
     """The errors at a start after which no other attempt can succeed."""
 
     def is_fatal(self, error: CoterieError) -> bool:
-        """Return whether `error` is such a one. It is not if the name server or the disk has failed."""
+        """Return whether `error` is one of `fatal`, and not caused by the name server or the disk."""
         return isinstance(error, self.fatal) and not isinstance(error.__cause__, OSError)
 
 
@@ -111,7 +112,6 @@ async def run_node(
     app: App | str,
     *,
     lease_s: float = 3.0,
-    http: str = "off",
     watch: Watch | None = None,
     edge_maps: str = "",
 ) -> None:
@@ -123,7 +123,7 @@ async def run_node(
     config = NodeConfig(
         name=name,
         listen=f"{name}:{WIRE_PORT}",
-        http=f"{name}:{_EDGE_PORT}" if edge_maps else http,
+        http=f"{name}:{_EDGE_PORT}" if edge_maps else "off",
         http_token=_EDGE_TOKEN if edge_maps else "",
         edge_maps=edge_maps,
         workers=0,
@@ -194,7 +194,7 @@ async def _forgiving(watch: Watch) -> AsyncGenerator[None, None]:
 
 @asynccontextmanager
 async def connected(
-    engine: StandIn, app: App | str, *, timeout_s: float | None = None, watch: Watch | None = None
+    engine: StandIn, app: App | str, *, watch: Watch | None = None
 ) -> AsyncGenerator[App, None]:
     """Let the app's handles work in this block. The caller does not join the cluster."""
     loaded, watch = load_app(engine, app), watch or Watch()
@@ -205,13 +205,12 @@ async def connected(
                 loaded,
                 config=config,
                 ports=watch.ports(ports),
-                timeout_s=timeout_s,
                 observers=watch.observers,
                 blocks=watch.blocks,
             )
             try:
                 await caller.__aenter__()
-            except CoterieError as error:  # Mostly the engine is not there yet, or just not there.
+            except CoterieError as error:  # Mostly the engine has not started yet, or is down.
                 if watch.is_fatal(error):
                     raise
                 await asyncio.sleep(_RESTART_S)
@@ -221,9 +220,3 @@ async def connected(
             finally:
                 await caller.__aexit__(None, None, None)
             return
-
-
-async def run_client(engine: StandIn, app: App | str, body: Callable[[Any], Awaitable[object]]) -> None:
-    """Run `body(app)`, in which the app's handles work."""
-    async with connected(engine, app) as loaded:
-        await body(loaded)

@@ -22,7 +22,7 @@ class Event:
     time_s: float
     host: str
     kind: str
-    """`packet`, `lost`, `reset`, `start`, `exit`, `kill`, `pause`, `resume`, `fault`, `heal`, `note`, ..."""
+    """`packet`, `lost`, `reset`, `start`, `kill`, `pause`, `resume`, `fault`, `heal`, ..."""
     detail: dict[str, Any]
 
 
@@ -46,7 +46,7 @@ class Trace:
             self.events.append(Event(time_s, host, kind, detail))
 
     def note(self, time_s: float, host: str, kind: str, **detail: Any) -> None:
-        """Keep an event that the hash knows by other means. Ask for `recording` first: it is quicker."""
+        """Keep an event without mixing it into the hash. On a hot path, check `recording` first."""
         if self.recording:
             self.events.append(Event(time_s, host, kind, detail))
 
@@ -57,7 +57,3 @@ class Trace:
     def mix_bytes(self, data: bytes) -> None:
         """Mix in the contents of `data`."""
         self.hash = hash((self.hash, crc32(data)))
-
-    def digest(self) -> str:
-        """Return the hash as 16 hexadecimal digits."""
-        return f"{self.hash & 0xFFFF_FFFF_FFFF_FFFF:016x}"

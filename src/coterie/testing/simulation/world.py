@@ -166,7 +166,7 @@ class World:
             process.end(State.KILLED)
 
     def crash(self, name: str) -> None:
-        """Take the power from a host: peers hear nothing, and what was not synced may be lost."""
+        """Cut the power of a host: peers hear nothing, and what was not synced may be lost."""
         host = self.host(name)
         self.note("crash", name)
         host.stack.lose_power()
@@ -393,7 +393,7 @@ class Members:
 
     def __init__(self, world: World, count: int, main: Main | str, *args: Any) -> None:
         self.first: tuple[str, ...] = tuple(f"node-{number + 1}" for number in range(count))
-        """The nodes of the beginning."""
+        """The nodes that the cluster begins with."""
         self._world = world
         self._main = main
         self._args = args
@@ -401,7 +401,7 @@ class Members:
         self._leaving: dict[str, list[Process]] = {}
 
     async def start(self) -> None:
-        """Start the nodes of the beginning."""
+        """Start the nodes in `first`."""
         for name in self.first:
             await self._world.start(name, self._main, *self._args)
 

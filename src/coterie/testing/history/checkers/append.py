@@ -104,7 +104,7 @@ class _Appends:
     """The transactions that certainly appended to a key after everything that was read of it."""
 
 
-def _gather(intervals: Iterable[Interval], *, internal: bool = True) -> _Appends | Verdict:
+def _gather(intervals: Iterable[Interval], *, internal: bool) -> _Appends | Verdict:
     """Return the appends and reads, or a violation that shows without looking for cycles.
 
     `internal` says whether a transaction must read what it wrote and read before.
@@ -209,7 +209,8 @@ def _against_longest(found: _Appends, read: _Read) -> Verdict | None:
         writer = found.writer[read.key, last]
         if writer is not read.txn and found.last[writer.start, read.key] != last:
             sentence = (
-                f"process {read.txn.process} read {show(last)} in {read.name}, which its writer went on from"
+                f"process {read.txn.process} read {read.name} up to {show(last)}, "
+                "but that transaction appended more"
             )
             return violated("G1b", sentence, [writer, read.txn])
     return None

@@ -12,6 +12,7 @@ from ..verdict import Verdict, passed, violated
 __all__ = ["PLAIN", "by_key", "falls", "freeze", "per_key", "refuse", "shrink", "these", "unwritten"]
 
 PLAIN = frozenset({str, int, float, type(None)})
+_ATTEMPTS = 500
 
 
 def freeze(value: Any) -> Hashable:
@@ -89,15 +90,13 @@ def shrink(
     witness: Sequence[Interval],
     units: Callable[[Sequence[Interval]], Iterable[frozenset[int]]],
     still: Callable[[list[Interval]], bool],
-    *,
-    attempts: int = 500,
 ) -> list[Interval]:
     """Remove units of a witness while it stays violated, until none can be removed.
 
     `units` names sets of operations, by `start`, whose removal cannot break a history that was
-    right; so what remains still proves that the whole is wrong. At most `attempts` removals are tried.
+    right; so what remains still proves that the whole is wrong. At most `_ATTEMPTS` removals are tried.
     """
-    remaining = list(witness)
+    remaining, attempts = list(witness), _ATTEMPTS
     progress = True
     while progress and attempts > 0:
         progress = False

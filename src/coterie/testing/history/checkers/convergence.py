@@ -17,10 +17,10 @@ __all__ = ["check_convergence"]
 def check_convergence(intervals: Iterable[Interval], *, settle_s: float = 0.0) -> Verdict:
     """Decide whether the last reads of each key agree.
 
-    Every operation but `read` is an update. Reads count that began after the last update of their
-    key ended, and `settle_s` seconds (of the records' `time`) after. Fewer than two such reads of a
-    key are inconclusive. An update that failed may yet have left something at some replica, so it counts;
-    one of unknown outcome counts as ended when its process gave up.
+    Every operation but `read` is an update. A read counts if it began at least `settle_s` seconds (of the
+    records' `time`) after the last update of its key ended. A key that fewer than two processes read then is
+    inconclusive. An update that failed may yet have left something at some replica, so it counts; one of
+    unknown outcome counts as ended when its process gave up.
     """
     if not settle_s >= 0:
         raise InvalidArgument(f"settle_s is {settle_s}; expected 0 or more seconds")
@@ -41,11 +41,10 @@ def _decide(group: list[Interval], settle_ns: int) -> Verdict:
         and op.start > quiet
         and (quiet_ns is None or op.start_ns >= quiet_ns + settle_ns)
     ]
-    first = final[0] if final else None
     for op in final[1:]:
-        if first is not None and freeze(op.result) != freeze(first.result):
-            sentence = f"after the last update, {first} and {op} differ"
-            return violated("diverged", sentence, [first, op])
+        if freeze(op.result) != freeze(final[0].result):
+            sentence = f"after the last update, {final[0]} and {op} differ"
+            return violated("diverged", sentence, [final[0], op])
     if len({op.process for op in final}) < 2:
         key = "" if group[0].key is None else f" of key {group[0].key!r}"
         return inconclusive(f"fewer than two processes read{key} after the last update")

@@ -208,9 +208,8 @@ def _has_order(group: list[Interval], budget: Budget) -> bool | None:
         return op.process, given + (op.result is not None)
 
     present = [
-        replace(
-            op, argument=op.process
-        )  # The search takes unknown operations with equal arguments for equal.
+        # The search treats unknown operations with equal arguments as interchangeable.
+        replace(op, argument=op.process)
         for op in group
         # An acquisition of unknown outcome matters only if it explains a later release.
         if op.f != "acquire" or op.outcome == "ok" or op.start < released.get(op.process, -1)
@@ -229,7 +228,7 @@ def _units(group: Sequence[Interval]) -> list[frozenset[int]]:
             units += [
                 frozenset({one.start, other.start})
                 for one, other in pairwise(ops)
-                if one.f == "acquire" != other.f
+                if one.f == "acquire" and other.f != "acquire"
             ]
     return units
 

@@ -95,7 +95,7 @@ def _linearizable(group: Sequence[Interval], initial: Hashable, budget: Budget) 
 def _frozen(op: Interval) -> tuple[bool | None, Hashable, Hashable]:
     """Return whether the operation needs a certain value, the value that it leaves, and the one it needs.
 
-    One that was refused needs any other value (None), and leaves what is there.
+    For a refused compare-and-set the first is None: it needs any other value, and changes nothing.
     """
     if was_refused(op):
         return None, None, swap_values(op)[0]

@@ -94,4 +94,4 @@ def _check_read(
 
 
 def _name(event: Any) -> str:
-    return f"the event {show(event, 80)}"
+    return f"the event {show(event)}"

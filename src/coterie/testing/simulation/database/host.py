@@ -40,12 +40,12 @@ class Database:
         self.world = world
         self.server = server
         self.places: dict[object, str] = {}
-        """By the address of a socket, the line that has last sent; by that of a host, last connected."""
+        """The program's line that last sent, by the address of a socket; or last connected, by a host's."""
         self._around = Surroundings(world, aim, writes, Locks(server.monitor), listeners=[])
         self._sessions: dict[int, Session] = {}
         self._numbers = itertools.count(1)
         self._spare: dict[object, list[Backend]] = {}
-        """By their parameters. Django connects for each request, and a new backend is dear."""
+        """By their parameters. Django connects for each request, and a new backend is slow to start."""
         self._name = b""
         self._roles = server.monitor.ask("SELECT rolname FROM pg_roles WHERE rolcanlogin")
 
@@ -62,7 +62,7 @@ class Database:
             self._sessions[number].cancel()
 
     def close(self) -> None:
-        """Let the backends run that are stopped, and end the server."""
+        """Resume the stopped backends, and end the server."""
         self._around.locks.release()
         self.server.end()
 

@@ -57,7 +57,7 @@ class Session:
         self._host = around.world.network.name_of(writer.get_extra_info("peername")[0])
         self._prepared: dict[bytes, Statement] = {}
         self._timeouts: dict[str, float] = {}
-        """Those that are on, in seconds."""
+        """The timeouts that are set, in seconds."""
         self._sets_timeouts = False
         self._began_s = 0.0
         self._tables: set[str] = set()
@@ -210,7 +210,7 @@ class Session:
         return backend.take()
 
     def _read_timeouts(self) -> None:
-        """Ask by SHOW, since that takes no snapshot."""
+        """Read the timeouts of the session with SHOW, which takes no snapshot."""
         values = self._backend.ask("".join(f"SHOW coterie.{name};" for name in TIMEOUTS))
         try:
             self._timeouts = {name: s for name, s in zip(TIMEOUTS, map(seconds, values), strict=True) if s}

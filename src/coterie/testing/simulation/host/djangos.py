@@ -22,7 +22,7 @@ PACKAGES = ("asgiref.", "django.", f"{__name__.partition('.')[0]}.django.")
 _ALWAYS = ("django.core.handlers.wsgi", "django.db.models", "django.db.models.sql.compiler")
 """Most projects need these later."""
 _SET_UP = ("django.contrib.", "django.conf.", "django.db.backends.")
-"""Some of these cannot be imported without the project."""
+"""Left out of the spares: some modules of these packages cannot be imported without the project."""
 
 _spares: list[dict[str, ModuleType]] = []
 

@@ -68,7 +68,7 @@ class HostClock:
         self._base_wall_s = 0.0
         self._past: list[Stretch] = []
         self._began = (0.0, 0.0)
-        """When the stretch that lasts began, and how far the wall clock was ahead then."""
+        """When the current stretch began, and how far the wall clock was ahead then."""
 
     @property
     def drift_ppm(self) -> float:
@@ -133,7 +133,7 @@ class Environment:
         self.pid: int = 1000 + number
         self.is_world: bool = number == 0
         self.identity: int = next(_identities)
-        """No other has it, also in other universes of this interpreter."""
+        """Unique among the environments of all universes in this interpreter."""
         self.unasked: dict[Future[Any], None] = {}
         """The jobs of its thread pools about which nobody has asked."""
         self.lock_waits: dict[object, LockWait] = {}

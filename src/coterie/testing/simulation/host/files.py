@@ -1,8 +1,9 @@
 """Files as programs on a simulated host see them: `open`, descriptors, and the calls of `os` on paths.
 
 Writing goes to the host's `Disk`, never to the real one. A file that is not on the simulated disk is
-read from the real one, so that a program finds its templates and certificates; changing such a file
-is refused. In a directory that the program made, it sees only what is on the simulated disk.
+read from the real one, so that a program finds its templates and certificates. Renaming or removing such
+a file is refused, and `open` with `w` or `a` hides it behind an empty one. In a directory that the program
+made, it sees only what is on the simulated disk.
 """
 
 from __future__ import annotations
@@ -214,9 +215,8 @@ class Files:
         if file is None and self.is_directory(where):
             if flags & (_WRITING | os.O_CREAT):
                 raise os_error(errno.EISDIR, f"Is a directory: {where!r}")
-            file = (
-                File()
-            )  # A directory is opened to be synced, which makes its entries safe, or to be listed.
+            # A directory is opened to be synced, which makes its entries safe, or to be listed.
+            file = File()
         elif file is None:
             if not flags & os.O_CREAT:
                 raise self._missing(where)

@@ -115,7 +115,7 @@ class PrivateModules:
         absolute = f"{package}.{name}".strip(".")
         process = self._current()
         host = process.host if isinstance(process, Process) else None
-        if getattr(self._shared.get(absolute), "__dict__", None) is globals is not None:
+        if globals is not None and getattr(self._shared.get(absolute), "__dict__", None) is globals:
             host = None  # A function of the test looks for its own module, say to pickle something.
         copies = self._shared if host is None else host.modules
         if self._mounted is copies:

@@ -134,7 +134,7 @@ def _never(answer: Answer) -> Answer:
     """Refuse a call of a host; the world's own code has the real disk."""
 
     def checked(here: Environment, original: Any, *args: Any, **options: Any) -> Any:
-        return (original if here.files is None else lambda *_, **__: answer(here, original))(*args, **options)
+        return original(*args, **options) if here.files is None else answer(here, original)
 
     return checked
 
@@ -170,9 +170,8 @@ def _looking(act: Callable[..., Any]) -> Answer:
             return act(files, where, path, *args)
         found = original(path if dir_fd is None else where, *args, **options)
         if isinstance(found, os.stat_result) and stat.S_ISSOCK(found.st_mode):
-            raise os_error(
-                errno.ENOENT, f"No such file or directory: {path!r}"
-            )  # A real program listens there.
+            # A real program listens there.
+            raise os_error(errno.ENOENT, f"No such file or directory: {path!r}")
         return found
 
     return answer

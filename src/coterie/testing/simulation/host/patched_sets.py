@@ -96,7 +96,7 @@ def _walk(items: Any) -> Any:
     """Return `items`, or if it is a set whose order would depend on the process, an iterator over it."""
     if type(items) not in {set, frozenset} or not any(map(_is_salted, items)):
         return items
-    # Beside the set itself, which raises if it is changed meanwhile.
+    # Zipped with the set itself, which raises if it is changed meanwhile.
     return (item for _, item in zip(items, sorted(items, key=_salted_hash), strict=False))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import math
 import os
 import signal
 from typing import Any
@@ -58,8 +59,7 @@ def _exit(here: Process, status: int) -> None:
 
 
 def _alarm(here: Process, seconds: float) -> int:
-    left_s = here.set_alarm(seconds)
-    return int(-(-left_s // 1))
+    return math.ceil(here.set_alarm(seconds))
 
 
 def _timer(here: Process, which: int, seconds: float, interval: float = 0.0) -> tuple[float, float]:

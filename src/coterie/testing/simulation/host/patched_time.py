@@ -66,7 +66,7 @@ def _broken_down(here: Environment, original: Any, seconds: float | None = None)
 
 def _formatted(here: Environment, original: Any, *args: Any) -> Any:
     """Answer `strftime` and `asctime`, whose last argument is a time, by default now."""
-    if len(args) == (original.__name__ == "strftime"):
+    if len(args) == (1 if original.__name__ == "strftime" else 0):
         args = (*args, time.localtime())
     return original(*args)
 

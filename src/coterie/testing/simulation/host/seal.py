@@ -53,7 +53,7 @@ _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _MODE_FILTER, _SA_SIGINFO = 22, 38, 2, 4
 _LOAD, _SUBTRACT, _IF_EQUAL, _IF_AT_LEAST, _RETURN = 0x20, 0x14, 0x15, 0x35, 0x06
 _ALLOW, _SIGNAL, _FAIL = 0x7FFF0000, 0x00030000, 0x00050000
 _NUMBER, _ARCHITECTURE, _CALLER, _ARGUMENTS, _UPPER_HALF = 0, 4, 8, 16, 4
-"""Where the filter finds them: `struct seccomp_data`."""
+"""Offsets in `struct seccomp_data`, which the filter reads."""
 _OWN = 0x0C07E21E
 """Marks the simulator's own `connect`, in the upper half of the descriptor, which the kernel ignores."""
 _LIBC_BYTES = 4 << 20
@@ -74,7 +74,7 @@ class _State:
     is_sealed: bool = False
     is_bridging: bool = False
     attempt: Refused | None = None
-    """The first that nobody has been told of."""
+    """The first attempt to get out that `keeping_in` has yet to raise."""
 
 
 _state = _State()
@@ -86,7 +86,7 @@ def is_sealed() -> bool:
 
 
 def is_bridging() -> bool:
-    """Return whether a driver connects now that the simulator leads to a database of its own."""
+    """Return whether a driver is connecting to the simulator's own database: see `bridging`."""
     return _state.is_bridging
 
 
@@ -128,7 +128,7 @@ def note_attempt(what: str, frame: FrameType | None = None) -> Refused:
 
 @contextmanager
 def bridging() -> Generator[None, None, None]:
-    """Tell a driver that connects within the block that this is in progress. The block must not wait.
+    """Answer a driver's `connect` within the block with EINPROGRESS. The block must not wait.
 
     The caller then puts a socket of its own in the place of the driver's.
     """

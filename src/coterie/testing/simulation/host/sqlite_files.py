@@ -38,7 +38,7 @@ _NOTHING: _Touched = (frozenset(), frozenset())
 
 _DEFAULT = "simulated.sqlite3"
 URL = f"{urlsplit(DEFAULT_URL).scheme}:///{_DEFAULT}"
-"""Names the database as a copy of which every other one begins."""
+"""The default database. A file without a template of its own begins as a copy of it."""
 _PARAMETERS = (
     "timeout",
     "detect_types",
@@ -182,7 +182,7 @@ class SqliteFiles:
 
 
 class _Session:
-    """What the simulator knows of a connection. It does not refer to that, which is closed when dropped."""
+    """What the simulator knows of a connection. It holds no reference to it, so dropping it closes it."""
 
     def __init__(
         self, files: SqliteFiles, here: Environment, number: int, timeout_s: float, only_thread: int | None
@@ -340,7 +340,7 @@ class _SimulatedCursor(_Cursor):
 
     def executescript(self, script: str, /) -> Self:
         def act() -> None:
-            _Connection.rollback(self.connection)  # What an attempt has left that met a lock.
+            _Connection.rollback(self.connection)  # An earlier attempt may have met a lock half-way.
             _Cursor.executescript(self, script)
 
         self.connection.commit()

@@ -55,9 +55,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     _scheduled: list[TimerHandle]
     _stopping: bool
 
-    def __init__(
-        self, *, start_s: float = 0.0, max_events: int = 1 << 62, trace: Trace | None = None
-    ) -> None:
+    def __init__(self, *, max_events: int = 1 << 62, trace: Trace | None = None) -> None:
         super().__init__(selectors.SelectSelector())  # which is never asked
         self.trace: Trace = trace or Trace()
         self.world: Scope = Scope("world")
@@ -87,7 +85,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """What programs were refused, even if they caught the error."""
         self._world_context = contextvars.copy_context()
         self._world_context.run(SCOPE.set, self.world)
-        self._now = start_s
+        self._now = 0.0
         self._cancelled_timers = 0
         self._order = 0
         self._hash = 0

@@ -20,6 +20,7 @@ __all__ = [
     "ORDER",
     "SCOPE",
     "THREADS",
+    "WHEN",
     "Handle",
     "Scope",
     "SimulatedTask",
@@ -83,15 +84,15 @@ WHEN, ORDER, CALLBACK, ARGS, CONTEXT, SCOPE_OF, LOOP = range(7)
 class Handle(list[Any]):
     """A callback that will run in the scope (the host's process) that scheduled it.
 
-    A list in disguise: `[when_s, order, callback, args, context, scope]`. Made of a list display it
-    costs half of an object with attributes, there are several for each event, and timers compare
+    A list in disguise: `[when_s, order, callback, args, context, scope]`. There are several for each
+    event, a list costs half as much to make as an object with attributes, and timers then compare
     in C, by time and then by order. `order` counts up over all handles of a loop and names this one
     in the trace; `callback` is None once it is cancelled.
     """
 
     __slots__ = ("__weakref__",)
 
-    # As with asyncio's own, each is only itself. (Two with the same order do not exist.)
+    # Hashed by identity, as asyncio's own are. (Two with the same order do not exist.)
     __hash__ = object.__hash__  # type: ignore[assignment]
 
     def __repr__(self) -> str:

@@ -121,7 +121,7 @@ def running_thread() -> SimulatedThread | None:
 def wait_until(
     holds: Callable[[], object], waiters: list[SimulatedThread], timeout_s: float | None, what: str
 ) -> bool:
-    """Block until `holds` returns true, and return whether it has. Who makes it true wakes the `waiters`.
+    """Block until `holds` returns true, and return whether it has. Whoever makes it true wakes `waiters`.
 
     Code on the loop can wait only for what the threads of its process do at once.
     """

@@ -26,7 +26,7 @@ class Fabric:
     def __init__(self, loop: VirtualLoop, tape: Tape) -> None:
         self.loop = loop
         self.conditions: Conditions = Conditions()
-        """Those of links that have none of their own."""
+        """The conditions of links that have none of their own."""
         self.dns: dict[str, tuple[str, ...]] = {}
         """More names, each with the hosts or addresses that it stands for."""
         self.without_dns: set[str] = set()

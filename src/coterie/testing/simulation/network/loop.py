@@ -54,7 +54,7 @@ class SimulationLoop(VirtualLoop):
 
     @property
     def environment(self) -> Environment:
-        """That of the code which runs now: a `Process`, or the world's."""
+        """The environment of the code that runs now: a `Process`, or the world's."""
         return self.environments[self.scope]
 
     async def getaddrinfo(

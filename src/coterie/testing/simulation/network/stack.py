@@ -39,7 +39,7 @@ class Stack(TcpStack):
         """How often it was booted. Connections do not outlive a boot."""
         self.bound: dict[TcpAddress, None] = {}
         self._ports: dict[tuple[str, int], list[Port]] = {}
-        """Those of UDP."""
+        """The bound UDP ports."""
         self._next_port = _EPHEMERAL.start
 
     def __repr__(self) -> str:

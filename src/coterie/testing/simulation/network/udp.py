@@ -27,7 +27,7 @@ class Port:
         self, ports: dict[tuple[str, int], list[Port]], local: tuple[str, int], *, shared: bool
     ) -> None:
         self._ports = ports
-        """All of its host, by address."""
+        """All UDP ports of its host, by address."""
         self.shared: bool = shared
         """Whether other sockets may have the same address."""
         self.local: tuple[str, int] = local

@@ -31,7 +31,7 @@ _MOST_LIKELY = 0.6
 _RARE_S = 5.0
 """A site that was not visited for so long is a target in every universe."""
 _WHILE_DOWN = 4
-"""How much rarer faults are while one holds a host down. A cluster that is always down shows nothing."""
+"""How much rarer faults are while a host is down. A cluster that is always down shows nothing."""
 
 
 class Hit(NamedTuple):
@@ -57,7 +57,7 @@ class Aim:
         self._every_s = sort.choose((2.0, 1.0, 0.5))
         """The mean time between two faults, at least."""
         self._share = sort.choose((1.0, 0.5, 0.3))
-        """How many of the sites are targets. Many bugs show only if all else goes well."""
+        """Which share of the sites are targets. Many bugs show only if all else goes well."""
         delays = world.tape.stream("collide/delays")
         self._delayed = delays.choose((0.0, 0.05, 0.2, 0.5))
         self._longest_delay_s = delays.choose((0.005, 0.05, 0.5))

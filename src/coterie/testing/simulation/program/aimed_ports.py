@@ -37,7 +37,7 @@ _OF_NODES = (*_OF_CLIENTS, _KILLED_BEFORE, _KILLED_AFTER)
 _STEPS_APART = 8
 """The later steps of a workflow are one site, or each round of a loop would count as a rare one."""
 _BLOCKS = frozenset({"actor", "journal", "lock", "reply", "schedule", "topic", "workflow"})
-"""Whose own records are aimed at: those between which the program's code runs."""
+"""The blocks whose own records are aimed at: the program's code runs between their commits."""
 
 
 def aimed(ports: Ports, aim: Aim, host: str) -> Ports:
@@ -101,7 +101,7 @@ async def _unanswered(send: Callable[[], Awaitable[object]], after: asyncio.Even
 
 
 class _Port(Generic[P]):
-    """Leaves to a port whatever is not aimed at."""
+    """Passes all that is not aimed at on to the real port."""
 
     def __init__(self, inner: P, sender: _Sender) -> None:
         self._inner = inner

@@ -58,7 +58,7 @@ class Progress:
     not_judged: Counter[str] = field(default_factory=Counter)
     """In how many universes something could not be judged all of the time, although nothing is wrong."""
     time_s: float = 0.0
-    """Virtual."""
+    """The virtual time of all universes together."""
     cpu_s: float = 0.0
     elapsed_s: float = 0.0
     undecided: list[Result] = field(default_factory=list)
@@ -78,7 +78,7 @@ class Progress:
         return self.done / self.elapsed_s if self.elapsed_s else 0.0
 
     def add(self, result: Result) -> None:
-        """Take the result of one more universe in."""
+        """Add the result of one more universe."""
         self.done += 1
         self.is_sealed &= result.is_sealed
         self.verdicts[result.verdict] += 1

@@ -17,7 +17,7 @@ from .stage import Stage
 __all__ = ["Client"]
 
 _LEFT_OUT_S = 0.01
-"""How long a run takes that is left out. Time must pass, also for a workload without pauses."""
+"""How long a run takes if it is left out. Time must pass, also for a workload without pauses."""
 
 
 class Client:

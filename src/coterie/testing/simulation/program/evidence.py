@@ -122,7 +122,7 @@ class Committed:
     """The version of each write, once the commit is known to have happened."""
 
     def read(self, reads: dict[str, int]) -> None:
-        """Add what its transaction has read besides."""
+        """Add the reads of its transaction that the commit does not check."""
         known = dict(self.reads)
         self.reads += [(key, version) for key, version in reads.items() if key not in known]
 
@@ -207,7 +207,7 @@ class Reserved:
 
 @dataclass(slots=True, eq=False)
 class Ran:
-    """A run for a tick. The key of `noted` is the job."""
+    """A run for a tick. The key of `noted` is the schedule."""
 
     noted: Noted
     due: float

@@ -47,8 +47,8 @@ _OF_FAULTS = frozenset({
     "urllib3.TimeoutError", "urllib3.ProtocolError", "sqlalchemy.TimeoutError",
 })  # fmt: skip
 """Base classes by package and name, so that none has to be imported."""
-_NUMBERS = frozenset({errno.EIO, errno.ENOSPC, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENOTCONN})
-_CODES = ("SQLITE_BUSY", "SQLITE_IOERR", "SQLITE_FULL", "55P03", "57014")
+_ERRNOS = frozenset({errno.EIO, errno.ENOSPC, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENOTCONN})
+_SQL_CODES = ("SQLITE_BUSY", "SQLITE_IOERR", "SQLITE_FULL", "55P03", "57014")
 """A database has met a bad disk, or has waited too long for a host that is paused or cut off."""
 _UNAVAILABLE = (502, 503, 504)
 
@@ -140,7 +140,7 @@ class Exceptions(Observer):
 
     @contextmanager
     def listening(self) -> Generator[None, None, None]:
-        """Judge the exceptions that end threads, and those that others than the program catch and log."""
+        """Judge the exceptions that end threads, and those that a library catches and logs."""
         make = logging.getLogRecordFactory()
 
         def record(*arguments: Any, **options: Any) -> logging.LogRecord:
@@ -214,7 +214,7 @@ class Exceptions(Observer):
 
 
 def _is_ours(error: BaseException) -> bool:
-    """Return whether `error` is no `CoterieError`, but one with which a block steers itself."""
+    """Return whether `error` is not a `CoterieError`, but one that a block uses for its control flow."""
     return type(error).__module__.startswith("coterie.") and not isinstance(error, CoterieError)
 
 
@@ -230,12 +230,12 @@ def _own_functions(error: BaseException) -> list[str]:
 
 
 def _has_escaped(error: BaseException) -> bool:
-    """Return whether others than the program have caught `error`. A traceback begins where that was."""
+    """Return whether `error` was caught outside of the program. Its traceback begins where it was caught."""
     return error.__traceback__ is not None and not is_own(error.__traceback__.tb_frame.f_code.co_filename)
 
 
 def _causes(error: BaseException) -> list[BaseException]:
-    """Return `error` and its causes. What the program was handling is none: its `except` may have a bug."""
+    """Return `error` and its causes, but not what the program was handling: its `except` may have a bug."""
     chain = [error]
     while True:
         cause, context = chain[-1].__cause__, chain[-1].__context__
@@ -254,8 +254,8 @@ def _is_outage(error: BaseException) -> bool:
     return (
         is_outage(error)
         or not _OF_FAULTS.isdisjoint(names)
-        or (isinstance(error, OSError) and error.errno in _NUMBERS)
+        or (isinstance(error, OSError) and error.errno in _ERRNOS)
         or trouble_of(error) is Trouble.AWAY
-        or any(code.startswith(_CODES) for code in codes)
+        or any(code.startswith(_SQL_CODES) for code in codes)
         or getattr(answer, "status_code", getattr(answer, "status", None)) in _UNAVAILABLE
     )

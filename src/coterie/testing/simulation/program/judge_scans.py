@@ -96,7 +96,7 @@ def _in_order(notebook: Notebook, scan: Scanned) -> Iterator[Broken]:
     before = ""
     for name, _ in scan.found:
         if name <= before or not name.startswith(scan.prefix):
-            wrong = f"after {show(notebook.name(before))}" if name <= before else "which has not the prefix"
+            wrong = f"after {show(notebook.name(before))}" if name <= before else "which lacks the prefix"
             yield _broken(notebook, scan, f"found {show(notebook.name(name))} {wrong}")
         before = name
 

@@ -46,7 +46,7 @@ _RECOVERY_S = 10.0
 """How long after a fault the cluster counts as busy."""
 _PATIENCE_S = 60.0
 _ZONES = ("Europe/Berlin", "America/New_York")
-"""Whose changes of daylight saving time are tried if no schedule names a zone."""
+"""The zones whose changes of daylight saving time are tried if no schedule names one."""
 
 
 class Jumps:

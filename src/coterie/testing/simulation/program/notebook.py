@@ -80,7 +80,7 @@ class Notebook:
         self.reserved: list[Reserved] = []
         self.ran: list[Ran] = []
         self.over: dict[tuple[str, float], int] = {}
-        """By job and tick, the revision of the Store that first says that its run is over."""
+        """By schedule and tick, the revision of the Store that first says that its run is over."""
         self.rated: dict[tuple[str, str], Rated] = {}
         """By rate limit and key."""
         self.clocks: Mapping[str, Sequence[Stretch]] = {}
@@ -97,7 +97,7 @@ class Notebook:
         self.full_at: int | None = None
         """The position at which the notebook became full."""
         self.activity: int = 0
-        """Counts the begins and ends of the operations of clients and nodes."""
+        """Rises whenever an operation of a client or a node begins or ends."""
         self._pending: Counter[Scope] = Counter()
         self._clock = clock
         self._limit = limit
@@ -154,7 +154,7 @@ class Notebook:
             self._lacks_room()
 
     def other(self) -> Iterator[Noted]:
-        """Yield scans and streams, and what was given out by locks, sequences, schedules and rate limits."""
+        """Yield operations of merged maps, locks, sequences, schedules, scans, streams and rate limits."""
         yield from self.merged
         yield from (each.noted for each in self.acquired)
         yield from (each.noted for each in self.reserved)
@@ -167,10 +167,7 @@ class Notebook:
         """Note that `host` calls `method` at `target`."""
         call = Call(host, "call", method, None, self._next(), self._clock(), target=target, quiet=quiet)
         call.number = len(self.calls) + 1
-        if len(self.calls) < self._limit:
-            self.calls.append(call)
-        else:
-            self._lacks_room()
+        self.add(call, self.calls)
         return call
 
     def called(self, number: int) -> Call | None:
@@ -193,12 +190,12 @@ class Notebook:
             key = f"{key} of {who} {who.tenant}".strip()
         return self.keyed.setdefault((method, key), Keyed())
 
-    def is_over(self, job: str, due: float, revision: int) -> None:
+    def note_over(self, schedule: str, due: float, revision: int) -> None:
         """Note that the run for a tick is over, according to the Store."""
-        if (job, due) in self.over:
+        if (schedule, due) in self.over:
             return
         if len(self.over) < self._limit:
-            self.over[job, due] = revision
+            self.over[schedule, due] = revision
         else:
             self._lacks_room()
 
@@ -266,7 +263,7 @@ class Notebook:
             self._read = (self._position, ours, written)
 
     def just_read(self, commit: Commit) -> dict[str, int]:
-        """Return what the transaction has read that begins to commit: nothing was noted since `has_read`."""
+        """Return what `has_read` was just told, if that was about the transaction of `commit`."""
         position, reads, written = self._read
         if position != self._position or written != {*(put.key for put in commit.puts), *commit.deletes}:
             return {}

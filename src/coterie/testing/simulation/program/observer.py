@@ -138,7 +138,7 @@ class PromiseChecker:
                     problem = await self._broken(app, declared)
             except (CoterieError, TimeoutError) as error:
                 sentence = f"{declared.name!r} cannot be checked: {type(error).__name__}: {error}"
-                problem = Failed(f"{declared.name}", sentence, error)
+                problem = Failed(declared.name, sentence, error)
                 retry = True
             else:
                 retry = again or changes != self._stage.changes  # A commit came between two of its reads.

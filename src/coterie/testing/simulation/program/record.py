@@ -13,9 +13,7 @@ __all__ = ["write_down"]
 def write_down(world: World, notebook: Notebook, events: EventLedger) -> None:
     """Add an event of the kind `operation` or `call` for each entry of the notebook."""
     witness = {interval.start for interval in notebook.witness}
-    for noted in notebook.operations:
-        _write(world, noted, "operation", witness)
-    for noted in (*notebook.other(), *events.operations()):
+    for noted in (*notebook.operations, *notebook.other(), *events.operations()):
         _write(world, noted, "operation", witness)
     for call in notebook.calls:
         ran = [(each.host, each.start_ns / 1e9, _end_s(each), each.outcome) for each in call.handled]

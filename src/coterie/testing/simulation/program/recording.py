@@ -57,7 +57,7 @@ class Gate:
 def recorded(
     ports: Ports, notebook: Notebook, host: str, *, gate: Gate | None = None, quiet: bool = False
 ) -> Ports:
-    """Return `ports` of `host` that are noted. A client has a `gate`; a check of promises is `quiet`."""
+    """Return the `ports` of `host`, recorded. A client has a `gate`; a check of promises is `quiet`."""
     return msgspec.structs.replace(
         ports,
         store=RecordedStore(ports.store, notebook, host, gate),
@@ -83,7 +83,7 @@ class RecordedStore:
         return self._inner.guarantees
 
     async def _guarded(self, work: Callable[[], Awaitable[Any]]) -> Any:
-        """Do `work`, if this is a client's store only while the gate is open."""
+        """Do `work`. A client's store first waits until the gate is open."""
         if self._gate is None:
             return await work()
         await self._gate.passed()

@@ -241,7 +241,7 @@ async def _judge_blocks(stage: Stage) -> Broken | None:
 
 
 async def _judge(stage: Stage, clients: list[Client], observer: PromiseChecker) -> None:
-    """Raise the first broken promise. Those of the blocks come first, since the app's rest on them."""
+    """Raise the first broken promise. Those of the blocks come first: the app's depend on them."""
     broken = await _judge_blocks(stage)
     stage.exceptions.sweep()
     raise_failure(stage.exceptions.failed)
@@ -260,7 +260,6 @@ def _statistics(stage: Stage, clients: list[Client], observer: PromiseChecker) -
         "operations": dict(Counter(noted.outcome for noted in (*book.operations, *book.merged))),
         "merged": dict(stage.replicas.checks) if stage.replicas else {},
         "calls": dict(Counter(call.outcome for call in book.calls)),
-        "commits": len(book.commits),
         "runs": {client.name: client.runs for client in clients},
         "worked": [each.workload for each in clients if each.has_worked],
         "refused": {each.workload: each.refusal for each in clients if each.refusal},

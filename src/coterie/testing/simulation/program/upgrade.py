@@ -11,7 +11,7 @@ __all__ = ["begin_with_old", "upgrade"]
 _LEAVE_S = 10.0
 """How long a node may take to finish its calls. Then it is killed."""
 _BACK = 0.3
-"""How many of the upgraded nodes go back to the old version, to be upgraded a second time."""
+"""Which share of the upgraded nodes go back to the old version, to be upgraded a second time."""
 
 
 def begin_with_old(stage: Stage, clients: list[str]) -> None:

@@ -35,7 +35,7 @@ def recorders(host: str, notebook: Notebook, holders: Holders) -> list[Observer]
 
 
 class _Recorder(Observer):
-    """Notes operations of one kind, from their begin to their end."""
+    """Notes operations of one kind, from their beginning to their end."""
 
     def __init__(self, host: str, notebook: Notebook) -> None:
         self._host = host
@@ -54,7 +54,7 @@ class _Recorder(Observer):
             self.succeeded(operation, noted, evidence)
 
     def note(self, operation: Operation) -> Any:
-        """Note the begin, and return a `Noted`, or evidence that has one as `noted`."""
+        """Note the beginning, and return a `Noted`, or evidence that has one as `noted`."""
         raise NotImplementedError
 
     def succeeded(self, operation: Operation, noted: Noted, evidence: Any) -> None:
@@ -261,4 +261,4 @@ class Schedules(MemoryWatch):
                     RunStatus.PARKED,
                     RunStatus.MISSED,
                 }:
-                    self._notebook.is_over(unquoted(name), run.tick, change.version)
+                    self._notebook.note_over(unquoted(name), run.tick, change.version)

@@ -41,7 +41,7 @@ class LaggingRows:
         cells += [(row[:2], (row[2], True, b"")) for row in removed]
         loop, stream = self._world.loop, self._world.tape.stream(self._label)
         for rank, replica in enumerate(self._choose(key)):
-            if rank <= quorum:
+            if rank < (2 if quorum else 1):
                 _merge(replica, cells)
             else:
                 loop.call_in_world(loop.time() + stream.uniform(0, self._lag_s), _merge, replica, cells)

@@ -24,6 +24,8 @@ SHORT_LEASE_S = 10.0
 """A lease of up to this length is kept alive by heartbeats, so it does not age when the time jumps."""
 _TICK_S = 0.1
 """How often expired leases are looked for, as in real engines."""
+_LAG_S = 0.5
+"""How far the replica of a weak engine lags behind, and at most those of `rows`."""
 
 
 class Weakness(enum.StrEnum):
@@ -51,18 +53,15 @@ class StandInServer:
         *,
         weak: Iterable[Weakness | str] = (),
         timeout_s: float = 2.0,
-        lag_s: float = 0.5,
     ) -> None:
         self.world = world
         self.name = name
         self.weak: frozenset[Weakness] = frozenset(Weakness(each) for each in weak)
         self.timeout_s = timeout_s
         """How long a client waits for an answer."""
-        self.lag_s = lag_s
-        """How far the replica of a weak engine lags behind."""
         self.host: Host = world.add_host(name)
         self.memory: MemoryEngine = MemoryEngine(clock=self.host.clock.without_jumps())
-        self.rows: LaggingRows = LaggingRows(world, name, lag_s)
+        self.rows: LaggingRows = LaggingRows(world, name, _LAG_S)
         self.long_leases: dict[int, float] = {}
         """When the leases that are not short end, by true time."""
         self.terms: int = 0
@@ -111,7 +110,7 @@ class StandInServer:
         """Read a key: as it is, or as the replica of a weak engine knows it."""
         entry = await self.memory.store.get(key)
         if Weakness.STALE_READS in self.weak:
-            return self._history.before(self.world.time - self.lag_s).get(key)
+            return self._history.before(self.world.time - _LAG_S).get(key)
         return entry
 
     async def grant(self, ttl_s: float) -> int:
@@ -147,7 +146,7 @@ class StandInServer:
         self._leaderless_until_s = self.world.time + outage_s
         self.terms += 1
         if Weakness.LOST_WRITES in self.weak:
-            self.world.loop.create_task(self._lose_writes(self.world.time - self.lag_s))
+            self.world.loop.create_task(self._lose_writes(self.world.time - _LAG_S))
 
     async def _lose_writes(self, since_s: float) -> None:
         """Restore the entries as of `since_s`, except those with a lease."""

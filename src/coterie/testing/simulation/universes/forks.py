@@ -32,7 +32,7 @@ _OUTPUT_BYTES = 64 * 1024
 _LAST_WORDS_S = 3.0
 """How long a universe that hangs may take to say where."""
 _PATIENCE = 5
-"""How many times its processor time a universe may take, since the machine may be busy."""
+"""How many times `Settings.timeout_s` a universe may take in real time, since the machine may be busy."""
 
 
 @dataclass(slots=True)

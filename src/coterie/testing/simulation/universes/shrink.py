@@ -32,7 +32,7 @@ _DRAWS_OF_A_FAULT = 8
 """How many draws of one fault are made calm; no class has more that matter."""
 
 _RUNS_FOR_ANOTHER_WORKLOAD = 25
-"""For so many runs of the budget, one goes to another workload without any faults."""
+"""One in this many runs of the budget tries another workload, without any faults."""
 
 _NOISE = ("link/*", "dns/*", "disk/*", "schedule", "collide/*")
 """The streams that are neither faults nor entropy."""
@@ -169,7 +169,7 @@ def _remove_runs(search: _Search) -> None:
     while size >= 1:
         runs = runs_of(search.best)
         removed = [remove(runs[start : start + size]) for start in range(0, len(runs), size)]
-        size = size // 2 or any(removed)
+        size = size // 2 or any(removed)  # Single runs are tried again while that removes some.
 
 
 def _begin_earlier(search: _Search) -> None:

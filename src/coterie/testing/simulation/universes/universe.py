@@ -48,6 +48,8 @@ __all__ = [
 
 Scenario = Callable[[World], Coroutine[Any, Any, Any]]
 
+HUNG = "the universe did not end in time: something computes or blocks without end"
+
 
 class Violation(SimulationError):
     """A promise was broken. `promise` names it, `witness` is the evidence, as text."""
@@ -84,10 +86,10 @@ class Settings:
     private: tuple[str, ...] = ()
     """Modules of which each host has its own copy."""
     max_time_s: float = 3600.0
-    """Virtual."""
+    """How much virtual time a universe may take."""
     max_events: int = 20_000_000
     timeout_s: float = 60.0
-    """How much processor time a universe may use before it is killed, and a fifth of the real time."""
+    """A universe is killed after this much processor time, or five times as much real time."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -202,9 +204,6 @@ def result_of_hang(world: World, request: Request, frame: FrameType | None) -> R
         message=f"{HUNG}, on {world.loop.scope.name}: {place}",
         detail=f"It was here:\n{own}\n\nThe tasks:\n{describe_waiting(world.loop)}",
     )
-
-
-HUNG = "the universe did not end in time: something computes or blocks without end"
 
 
 @contextlib.contextmanager
