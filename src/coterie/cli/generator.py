@@ -258,9 +258,7 @@ def _parameter(parameter: Parameter, metavar: str, help_: str) -> click.Paramete
     settings: dict[str, Any] = {"required": required}
     if cli.time:
         least, most = cli.time
-        settings["callback"] = lambda context, option, text: (
-            None if text is None else seconds(context, option, text, most, least)
-        )
+        settings["callback"] = lambda _, __, text: None if text is None else seconds(text, least, most)
         metavar, default = "TIME", None if default is None else _time_text(default)
     elif cli.parse:
         settings["type"] = cli.parse

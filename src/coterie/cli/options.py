@@ -65,7 +65,7 @@ _CONNECT_S = 15.0
 
 _ON_EDGES = ("run", "status", "services call", "config", "top", "trace", "logs")
 _UNAUDITED = {"copies", "doctor", "errors", "list", "status", "verify"}
-_AUDIT_DETAILS = "coterie.audit"
+_ALWAYS_AUDIT = "coterie.audit"
 _AUDITED_PARAMETERS = (
     "undo",
     "levels",
@@ -279,7 +279,7 @@ def place_of(app: App, config: NodeConfig) -> str:
     return mask_url(config.store or config.engine_url(app.name))
 
 
-async def note_if_empty(store: Store, app: App, config: NodeConfig) -> None:
+async def _note_if_empty(store: Store, app: App, config: NodeConfig) -> None:
     """Say where a command has looked if nothing at all is stored there: it may be the wrong place."""
     if not (await store.scan("", limit=1)).entries:
         note(f"nothing is stored on {place_of(app, config)}; is it the right engine, or the right folder?")
@@ -309,8 +309,8 @@ def read_json(text: str, what: str, hint: str) -> str:
     return text
 
 
-def seconds(_: click.Context, __: click.Parameter, text: str, most: str = "24h", least: str = "1s") -> float:
-    """Return the seconds that an option such as 60s, 5m or 1h stands for, as a callback of click."""
+def seconds(text: str, least: str, most: str) -> float:
+    """Return the seconds that an option such as 60s, 5m or 1h stands for; raise `click.BadParameter`."""
     if not _parse_time(least) <= _parse_time(text) <= _parse_time(most):
         raise click.BadParameter(f"{text!r} is no time from {least} to {most}; write it as 60s, 5m or 1h")
     return _parse_time(text)
@@ -348,9 +348,9 @@ async def connected(
         yield connection
 
 
-def always_audit(**details: object) -> None:
-    """Have the running command recorded even if the app has no audit log yet, with further details."""
-    click.get_current_context().meta.setdefault(_AUDIT_DETAILS, {}).update(details)
+def always_audit() -> None:
+    """Have the running command recorded even if the app has no audit log yet."""
+    click.get_current_context().meta[_ALWAYS_AUDIT] = True
 
 
 async def audit_command(store: Store, app: str, *, create: bool = False) -> None:
@@ -359,14 +359,13 @@ async def audit_command(store: Store, app: str, *, create: bool = False) -> None
     if context is None or context.command.name in _UNAUDITED:
         return
     log = AuditLog(store, app, clock=SystemClock(), entropy=SystemEntropy())
-    if not create and _AUDIT_DETAILS not in context.meta and await log.head() == START:
+    if not create and _ALWAYS_AUDIT not in context.meta and await log.head() == START:
         return
     try:
         user = pwd.getpwuid(os.getuid()).pw_name
     except KeyError:  # As in many containers.
         user = str(os.getuid())
     given = {name: value for name in _AUDITED_PARAMETERS if (value := context.params.get(name))}
-    given |= context.meta.get(_AUDIT_DETAILS, {})
     detail = " ".join(f"{k}={','.join(map(str, v)) if isinstance(v, tuple) else v}" for k, v in given.items())
     await log.append("run", context.command_path, detail, who=f"operator:{user}@{os.uname().nodename}")
 
@@ -387,7 +386,7 @@ def with_runtime(
         async with connected(app, config) as connection:
             result = await body(connection.runtime)
             if empty is not None and empty(result):
-                await note_if_empty(connection.runtime.ports.store, app, config)
+                await _note_if_empty(connection.runtime.ports.store, app, config)
             return result
 
     return run_async(run())

@@ -20,7 +20,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from ..errors import CoterieError, InvalidArgument, RemoteError
+from ..errors import CoterieError, InvalidArgument, Outcome, RemoteError
 from ..gateway.admin.text import moment, span
 from ..node import App
 from .program import ProgramError
@@ -289,7 +289,7 @@ def fail(error: CoterieError, *, as_json: bool) -> None:
     to standard error.
     """
     if as_json:
-        print_json({"error": error_facts(error)})
+        print_json({"error": _error_facts(error)})
         return
     message = error.message
     if isinstance(error, RemoteError) and error.type_name:
@@ -305,11 +305,11 @@ def fail(error: CoterieError, *, as_json: bool) -> None:
     if trace:
         echo(click.style(trace, dim=True), err=True)
     silent = (Declared, RemoteError, ProgramError)
-    if error.outcome.value == "unknown" and not isinstance(error, silent):
+    if error.outcome is Outcome.UNKNOWN and not isinstance(error, silent):
         echo(click.style("It may or may not have had an effect.", dim=True), err=True)
 
 
-def error_facts(error: CoterieError) -> dict[str, Any]:
+def _error_facts(error: CoterieError) -> dict[str, Any]:
     """Return an error as machines read it."""
     facts: dict[str, Any] = {
         "code": error.name if isinstance(error, Declared) else error.code,

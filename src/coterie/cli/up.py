@@ -188,8 +188,6 @@ class Up:
 
     async def run(self, clusters: dict[str, Cluster]) -> list[Child]:
         """Run until told to stop; return the nodes that did not stay up."""
-        if not clusters:
-            return await self._run({}, [])
         async with running(clusters) as urls:
             return await self._run(urls, list(dict.fromkeys(clusters.values())))
 

@@ -15,7 +15,7 @@ from ..ports import mask_url
 from ..testing.verify import Judgement, Report, Run, VerifyConfig
 from ..testing.verify.report import Part
 from ..testing.verify.tally import sparkline
-from .output import console, echo, print_json, print_styled, print_table
+from .output import Cell, console, echo, print_json, print_styled, print_table
 
 __all__ = ["JsonReport", "TextReport", "VerifyReport"]
 
@@ -142,7 +142,7 @@ def _facts(report: Report) -> Iterator[str]:
 
 
 def _timelines(report: Report) -> None:
-    rows: list[list[tuple[str, str] | str]] = []
+    rows: list[list[Cell]] = []
     for part in report.parts:
         tally = part.tally
         each = len(tally.buckets) // _PIECES
@@ -175,7 +175,7 @@ def _fault_line(report: Report) -> str:
 
 
 def _promises(report: Report) -> None:
-    rows: list[list[tuple[str, str] | str]] = []
+    rows: list[list[Cell]] = []
     for judgement in report.judgements:
         name = judgement.standing.name
         rows.append(

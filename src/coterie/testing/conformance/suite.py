@@ -46,6 +46,7 @@ T = TypeVar("T")
 HANG_S = 15.0
 """How long a check waits for what must come. It bounds a hang and is no promise of speed."""
 _POLL_S = 0.005
+_QUIET_S = 0.15
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -226,11 +227,11 @@ async def eventually(condition: Callable[[], Awaitable[bool]], what: str) -> Non
         raise Violation(f"{what}: not so even after {HANG_S} s") from None
 
 
-async def settle(measure: Callable[[], int], *, quiet_s: float = 0.15) -> int:
-    """Return `measure()` once it has stayed the same for `quiet_s`."""
+async def settle(measure: Callable[[], int]) -> int:
+    """Return `measure()` once it has stayed the same for a moment."""
     loop = asyncio.get_running_loop()
     value, since = measure(), loop.time()
-    while loop.time() - since < quiet_s:
+    while loop.time() - since < _QUIET_S:
         await asyncio.sleep(_POLL_S)
         if (now := measure()) != value:
             value, since = now, loop.time()

@@ -9,7 +9,6 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, ClassVar
-from urllib.parse import urlencode
 
 from .admin import NotYet
 from .binaries import Recipe
@@ -50,6 +49,7 @@ class Cassandra(Driver):
         version=_VERSION,
     )
     scheme = "cassandra"
+    tls_scheme = "cassandras"
     fixed_ports = True
     timeout_s: ClassVar[float] = 400.0  # Three JVMs start slowly on a busy machine.
 
@@ -83,15 +83,13 @@ class Cassandra(Driver):
         if self.site.options.user is not None:
             settings["authenticator"] = "PasswordAuthenticator"
         if (made := self.site.certificates) is not None:
-            (both := folder / "member.pem").touch(mode=0o600)
-            both.write_text(made.key.read_text() + made.certificate.read_text())
             settings["client_encryption_options"] = {
                 "enabled": True,
                 "require_client_auth": True,
                 "ssl_context_factory": {
                     "class_name": "org.apache.cassandra.security.PEMBasedSslContextFactory"
                 },
-                "keystore": str(both),
+                "keystore": str(made.bundle(folder)),
                 "truststore": str(made.ca),
             }
         (folder / "cassandra.yaml").write_text(
@@ -124,17 +122,14 @@ class Cassandra(Driver):
         since_start = member.log.read_text(errors="replace").rpartition("Configuration location")[2]
         if "Starting listening for CQL clients" not in since_start or not await self._listens(member):
             raise NotYet(f"{member.name} does not serve clients yet")
-        states, network = (
-            dict(re.findall(r"InetAddress \S*/(\S+) is now (\w+)", since_start)),
-            self.site.network,
-        )
+        states = dict(re.findall(r"InetAddress \S*/(\S+) is now (\w+)", since_start))
+        network = self.site.network
         for other in self.site.members:
-            is_cut = network.cut(member.name, other.name) or network.cut(other.name, member.name)
             address = str(await network.peer(None, other.name, "peer"))
             if (
                 other is not member
                 and other.state == "running"
-                and not is_cut
+                and network.connects(member.name, other.name)
                 and states.get(address) != "UP"
             ):
                 raise NotYet(f"{member.name} does not see {other.name} yet")
@@ -175,16 +170,6 @@ class Cassandra(Driver):
     async def find_leader(self, candidates: Sequence[Member], of: str | None = None) -> Member:
         raise LabError("Cassandra has no leader")
 
-    def url(self, members: Sequence[Member]) -> str:
-        url = super().url(members)
-        return url.replace("cassandra:", "cassandras:", 1) if self.site.options.tls else url
-
     def engine_url(self, members: Sequence[Member]) -> str:
-        options = {"replicas": str(self.size)}
-        if (made := self.site.certificates) is not None:
-            options |= {
-                "ca_file": str(made.ca),
-                "cert_file": str(made.certificate),
-                "key_file": str(made.key),
-            }
-        return f"{self.url(members)}?{urlencode(options)}"
+        made = self.site.certificates
+        return f"{self.url(members)}?replicas={self.size}" + ("" if made is None else f"&{made.query()}")

@@ -298,11 +298,8 @@ class Cluster:
         running = [member for member in self._members if member.state == "running"]
         if self._kind == "direct" or len(self._members) == 1 or not self.driver.votes:
             return running
-        majority = len(self._members) // 2 + 1
-        return [m for m in running if sum(self._connected(m, other) for other in running) >= majority]
-
-    def _connected(self, a: Member, b: Member) -> bool:
-        return a is b or not (self._network.cut(a.name, b.name) or self._network.cut(b.name, a.name))
+        majority, connects = len(self._members) // 2 + 1, self._network.connects
+        return [m for m in running if sum(connects(m.name, other.name) for other in running) >= majority]
 
     # The network
 

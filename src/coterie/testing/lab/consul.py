@@ -26,6 +26,7 @@ class Consul(Driver):
     # Since 1.17, Consul has no open-source licence.
     recipe: ClassVar[Recipe] = Recipe(program="consul", conda="consul", version="1.7.3")
     scheme = "consul"
+    tls_scheme = "consuls"
     takes_token = True
     fixed_ports = True
     timeout_s: ClassVar[float] = 60.0
@@ -100,10 +101,6 @@ class Consul(Driver):
     def login(self) -> str:
         token = self.site.options.token
         return "" if token is None else f":{quote(token, safe='')}@"
-
-    def url(self, members: Sequence[Member]) -> str:
-        url = super().url(members)
-        return url.replace("consul:", "consuls:", 1) if self.site.options.tls else url
 
     def engine_url(self, members: Sequence[Member]) -> str:
         made = self.site.certificates

@@ -84,6 +84,8 @@ class Driver(abc.ABC):
     recipe: ClassVar[Recipe]
     """Where the program comes from."""
     scheme: ClassVar[str]
+    tls_scheme: ClassVar[str] = ""
+    """The scheme of its URLs with TLS, if that is another one."""
     namespace: ClassVar[str] = "prefix"
     """The parameter of Coterie's URL that keeps the data of programs on one cluster apart."""
     sheds_root: ClassVar[bool] = False
@@ -155,7 +157,8 @@ class Driver(abc.ABC):
     def url(self, members: Sequence[Member]) -> str:
         """Return the URL by which a client reaches any of `members`."""
         hosts = ",".join(str(member.address) for member in members)
-        return f"{self.scheme}://{self.login()}{hosts}{self.path(members)}"
+        scheme = self.tls_scheme if self.tls_scheme and self.site.options.tls else self.scheme
+        return f"{scheme}://{self.login()}{hosts}{self.path(members)}"
 
     def engine_url(self, members: Sequence[Member]) -> str:
         """Return the URL for Coterie's engine, which may name more than other clients need."""

@@ -31,6 +31,7 @@ class Kafka(Driver):
         version=_VERSION,
     )
     scheme = "kafka"
+    tls_scheme = "kafkas"
     timeout_s: ClassVar[float] = 240.0  # Three JVMs start slowly on a busy machine.
 
     def _run_class(self, name: str, *arguments: str) -> list[str]:
@@ -101,10 +102,7 @@ class Kafka(Driver):
                 f'{module} required user_{options.user}="{options.password}";'
             )
         if made is not None:
-            both = folder / "member.pem"
-            both.touch(mode=0o600)
-            both.write_text(made.key.read_text() + made.certificate.read_text())
-            found |= {"ssl.keystore.type": "PEM", "ssl.keystore.location": str(both)}
+            found |= {"ssl.keystore.type": "PEM", "ssl.keystore.location": str(made.bundle(folder))}
             found |= {"ssl.truststore.type": "PEM", "ssl.truststore.location": str(made.ca)}
             found["listener.name.client.ssl.client.auth"] = "required"
         return found
@@ -115,12 +113,10 @@ class Kafka(Driver):
     async def check_ready(self, member: Member) -> None:
         """Return if a member knows of all that it can reach, itself included: then it serves clients."""
         brokers = await kafka_brokers(await self.site.network.admin(member.name, "peer"))
-        cut = self.site.network.cut
         missing = {
             other.index
             for other in self.site.members
-            if other.state == "running"
-            and (other is member or not (cut(member.name, other.name) or cut(other.name, member.name)))
+            if other.state == "running" and self.site.network.connects(member.name, other.name)
         } - brokers
         if missing:
             raise NotYet(f"{member.name} does not know the brokers {sorted(missing)} yet")
@@ -134,7 +130,3 @@ class Kafka(Driver):
             return int(state["leaderEpoch"]), state["leaderId"] == member.index
 
         return await newest_leader(candidates, ask)
-
-    def url(self, members: Sequence[Member]) -> str:
-        url = super().url(members)
-        return url.replace("kafka:", "kafkas:", 1) if self.site.options.tls else url

@@ -252,7 +252,6 @@ async def _serve() -> None:
     for task in tuple(tasks):
         task.cancel()
     await keeper.end()
-    report({"ended": True})
     if watched is not None:
         loop.remove_reader(watched)
         os.close(watched)

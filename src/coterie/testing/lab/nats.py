@@ -93,9 +93,7 @@ class Nats(Driver):
         reached = [
             other.name
             for other in self.site.members
-            if other is not member
-            and other.state == "running"
-            and not (network.cut(member.name, other.name) or network.cut(other.name, member.name))
+            if other is not member and other.state == "running" and network.connects(member.name, other.name)
         ]
         routes = Counter(route["remote_name"] for route in (await self._ask(member, "/routez"))["routes"])
         if len({routes[name] for name in reached}) > 1 or any(not routes[name] for name in reached):

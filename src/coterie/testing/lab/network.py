@@ -169,9 +169,9 @@ class Network:
             self._proxied[key] = Address("127.0.0.1", listening)
         return self._proxied[key]
 
-    def cut(self, source: str, target: str) -> bool:
-        """Return whether nothing passes from `source` to `target`."""
-        return self._links.get((source, target), CLEAR).cut
+    def connects(self, a: str, b: str) -> bool:
+        """Return whether neither direction between two hosts is cut. A host always reaches itself."""
+        return a == b or not (self._links.get((a, b), CLEAR).cut or self._links.get((b, a), CLEAR).cut)
 
     async def set(self, changes: Iterable[tuple[str, str, Conditions]]) -> None:
         """Set the conditions of some links."""

@@ -79,7 +79,7 @@ class KeeperHandle:
                 self._exited[message["exited"]] = message["code"]
                 async with self._changed:
                     self._changed.notify_all()
-            elif (future := self._waiting.pop(message.get("id"), None)) is not None and not future.done():
+            elif (future := self._waiting.pop(message["id"], None)) is not None and not future.done():
                 if "error" in message:
                     future.set_exception(LabError(message["error"]))
                 else:

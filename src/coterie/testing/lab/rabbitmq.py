@@ -65,6 +65,7 @@ class RabbitMQ(Driver):
         read_version=lambda program: _application(program).name.removeprefix("rabbit-"),
     )
     scheme = "amqp"
+    tls_scheme = "amqps"
     timeout_s: ClassVar[float] = 300.0
 
     def _erlang(self, variables: dict[str, object], *arguments: str) -> list[str]:
@@ -166,7 +167,3 @@ class RabbitMQ(Driver):
         if not candidates:
             raise NotYet("no member reaches a majority")
         return candidates[0]
-
-    def url(self, members: Sequence[Member]) -> str:
-        url = super().url(members)
-        return url.replace("amqp:", "amqps:", 1) if self.site.options.tls else url

@@ -34,6 +34,13 @@ class Certificates:
         """Return the parameters with which the URL of an engine names these files."""
         return urlencode({"ca_file": self.ca, "cert_file": self.certificate, "key_file": self.key})
 
+    def bundle(self, folder: Path) -> Path:
+        """Write the key and the certificate into one file in `folder`, as Java wants them, and return it."""
+        both = folder / "member.pem"
+        both.touch(mode=0o600)
+        both.write_text(self.key.read_text() + self.certificate.read_text())
+        return both
+
 
 async def make_certificates(folder: Path, hosts: list[str]) -> Certificates:
     """Make an authority and one certificate for localhost and the IP addresses `hosts`.

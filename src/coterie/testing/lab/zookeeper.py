@@ -35,6 +35,7 @@ class ZooKeeper(Driver):
         version=_VERSION,
     )
     scheme = "zookeeper"
+    tls_scheme = "zookeepers"
     timeout_s: ClassVar[float] = 120.0  # Three JVMs start slowly on a busy machine.
 
     async def prepare(self, member: Member) -> None:
@@ -79,11 +80,9 @@ class ZooKeeper(Driver):
         if self.site.options.user is not None:
             found |= {"enforce.auth.enabled": "true", "enforce.auth.schemes": "digest"}
         if (made := self.site.certificates) is not None:
-            (both := member.data.parent / "member.pem").touch(mode=0o600)
-            both.write_text(made.key.read_text() + made.certificate.read_text())
             found |= {
                 "serverCnxnFactory": "org.apache.zookeeper.server.NettyServerCnxnFactory",
-                "ssl.keyStore.location": str(both),
+                "ssl.keyStore.location": str(made.bundle(member.data.parent)),
                 "ssl.trustStore.location": str(made.ca),
                 "ssl.hostnameVerification": "false",  # The certificate does not name the clients' host.
             }
@@ -120,10 +119,6 @@ class ZooKeeper(Driver):
                 return 0, False
 
         return await newest_leader(candidates, ask)
-
-    def url(self, members: Sequence[Member]) -> str:
-        url = super().url(members)
-        return url.replace("zookeeper:", "zookeepers:", 1) if self.site.options.tls else url
 
     def engine_url(self, members: Sequence[Member]) -> str:
         made = self.site.certificates

@@ -187,11 +187,9 @@ class Service:
 
 
 @asynccontextmanager
-async def connected(
-    fixture: WireFixture, service: Service | None = None
-) -> AsyncIterator[tuple[Service, Listener, Channel]]:
+async def connected(fixture: WireFixture) -> AsyncIterator[tuple[Service, Listener, Channel]]:
     """Listen on the first node and connect from a second."""
-    service = service or Service()
+    service = Service()
     listener = await fixture.wire.listen(fixture.free_address, service.handlers)
     client = await fixture.connect()
     channel = client.connect(listener.address)
