@@ -1,4 +1,4 @@
-"""The command line: thin, everything that it does is in the layers below."""
+"""The command line. It is thin: the layers below do the work."""
 
 from .main import main
 

@@ -22,7 +22,7 @@ _COLORS = {"ready": "green", "dead": "red", "given up": "red", "draining": "yell
 
 
 class Board:
-    """Tells a person or a machine what happens to the nodes; raises `OSError` when they left."""
+    """Tells a person or a machine what happens to the nodes; raises `OSError` once nobody reads it."""
 
     def __init__(self, title: str, children: Sequence[Child], *, as_json: bool) -> None:
         self._children = children
@@ -65,7 +65,7 @@ class Board:
             echo(prefix + text)
 
     def tell(self, event: str, text: str, **facts: Any) -> None:
-        """Tell a person `text`, or a machine that `event` happened: something that is no node's."""
+        """Tell a person `text`, or a machine that `event` happened. It concerns no single node."""
         if self._as_json:
             echo(json_line({"event": event, **facts}))
         elif self._live is not None:

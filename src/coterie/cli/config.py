@@ -42,11 +42,11 @@ def list_settings(program: Program) -> None:
         print_table(
             columns, [(name, "" if value is None else str(value), *rest) for name, value, *rest in rows]
         )
-    for name, near in _strangers(app):
+    for name, near in _unknown_variables(app):
         note(f"{name} is no setting; {near}")
 
 
-def _strangers(app: App) -> list[tuple[str, str]]:
+def _unknown_variables(app: App) -> list[tuple[str, str]]:
     """Return the environment variables that look like settings and are none, each with advice."""
     known = [SOURCE_VARIABLE, *(f"COTERIE_{key.upper()}" for key in KEYS)]
     known += [database.variable for database in app.databases.values()]

@@ -27,8 +27,8 @@ _Source = Annotated[str, Cli(metavar="FILE|URL", variable=SOURCE_VARIABLE)]
 def export(program: Program, file: File) -> None:
     """Write the data of TARGET to a new FILE, and check that the two are the same.
 
-    Stop the nodes before, so that no transaction is in the file by half. An export that was interrupted goes
-    on where it was.
+    Stop the nodes first, or the file may hold half of a transaction. An export that was interrupted
+    resumes where it stopped.
 
     Examples:
         coterie data export examples/shop.py shop.data

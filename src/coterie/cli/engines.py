@@ -23,7 +23,7 @@ def find_clusters(options: Mapping[str, Any], members: int | None) -> dict[str, 
     """Return, for each of engine, store and log that names one, the cluster to be started.
 
     Options that name the same engine share it. Raises `LabError` when its program is not installed, and
-    `InvalidArgument` for a name that is none and for `members` that make no sense.
+    `InvalidArgument` for an unknown name and for `members` that make no sense.
     """
     names = {
         option: value

@@ -199,5 +199,5 @@ def _require_local(config: NodeConfig) -> None:
     if found:
         raise InvalidConfiguration(
             f"--chaos is for development on one machine, and does not go with this setting of {found[0]}",
-            hint="keep nodes and engines on 127.0.0.1, without advertise, wire, cluster_key or certificates",
+            hint="keep nodes and engines on 127.0.0.1, without advertise, cluster_key or certificates",
         )

@@ -142,7 +142,7 @@ def view(
 ) -> Callable[[Callable[[T, SimpleNamespace], None]], Generated]:
     """Generate the command of a query or an action, with a function that shows its result to a person.
 
-    That also gets the arguments, and `target`. For `empty`, see `with_runtime`.
+    That function also gets the arguments, and `target`. For `empty`, see `with_runtime`.
     """
     return lambda show: generate(endpoints()[function.__name__], show, empty)
 

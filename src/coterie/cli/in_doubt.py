@@ -68,7 +68,7 @@ def _row(id_: str, record: GlobalTransaction) -> Row:
 
 @command("data in-doubt forget")
 def forget(program: Program, id: str) -> None:  # noqa: A002 - the audit log names it so
-    """Forget the transaction ID, which somebody had ended by hand in one database. Mend the data before.
+    """Forget the transaction ID, which somebody had ended by hand in one database. Mend the data first.
 
     Examples:
         coterie data in-doubt forget shop:app 01MABFWRTYXP62SPAEH31JZ3SV

@@ -103,7 +103,7 @@ def _cli() -> None:
 
 
 def main(arguments: Sequence[str] | None = None, *, target: str = "") -> None:
-    """Run the command line and exit with one of `EXIT_CODES`. With a `target`, the arguments lack theirs."""
+    """Run the command line and exit with one of `EXIT_CODES`. `target` fills in the argument TARGET."""
     words = list(sys.argv[1:] if arguments is None else arguments)
     as_json = "--json" in words
     tolerate_console()

@@ -1,4 +1,4 @@
-"""The operators' commands as a tree: one for each entry of the admin registry, and those of the terminal."""
+"""The operators' commands as a tree: one for each entry of the admin registry, and the handwritten ones."""
 
 from __future__ import annotations
 
@@ -52,8 +52,8 @@ _GROUPS = {
     "config": "Show the settings of a node, and change the configuration that all nodes share.",
     "data": "Move the data of an app to another engine, or keep it in a file.\n\n"
     "That is all that its maps, sequences, schedules and configurations hold, the replies of idempotent "
-    "calls, and topics. Locks and memberships end with the nodes that hold them. Eventual and causal maps "
-    "are not in the engine: they go between a file and the nodes' folder, --data.",
+    "calls, and topics. Eventual and causal maps come with the changes that the nodes have delivered to the "
+    "engine. Locks and memberships end with the nodes that hold them.",
     "data in-doubt": "Show the transactions over several databases that have yet to end.",
     "lab chaos": "Inject faults into the nodes of `coterie up --chaos`, and watch them recover.\n\n"
     "Each fault ends by itself. Name nodes as shop-1, as shop-1,shop-2, or as zone:a.",

@@ -64,7 +64,9 @@ _CONNECT_S = 15.0
 """How long a command tries to read which nodes there are. An engine may elect a leader meanwhile."""
 
 _ON_EDGES = ("run", "status", "services call", "config", "top", "trace", "logs")
+"""The commands that work on an edge node."""
 _UNAUDITED = {"copies", "doctor", "errors", "list", "status", "verify"}
+"""The last words of the commands that the audit log leaves out."""
 _ALWAYS_AUDIT = "coterie.audit"
 _AUDITED_PARAMETERS = (
     "undo",
@@ -297,7 +299,7 @@ def no_node(app: App, config: NodeConfig, target: str) -> Unavailable:
 def read_json(text: str, what: str, hint: str) -> str:
     """Return JSON `text`, or standard input for `-`; raise `InvalidArgument` when it is not JSON.
 
-    Whether it has the right type is left to who knows the type.
+    Whether it has the right type is left to the caller.
     """
     if text == "-":
         text = sys.stdin.read().removeprefix("\ufeff")  # Some editors begin a file with a byte order mark.

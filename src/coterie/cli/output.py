@@ -1,4 +1,4 @@
-"""What people and machines read: tables and colour on a terminal, plain text else, JSON on request."""
+"""What people and machines read: tables and colour on a terminal, plain text elsewhere, JSON on request."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def tolerate_console() -> None:
 
 
 def forget_reader() -> None:
-    """Print to nowhere from now on: whoever read standard output is gone."""
+    """Discard standard output from now on: whoever read it is gone."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
@@ -214,7 +214,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[Cell]]) -> None:
     """Print a table. A cell is its text, or the text and its style.
 
     Without a terminal nothing is cut off or wrapped: whoever reads a file or a pipe wants all of it.
-    A table of many columns that a terminal is too narrow for is printed as a block of lines a row.
+    A table of many columns that a terminal is too narrow for is printed with a block for each row.
     """
     given = [[(cell, "") if isinstance(cell, str) else cell for cell in row] for row in rows]
     cells = [[(visible(text), style) for text, style in row] for row in given]

@@ -18,11 +18,11 @@ __all__ = ["policies"]
 
 @command("services policies", (as_json,))
 def policies(program: Program, method: str | None = None) -> None:
-    """Show the policy under which each method is called, or each value of one METHOD's.
+    """Show the policy under which each method is called, or each value for one METHOD.
 
     In code the nearest policy counts: that of the method, the service, the app, or the default one. Then
-    coterie.toml replaces single values. A client with a policy of its own has lines of its own. Below the
-    policy stands how much a node takes on: of the service, of the method, and the method's priority.
+    coterie.toml replaces single values. A client with a policy of its own has lines of its own. After the
+    policy come a node's limits for the service and for the method, and the method's priority.
 
     Examples:
         coterie services policies examples/shop.py

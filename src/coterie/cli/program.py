@@ -1,4 +1,4 @@
-"""Errors of the person's own program: its own traceback, without the frames that only led to it."""
+"""Errors of the user's program: its own traceback, without the frames that only led to it."""
 
 from __future__ import annotations
 

@@ -66,7 +66,7 @@ async def serve(
         _watch_input(loop, drain.set)
     left = 0
     try:
-        # What starts is let start: a client that knows the address may have been accepted already.
+        # A drain waits for the start: a client that knows the address may have been accepted already.
         if not await _unless(hurry, node.start()):
             return
         if not drain.is_set():
@@ -90,7 +90,7 @@ async def serve(
 
 
 async def _unless(hurry: asyncio.Event, work: Awaitable[object]) -> bool:
-    """Await `work` until there is a hurry, and return whether it was done."""
+    """Await `work`, but cancel it once `hurry` is set, and return whether it was done."""
     working = asyncio.ensure_future(work)
     hurried = asyncio.create_task(hurry.wait())
     try:

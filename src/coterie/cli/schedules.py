@@ -29,7 +29,7 @@ def list_schedules(
     first 100 of each workflow. Their names are WORKFLOW:ID.
 
     Options:
-        --history N: The last N ticks; of NAME by default all.
+        --history N: The last N ticks. With NAME, the default is all.
 
     Examples:
         coterie schedules examples/shop.py

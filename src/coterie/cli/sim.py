@@ -66,9 +66,9 @@ def command(
     """Try a program in many universes of faults, each on simulated hosts and in virtual time.
 
     TARGET declares its users with @app.workload, and may say what must hold with @app.always and
-    @app.eventually. What its maps, transactions and calls promise is checked without more. A universe
-    that breaks a promise, or in which the program raises an exception that it has not declared, is made
-    small, shown, and can be repeated anywhere by its seed. Exits with 1 if one was found. Exits with 3 if a
+    @app.eventually. What its maps, transactions and calls promise is always checked. A universe
+    that breaks a promise, or in which the program raises an exception that it has not declared, is
+    shrunk, shown, and can be repeated anywhere by its seed. Exits with 1 if one was found. Exits with 3 if a
     universe could not be judged, no run of a workload succeeded, or an @app.sometimes was never true.
 
     With --from, the nodes begin with an old version. They are restarted as the new one, one by one, some also
@@ -87,7 +87,7 @@ def command(
         --weak WEAKNESS,...: Let the engine break its guarantees: stale-reads, lost-writes, repeated-writes.
         --from OLD: Upgrade from this version in each universe: its file, or git:REVISION for TARGET in that
             revision.
-        --shrink: The most universes that are run to make a failure small.
+        --shrink: The most universes that are run to shrink a failure.
         --replay SEED[:FILE]: Run one universe, with the edits in FILE, and show it.
 
     Examples:

@@ -80,7 +80,7 @@ class Child:
 
 
 _HURRY = 2
-"""Which signal tells a node to hurry."""
+"""The second request to stop tells the nodes to hurry."""
 
 Show = Callable[..., None]
 """`show(child, event, **facts)`: something happened to a node."""

@@ -1,4 +1,4 @@
-"""`coterie verify`: hold a real engine under faults against its promises."""
+"""`coterie verify`: check that a real engine keeps its promises under faults."""
 
 from __future__ import annotations
 
@@ -61,15 +61,15 @@ def command(
     shown, and fails only with --strict.
 
     Options:
-        --nodes: Members.
+        --nodes: How many members the engine has.
         --workload NAME,...: What clients do, all at once; also workflows and topics, on nodes that get
             faults, too.
         --faults CLASS,...: What is done to members, or none; also failover, where replicas are promoted by
             hand.
-        --time: How long; starting, healing and judging come on top.
+        --time: How long clients work; starting, healing and judging come on top.
         --clients: Clients of each workload.
-        --rate: What a client begins in a second, at most.
-        --seed: Of the plan of faults and work; by default a new one.
+        --rate: How many actions a client begins in a second, at most.
+        --seed: The seed of the plan of faults and work; by default a new one.
         --set NAME=VALUE: A setting of the engine's own.
         --strict: Fail for what is violated though it is not promised, too.
         --report: Write a page with timelines and witnesses.
@@ -105,7 +105,7 @@ def command(
     for path in (page, history):
         if path is not None and not path.absolute().parent.is_dir():
             raise InvalidArgument(f"there is no folder {path.absolute().parent}", hint="make it first")
-    # What the engines log of lost connections is what this is about, and the report tells of it.
+    # The engines would log each lost connection. Those are expected, and the report counts the errors.
     logging.getLogger("coterie").addHandler(logging.NullHandler())
     teller: VerifyReport = (JsonReport if terminal.json else TextReport)(config)
     report = run_async(_run(config, teller, _kept(config, history)))
@@ -140,7 +140,7 @@ async def _conform(terminal: Terminal, places: Places, only: str) -> int:
 
 
 def _kept(config: VerifyConfig, history: Path | None) -> Callable[[str], Path]:
-    """Return what says where the history of each workload is kept."""
+    """Return a function that gives the path of the history of a workload."""
     engine = re.sub(r"[^A-Za-z0-9]+", "-", config.engine.rpartition("@")[2]).strip("-")[:60]
     folder = _FOLDER / f"{engine}-{config.seed}"
 

@@ -80,7 +80,7 @@ class TextReport:
         for line in _facts(report):
             print_styled(line)
         if report.trouble:
-            print_styled(f"It could not be made well again: {report.trouble}", "red")
+            print_styled(f"The cluster could not be healed: {report.trouble}", "red")
         _timelines(report)
         _promises(report)
         for part, judgement in report.findings:

@@ -23,7 +23,7 @@ from .output import echo, print_json, print_line, visible
 __all__ = ["export", "replay"]
 
 _GOOD = (Status.DONE, Status.FAILED, Status.CANCELLED, Status.DUE, Status.RUNNING)
-"""All but parked runs: the code has failed them already."""
+"""All but parked runs: the code has failed on those already."""
 
 
 @command("workflows export", (engine_options,))

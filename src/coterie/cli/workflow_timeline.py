@@ -13,7 +13,7 @@ from .output import moment, prints_unicode, span, visible
 __all__ = ["lines"]
 
 _MAX_LINES = 100
-"""How many steps a person reads."""
+"""How many steps are shown. JSON has all."""
 _MIN_BAR, _MAX_BAR = 12, 40
 _OTHERS = 33
 """How many columns a line has beside the name, the time and the bar."""

@@ -48,7 +48,7 @@ __all__ = [
 ]
 
 _MAX_SHOWN = 400
-"""How many characters of a value a person reads."""
+"""How many characters of a value are shown."""
 _MAX_NAMED = 20
 """How many changed runs are named in text. JSON has all."""
 

@@ -56,7 +56,7 @@ class Cluster:
             await cluster.kill(0)
 
     The nodes share one memory engine and one network. Calls go through the wire as on real machines,
-    but for those that a node makes to services that it hosts itself. The handles work as on the first
+    except those that a node makes to services that it hosts itself. The handles work as on the first
     node that was not killed, also in the endpoints of a web program that uses `app.asgi().middleware`.
 
     `engine` is the URL of the engine that the nodes share, or `"sqlite"` for one in a temporary folder. By
@@ -95,7 +95,7 @@ class Cluster:
         self._engine: Engine | None = None
         self._resources: AsyncExitStack = AsyncExitStack()
         self._call: Call = Call("cluster", Bindings())
-        """Of the code within the `async with`, wherever it has got it from: it leads to a living node."""
+        """The context of the code within the `async with`. `_lead` keeps it pointed at a living node."""
 
     async def __aenter__(self) -> Self:
         self.app.presence.tested.append(self._call)
@@ -255,7 +255,7 @@ class Cluster:
         return node
 
     def _lead(self) -> None:
-        """Let the handles lead to the first node. What is dead answers nobody, in this process neither."""
+        """Let the handles lead to the first node. A dead node must not answer, even in this process."""
         if self.nodes:
             first = self.nodes[0]
             bindings = first.call.bindings.copy()

@@ -86,7 +86,7 @@ class _Outcome(msgspec.Struct):
 
 
 class _JumpingClock(SystemClock):
-    """A clock that jumps over what somebody waits for."""
+    """A clock that jumps ahead instead of sleeping."""
 
     __slots__ = ("ahead_s",)
 
@@ -103,7 +103,7 @@ class _JumpingClock(SystemClock):
 
 
 class _MortalStore:
-    """The Store of a node that dies before or after its write with a number."""
+    """The Store of a node that dies before or after its write number `last`."""
 
     def __init__(self, inner: Store, prefixes: tuple[str, ...], last: int, *, before: bool) -> None:
         self._inner = inner
@@ -244,7 +244,7 @@ class _Trial(Cluster):
                     )
 
     def _outside(self, runner: Runner) -> Runs:
-        """Return the runs for somebody whose writes are none of those at which the node dies."""
+        """Return the runs on the plain Store, where no write counts towards the death of the node."""
         assert self._engine is not None  # noqa: S101 - the cluster runs
         assert self._engine.store is not None  # noqa: S101 - it has started
         outside = copy.copy(runner)

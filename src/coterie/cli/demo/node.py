@@ -24,7 +24,7 @@ VARIABLE = "DEMO_NODE"
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """What a node gets as JSON in `VARIABLE`. `routes` has the proxy for each address beyond the cable."""
+    """What a node gets as JSON in `VARIABLE`. `routes` has the proxy for each address beyond the link."""
 
     name: str
     data: str

@@ -21,7 +21,7 @@ _LISTENERS = {"CLIENT": "client", "PEER": "peer", "CONTROLLER": "controller"}
 class Kafka(Driver):
     """`kafka.Kafka`. Settings are those of server.properties. The leader is the active controller.
 
-    TLS and passwords are for clients; members talk to each other without.
+    TLS and passwords are for clients; members talk to each other without them.
     """
 
     name = "kafka"
@@ -93,7 +93,7 @@ class Kafka(Driver):
         return login + ("SSL" if self.site.options.tls else "PLAINTEXT")
 
     def _login_settings(self, folder: Path) -> dict[str, str]:
-        """Return what demands a password and a certificate from clients, if the cluster is to."""
+        """Return the settings that demand a password and a certificate from clients, if any."""
         options, made, found = self.site.options, self.site.certificates, dict[str, str]()
         if options.user is not None:
             module = "org.apache.kafka.common.security.plain.PlainLoginModule"

@@ -75,7 +75,7 @@ class ZooKeeper(Driver):
         (member.data / "myid").write_text(str(member.index + 1))
 
     def _login_settings(self, member: Member) -> dict[str, str]:
-        """Return what demands a login and a certificate from clients, if the cluster is to."""
+        """Return the settings that demand a login and a certificate from clients, if any."""
         found = dict[str, str]()
         if self.site.options.user is not None:
             found |= {"enforce.auth.enabled": "true", "enforce.auth.schemes": "digest"}

@@ -1,7 +1,7 @@
 """Puts real engines under load and faults, and checks what clients saw against what the engines promise.
 
 report = await verify(VerifyConfig(engine="etcd", faults=("kill", "pause"), time_s=30, seed=7))
-print(report.exit_code, [str(j.standing) for j in report.judgements])
+print(report.exit_code(), [str(j.standing) for j in report.judgements])
 """
 
 from .config import VerifyConfig

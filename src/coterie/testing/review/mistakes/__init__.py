@@ -1,4 +1,4 @@
-"""The classic mistakes, one a file. A rule that is not sure says nothing."""
+"""The classic mistakes, one in each file. A rule that is not sure says nothing."""
 
 from .caches import caches_that_coordinate
 from .circles import circles

@@ -17,7 +17,7 @@ __all__ = ["System", "system_for"]
 def system_for(config: VerifyConfig) -> System:
     """Return the system that a run is about, which starts when it is entered.
 
-    Raises `InvalidConfiguration` for an engine that there is not, `InvalidArgument` for settings of one that
+    Raises `InvalidConfiguration` for an unknown engine, `InvalidArgument` for settings of one that
     runs already, `LabError` for a program that is not installed.
     """
     names = [config.engine] if ":" in config.engine else config.engine.split("+")

@@ -1,4 +1,4 @@
-"""The workloads by name. Each is one file: the plan, the user that carries it out, and the promises."""
+"""The workloads by name. Each is one file: the plan, how a client carries it out, and the promises."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ def _closing(begun: Sequence[Action]) -> list[Action]:
 
 
 async def _perform(client: Client, action: Action, target: Target) -> None:
-    """Run a trip, or read what came of it. A trip whose end the client has not seen is run again before."""
+    """Run a trip, or read what came of it. A trip whose end the client has not seen is run again first."""
     trips, trip = target.trips, action.key
     if trips is None:
         raise Unavailable("there are no nodes", outcome=Outcome.NOT_APPLIED)
