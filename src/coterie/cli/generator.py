@@ -142,7 +142,7 @@ def view(
 ) -> Callable[[Callable[[T, SimpleNamespace], None]], Generated]:
     """Generate the command of a query or an action, with a function that shows its result to a person.
 
-    That also gets the arguments, and `target`. For `empty`, see `with_runtime`.
+    That function also gets the arguments, and `target`. For `empty`, see `with_runtime`.
     """
     return lambda show: generate(endpoints()[function.__name__], show, empty)
 
@@ -258,9 +258,7 @@ def _parameter(parameter: Parameter, metavar: str, help_: str) -> click.Paramete
     settings: dict[str, Any] = {"required": required}
     if cli.time:
         least, most = cli.time
-        settings["callback"] = lambda context, option, text: (
-            None if text is None else seconds(context, option, text, most, least)
-        )
+        settings["callback"] = lambda _, __, text: None if text is None else seconds(text, least, most)
         metavar, default = "TIME", None if default is None else _time_text(default)
     elif cli.parse:
         settings["type"] = cli.parse

@@ -103,7 +103,7 @@ def _cli() -> None:
 
 
 def main(arguments: Sequence[str] | None = None, *, target: str = "") -> None:
-    """Run the command line and exit with one of `EXIT_CODES`. With a `target`, the arguments lack theirs."""
+    """Run the command line and exit with one of `EXIT_CODES`. `target` fills in the argument TARGET."""
     words = list(sys.argv[1:] if arguments is None else arguments)
     as_json = "--json" in words
     tolerate_console()
@@ -148,6 +148,6 @@ def _file_error(error: Exception) -> CoterieError | None:
 
 def _exit_code(error: CoterieError) -> int:
     if isinstance(error, ProgramError):
-        return 2 if error.outcome.value == "not_applied" else 1
+        return 2 if error.outcome is Outcome.NOT_APPLIED else 1
     refused = isinstance(error, InvalidConfiguration | InvalidArgument)
     return 2 if refused and error.outcome is Outcome.NOT_APPLIED else 1  # A reply may be too large, too.

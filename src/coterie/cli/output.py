@@ -1,4 +1,4 @@
-"""What people and machines read: tables and colour on a terminal, plain text else, JSON on request."""
+"""What people and machines read: tables and colour on a terminal, plain text elsewhere, JSON on request."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from ..errors import CoterieError, InvalidArgument, RemoteError
+from ..errors import CoterieError, InvalidArgument, Outcome, RemoteError
 from ..gateway.admin.text import moment, span
 from ..node import App
 from .program import ProgramError
@@ -133,7 +133,7 @@ def tolerate_console() -> None:
 
 
 def forget_reader() -> None:
-    """Print to nowhere from now on: whoever read standard output is gone."""
+    """Discard standard output from now on: whoever read it is gone."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
@@ -214,7 +214,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[Cell]]) -> None:
     """Print a table. A cell is its text, or the text and its style.
 
     Without a terminal nothing is cut off or wrapped: whoever reads a file or a pipe wants all of it.
-    A table of many columns that a terminal is too narrow for is printed as a block of lines a row.
+    A table of many columns that a terminal is too narrow for is printed with a block for each row.
     """
     given = [[(cell, "") if isinstance(cell, str) else cell for cell in row] for row in rows]
     cells = [[(visible(text), style) for text, style in row] for row in given]
@@ -289,7 +289,7 @@ def fail(error: CoterieError, *, as_json: bool) -> None:
     to standard error.
     """
     if as_json:
-        print_json({"error": error_facts(error)})
+        print_json({"error": _error_facts(error)})
         return
     message = error.message
     if isinstance(error, RemoteError) and error.type_name:
@@ -305,11 +305,11 @@ def fail(error: CoterieError, *, as_json: bool) -> None:
     if trace:
         echo(click.style(trace, dim=True), err=True)
     silent = (Declared, RemoteError, ProgramError)
-    if error.outcome.value == "unknown" and not isinstance(error, silent):
+    if error.outcome is Outcome.UNKNOWN and not isinstance(error, silent):
         echo(click.style("It may or may not have had an effect.", dim=True), err=True)
 
 
-def error_facts(error: CoterieError) -> dict[str, Any]:
+def _error_facts(error: CoterieError) -> dict[str, Any]:
     """Return an error as machines read it."""
     facts: dict[str, Any] = {
         "code": error.name if isinstance(error, Declared) else error.code,

@@ -21,7 +21,7 @@ _LISTENERS = {"CLIENT": "client", "PEER": "peer", "CONTROLLER": "controller"}
 class Kafka(Driver):
     """`kafka.Kafka`. Settings are those of server.properties. The leader is the active controller.
 
-    TLS and passwords are for clients; members talk to each other without.
+    TLS and passwords are for clients; members talk to each other without them.
     """
 
     name = "kafka"
@@ -31,6 +31,7 @@ class Kafka(Driver):
         version=_VERSION,
     )
     scheme = "kafka"
+    tls_scheme = "kafkas"
     timeout_s: ClassVar[float] = 240.0  # Three JVMs start slowly on a busy machine.
 
     def _run_class(self, name: str, *arguments: str) -> list[str]:
@@ -92,7 +93,7 @@ class Kafka(Driver):
         return login + ("SSL" if self.site.options.tls else "PLAINTEXT")
 
     def _login_settings(self, folder: Path) -> dict[str, str]:
-        """Return what demands a password and a certificate from clients, if the cluster is to."""
+        """Return the settings that demand a password and a certificate from clients, if any."""
         options, made, found = self.site.options, self.site.certificates, dict[str, str]()
         if options.user is not None:
             module = "org.apache.kafka.common.security.plain.PlainLoginModule"
@@ -101,10 +102,7 @@ class Kafka(Driver):
                 f'{module} required user_{options.user}="{options.password}";'
             )
         if made is not None:
-            both = folder / "member.pem"
-            both.touch(mode=0o600)
-            both.write_text(made.key.read_text() + made.certificate.read_text())
-            found |= {"ssl.keystore.type": "PEM", "ssl.keystore.location": str(both)}
+            found |= {"ssl.keystore.type": "PEM", "ssl.keystore.location": str(made.bundle(folder))}
             found |= {"ssl.truststore.type": "PEM", "ssl.truststore.location": str(made.ca)}
             found["listener.name.client.ssl.client.auth"] = "required"
         return found
@@ -115,12 +113,10 @@ class Kafka(Driver):
     async def check_ready(self, member: Member) -> None:
         """Return if a member knows of all that it can reach, itself included: then it serves clients."""
         brokers = await kafka_brokers(await self.site.network.admin(member.name, "peer"))
-        cut = self.site.network.cut
         missing = {
             other.index
             for other in self.site.members
-            if other.state == "running"
-            and (other is member or not (cut(member.name, other.name) or cut(other.name, member.name)))
+            if other.state == "running" and self.site.network.connects(member.name, other.name)
         } - brokers
         if missing:
             raise NotYet(f"{member.name} does not know the brokers {sorted(missing)} yet")
@@ -134,7 +130,3 @@ class Kafka(Driver):
             return int(state["leaderEpoch"]), state["leaderId"] == member.index
 
         return await newest_leader(candidates, ask)
-
-    def url(self, members: Sequence[Member]) -> str:
-        url = super().url(members)
-        return url.replace("kafka:", "kafkas:", 1) if self.site.options.tls else url
