@@ -69,12 +69,12 @@ def invoke(handler: str, event: Any, *, timeout_s: float = _LONGEST_S) -> Any:
 
 def _number(value: object) -> float:
     if not isinstance(value, Decimal):  # Lambda takes those, since DynamoDB returns them.
-        raise TypeError(f"the handler has returned a {type(value).__name__}, which is no JSON")
+        raise TypeError(f"the handler has returned a {type(value).__name__}, which is not JSON")
     return float(value)
 
 
 def pool_handler(event: str, _context: object) -> str:
-    """Be the handler of the function that `lambda://FUNCTION` names."""
+    """Answer a call of the pool. Make this the handler of the function that `lambda://FUNCTION` names."""
     return b64encode(answer(b64decode(event))).decode()
 
 

@@ -43,7 +43,7 @@ class DaskPool:
                 await asyncio.create_task(self._connect(), context=Context())  # Its tasks belong to no step.
         except OSError as error:
             raise Unavailable(f"{away}: {error}", outcome=Outcome.NOT_APPLIED) from error
-        future = self._client.submit(answer, request, pure=False)  # Or equal calls would share a result.
+        future = self._client.submit(answer, request, pure=False)  # So equal calls share no result.
         try:
             return bytes(await future)
         except (OSError, self._dask.client.FutureCancelledError) as error:

@@ -110,7 +110,7 @@ class Yarn:
         self._entropy = SystemEntropy()
 
     def job(self, *command: str, progress: Query[Application] | None = None) -> Coro[Application]:
-        """Be a step that submits one job with `command`, and waits until it has succeeded.
+        """Return a step that submits one job with `command`, and waits until it has succeeded.
 
         The command must pass `{tags}` on to YARN. If a node dies, the next finds the job by them. If the run
         is cancelled or undone, the job is killed. If a run has several jobs at a time, give each a query of

@@ -23,13 +23,13 @@ from ..kernel.commits import fitting
 from ..kernel.reading import pages
 from ..kernel.settings.config import MIN_AUDIT_S
 from ..ports import Clock, Entropy, Store
-from ..ports.store import ABSENT, Check, Commit, Entry, Put
+from ..ports.ranges import DAY_S
+from ..ports.store import Check, Commit, Entry, Put, version_of
 from .merkle import WIDTH, Edge, Tile, leaf_of
 from .tree import Tree, key_of
 
 __all__ = ["START", "AuditEvent", "AuditLog", "Checkpoint", "Link", "audit_keys"]
 
-_DAY_S = 86400
 _TRIM_LINKS = 50
 _COPIES = "the nodes have a copy of each link in their own logs, from the logger coterie.audit"
 
@@ -107,7 +107,7 @@ class AuditLog:
 
     @classmethod
     def of(cls, runtime: Runtime) -> Self:
-        """Return that of the app which `runtime` runs."""
+        """Return the audit log of the app that `runtime` runs."""
         ports = runtime.ports
         return cls(ports.store, runtime.app.name, clock=ports.clock, entropy=ports.entropy, node=runtime.name)
 
@@ -136,9 +136,7 @@ class AuditLog:
                 Put(keys.head, str(Checkpoint(size + 1, edge.root())).encode()),
             ]
             with suppress(Conflict):
-                await self._store.commit(
-                    Commit(tuple(puts), (), (Check(keys.head, head.version if head else ABSENT),))
-                )
+                await self._store.commit(Commit(tuple(puts), (), (Check(keys.head, version_of(head)),)))
                 return
         raise Conflict("others wrote to the audit log during each attempt", hint="try again")
 
@@ -153,9 +151,10 @@ class AuditLog:
 
     async def wait_changed(self, head: Checkpoint) -> None:
         """Return when `head` is no longer the latest checkpoint."""
+        unchanged = [] if head == START else [str(head).encode()]
         async with aclosing(self._store.watch(self._keys.head)) as batches:
             async for batch in batches:
-                if [each.value for each in batch.changes] != [str(head).encode()] * (head != START):
+                if [each.value for each in batch.changes] != unchanged:
                     return
 
     async def newest_first(self) -> AsyncIterator[Link]:
@@ -175,7 +174,7 @@ class AuditLog:
         if oldest and start >= head.size:
             raise self.tree.tampered("its latest checkpoint is older than its links")
         # A day of leeway, since the node that trimmed the log has another clock.
-        if start and not 0 < oldest[0].time < self._clock.time() - MIN_AUDIT_S + _DAY_S:
+        if start and not 0 < oldest[0].time < self._clock.time() - MIN_AUDIT_S + DAY_S:
             raise self.tree.tampered(f"the entries before {start} were removed")
         if kept and min(kept).size <= start:
             raise NotFound(
@@ -200,8 +199,8 @@ class AuditLog:
         count = 1 + min(_TRIM_LINKS, fitting(self._store, reserve=1))
         if len(links := await self._oldest(count)) < 2:
             return
-        today, keys = self._clock.time() // _DAY_S * _DAY_S, self._keys
-        before, recorded = min(today - keep_s, links[1].time + _DAY_S), False
+        today, keys = self._clock.time() // DAY_S * DAY_S, self._keys
+        before, recorded = min(today - keep_s, links[1].time + DAY_S), False
         while gone := [each.position for each in takewhile(lambda each: each.time < before, links)][:-1]:
             if not recorded:
                 await self.append("trim", "audit", f"from link {gone[0] + 1}, audit_s={keep_s:.0f}")

@@ -144,7 +144,7 @@ def roots_from(old: int, root: bytes, proof: Iterable[tuple[Span, bytes]]) -> tu
 
 
 def _halves(start: int, end: int) -> tuple[Span, Span]:
-    """The left one has the largest power of two of leaves that leaves some for the right one."""
+    """Split a subtree. The size of the left part is the largest power of two below that of the whole."""
     middle = start + (1 << ((end - start - 1).bit_length() - 1))
     return Span(start, middle), Span(middle, end)
 

@@ -142,10 +142,8 @@ class Permissions:
             reasons.append("its `when` must also accept the arguments or the key")
         for role, source in self._roles_of(who):
             if not set(rule.who).isdisjoint(role.expanded()):
-                return "conditionally" if rule.when else "yes", [
-                    *reasons,
-                    f"{who} has the role {role}, {source}",
-                ]
+                answer = "conditionally" if rule.when else "yes"
+                return answer, [*reasons, f"{who} has the role {role}, {source}"]
         held = ", ".join(role.name for role, _ in self._roles_of(who) if role is not ANYONE)
         enough = ", ".join(name for name, role in self.roles.items() if set(rule.who) & set(role.expanded()))
         return "no", [*reasons, f"roles of {who}: {held or 'none'}", f"roles that would allow it: {enough}"]

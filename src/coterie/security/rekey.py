@@ -53,23 +53,23 @@ async def rekey(runtime: Runtime, *, dry_run: bool = False) -> list[Finding]:
     Each entry is replaced by compare-and-set, so this loses no write, and can be interrupted and repeated.
     Events and the journals of runs never change, so they are only counted.
     """
-    app, job = runtime.app, _Rekeying(runtime, dry_run=dry_run)
+    app, rekeying = runtime.app, _Rekeying(runtime, dry_run=dry_run)
     maps, topics = app.declared(StrongMap).values(), app.declared(Topic).values()
     retired = {id_ for keys in keys_of(app) for id_ in keys.retired()}
     for mapping in maps:
-        await job.rewrite(mapping)
+        await rekeying.rewrite(mapping)
     for schedules in app.declared(Schedules).values():
-        await job.rewrite_schedules(schedules)
+        await rekeying.rewrite_schedules(schedules)
     # Events move between the outbox and the Log, in both directions. So look at the Store before and after.
-    before = await job.count_records(retired)
+    before = await rekeying.count_records(retired)
     for topic in topics:
         for each in topic.with_dead_letters:
-            await job.count_events(each)
+            await rekeying.count_events(each)
     for name in {w.base for w in app.declared(Workflow).values() if w.encrypt and not w.encrypt.decrypt_only}:
-        await job.count_unencrypted_runs(name)
+        await rekeying.count_unencrypted_runs(name)
     if app.declared(MergedMap):
-        await job.count_copies(runtime.block(ReplicationBlock))
-    found = job.found + (before | await job.count_records(retired))
+        await rekeying.count_copies(runtime.block(ReplicationBlock))
+    found = rekeying.found + (before | await rekeying.count_records(retired))
     return sorted(Finding(place, id_.hex() or "none", state, n) for (place, id_, state), n in found.items())
 
 
@@ -175,12 +175,8 @@ class _Rekeying:
         if retired:
             async for page in pages(self._store, f"{self._runtime.app.name}/"):
                 for entry in page:
-                    if (block := entry.key.split("/")[1]) not in {
-                        "map",
-                        "copies",
-                        "index-secret",
-                        "schedules",
-                    }:
+                    block = entry.key.split("/")[1]
+                    if block not in {"map", "copies", "index-secret", "schedules"}:
                         for id_ in retired:
                             found[f"{block} records", id_, "remaining"] += entry.value.count(ENCRYPTED + id_)
         return found

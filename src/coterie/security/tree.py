@@ -66,10 +66,10 @@ class Tree:
 
     async def verify(
         self, start: int, leaves: AsyncIterable[bytes], roots: Iterable[tuple[int, bytes]]
-    ) -> Edge:
+    ) -> None:
         """Compute the tree again from the leaf `start` on, and compare it with its tiles and with `roots`.
 
-        These are those that it had at various sizes, none below `start`.
+        `roots` are pairs of a size, none below `start`, and the root that the tree had at that size.
         """
         edge, waiting = await self.edge(start), sorted(roots, reverse=True)
 
@@ -87,7 +87,6 @@ class Tree:
         await self._compare(edge.tiles, edge.size)
         if waiting:
             raise self.tampered(f"it has {edge.size:,} entries, and a checkpoint has {waiting[0][0]:,}")
-        return edge
 
     async def _compare(self, computed: Mapping[Tile, bytes], size: int) -> None:
         for tile, hashes in sorted(computed.items()):

@@ -96,7 +96,7 @@ class Ethereum:
         """
         if type(address) is not str or not ADDRESS.fullmatch(address):
             raise InvalidConfiguration(
-                f"{address!r:.60} is no address", hint="it is 0x and 40 hexadecimal digits"
+                f"{address!r:.60} is not an address", hint="it is 0x and 40 hexadecimal digits"
             )
         Range(0).whole(f"start of the topic {name!r}", start)
         topic = self._app.topic(name, ChainLog, key=lambda each: each.address, partitions=1)

@@ -88,11 +88,7 @@ class Follower:
                 await self._catch_up()
             except (Unavailable, Overloaded) as error:
                 _log.warning("the events of %s wait: %s", self._address, error)
-            except (
-                CorruptData,
-                InvalidArgument,
-                TooLarge,
-            ) as error:  # The latter two: an event is too large.
+            except (CorruptData, InvalidArgument, TooLarge) as error:  # The last two: an event is too large.
                 _log.error("the events of %s have stopped: %s", self._address, error)
             await asyncio.sleep(self._poll_s)
 

@@ -61,7 +61,9 @@ class Call(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if type(self.to) is not str or not ADDRESS.fullmatch(self.to):
-            raise InvalidArgument(f"{self.to!r:.60} is no address", hint="it is 0x and 40 hexadecimal digits")
+            raise InvalidArgument(
+                f"{self.to!r:.60} is not an address", hint="it is 0x and 40 hexadecimal digits"
+            )
         if not re.fullmatch(r"[0-9]{1,77}", str(self.wei)):
             raise InvalidArgument(f"wei must be a whole number that is not negative, not {self.wei!r:.90}")
         if not isinstance(self.data, bytes):
@@ -153,7 +155,7 @@ class Sender:
         )
 
     async def _deliver(self, order: _Order, *, is_filler: bool) -> Mined | None:
-        """A part of the body of both workflows."""
+        """Sign and follow an order until its nonce is used for good. Part of the body of both workflows."""
         signed, look = list[_Signed](), _Look(needs_signing=True)
         while look.mined is None and not look.is_taken:
             if look.needs_signing:
@@ -284,7 +286,7 @@ class Sender:
 
 
 def _raised(fee: int) -> int:
-    """Servers replace a transaction only for a tenth more."""
+    """Return a fee that is a quarter higher. Servers replace a transaction for at least a tenth more."""
     return fee * 5 // 4 + 1
 
 

@@ -28,7 +28,7 @@ __all__ = ["LedgerBlock", "LedgerDeclarations"]
 E = TypeVar("E")
 
 _MAX_NAME = 56
-"""The names of its job and its leader contain it."""
+"""The names of its schedule and its leader contain it."""
 
 
 class LedgerDeclarations(CoordinationDeclarations, ScheduleDeclarations):

@@ -91,10 +91,8 @@ class Ledger(Synchronous, Generic[E]):
             raise NotFound(f"entry {position} of {self!r} was erased, or records an erasure")
         hashes = await self.storage.tree.hashes(inclusion(position, checkpoint.size))
         proof = Proof(record.extra, position, hashes, checkpoint.text)
-        if not proof.leads_to(checkpoint, entry_of(record.extra, record.data)) or id not in {
-            position,
-            record.id,
-        }:
+        is_sealed = proof.leads_to(checkpoint, entry_of(record.extra, record.data))
+        if not is_sealed or id not in {position, record.id}:
             raise self.storage.tree.tampered(f"{_named(record)} is not what was sealed")
         return Receipt(record.data, str(proof))
 
@@ -217,7 +215,7 @@ class Ledger(Synchronous, Generic[E]):
             ) from None
 
     def _stored(self, id_: str | int) -> str | int:
-        """An id that a tenant has given to `publish` is kept behind the tenant's name."""
+        """Return an id as it is stored. One that a tenant has given to `publish` has the tenant's prefix."""
         who = current().principal
         if isinstance(id_, str) and not self._has_own_ids and who is not None and who.tenant:
             return tenant_prefix(self._topic) + id_

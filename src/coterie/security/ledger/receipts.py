@@ -52,10 +52,8 @@ class Proof(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> Proof:
         if found := _PROOF.fullmatch(text):
-            extra, hashes = (
-                from_base64(found[1] or ""),
-                [from_base64(h) or b"" for h in found[3].split("\n")[:-1]],
-            )
+            extra = from_base64(found[1] or "")
+            hashes = [from_base64(line) or b"" for line in found[3].split("\n")[:-1]]
             if extra is not None and all(len(each) == HASH for each in hashes):
                 return cls(extra, int(found[2] or 0), hashes, found[4])
         raise CorruptData("the proof is malformed", hint="keep its text exactly, with the last newline")

@@ -40,7 +40,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def id(self) -> str | None:
-        """That of its event, perhaps empty. None if it is an erasure."""
+        """The id of its event, perhaps empty. None if it is an erasure."""
         label = self.extra[SALT_BYTES:]
         return label.removeprefix(EVENT).decode(errors="replace") if label.startswith(EVENT) else None
 
@@ -108,7 +108,7 @@ class Storage:
         return [stored[at : at + HASH] for at in range(0, width * HASH, HASH)]
 
     async def page_at(self, position: int) -> tuple[int, list[Record]] | None:
-        """Return the page that has or had the record at `position`, after the position of its last one."""
+        """Return the last position and the records of the page that has, or had, the one at `position`."""
         binding = binding_of(self.pages)
         after = binding.locate(_page_key(position - 1)) if position else ""
         found, _ = await binding.page(binding.locate_prefix(""), after, 1)

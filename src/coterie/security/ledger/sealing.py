@@ -50,7 +50,7 @@ class Sealer:
         self._signed: Checkpoint | None = None
         """The latest that this process knows to be stored. It outlives a restore of the engine."""
         self._answers: dict[Verifier, str | Conflict] = {}
-        """To that one: the signature of each witness, or why it refuses."""
+        """For that checkpoint: the signature of each witness, or why it refuses."""
         self._has_grown, self._has_answer = asyncio.Event(), asyncio.Event()
         self._asking: list[asyncio.Event] = []
 
@@ -112,7 +112,7 @@ class Sealer:
         return known[-1]
 
     def _is_published(self, signed: Checkpoint, published: str) -> bool:
-        """The policy may have gained witnesses since."""
+        """Return whether `published` is `signed` with a quorum. The policy may have gained witnesses."""
         with suppress(CorruptData):
             return published.startswith(signed.text) and self._policy.verify(published).size == signed.size
         return False

@@ -9,6 +9,7 @@ import msgspec
 
 from ...errors import Conflict, InvalidArgument, InvalidConfiguration
 from ...ports import Entropy
+from ...ports.ranges import DAY_S
 from .certificates import Key, Root
 from .credentials import CHAIN_FILE, DEFAULT_CLUSTER, KEY_FILE, ROOTS_FILE, node_identity, utc, write_private
 
@@ -16,8 +17,7 @@ __all__ = ["BACKDATE_S", "Authority", "check_name", "host_key"]
 
 BACKDATE_S = 3900.0
 """How long before its issue a certificate is valid, so that a clock that is an hour behind accepts it."""
-_DAY_S = 86400.0
-_ROOT_S = 3652 * _DAY_S
+_ROOT_S = 3652 * DAY_S
 
 
 class Authority(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,7 +58,7 @@ class Authority(msgspec.Struct, frozen=True, kw_only=True):
         """The roots that nodes should trust, as PEM."""
         return b"".join(root.pem for root in self.roots)
 
-    def issue(self, app: str, name: str, public: bytes, now: float, lifetime_s: float = _DAY_S) -> bytes:
+    def issue(self, app: str, name: str, public: bytes, now: float, lifetime_s: float = DAY_S) -> bytes:
         """Return a node's chain as PEM. During a roll, those who know only the old root accept it too."""
         *old, root = self.roots
         if root.not_after <= now:
@@ -77,7 +77,7 @@ class Authority(msgspec.Struct, frozen=True, kw_only=True):
         now: float,
         entropy: Entropy,
         *,
-        lifetime_s: float = _DAY_S,
+        lifetime_s: float = DAY_S,
     ) -> bytes:
         """Write all that a node needs into `directory`, and return its chain."""
         chain = self.issue(app, check_name(name), host_key(directory, entropy).public, now, lifetime_s)

@@ -193,7 +193,7 @@ class Activation:
         return not self._ready or self._outdated or not turn.first or self._would_leak(turn)
 
     def _would_leak(self, turn: Turn) -> bool:
-        """Return whether a turn could show others a state that is not saved yet."""
+        """Return whether a turn could pass unsaved state to others, through the calls that it makes."""
         return turn.method.awaits and self._saver is not None
 
     async def _prepare(self, turn: Turn, here: Call) -> bytes | None:
@@ -399,7 +399,7 @@ class Activation:
             async with asyncio.timeout_at(here.deadline):
                 await self.run_observed(turn, here)
         except asyncio.CancelledError as error:
-            if (task := asyncio.current_task()) is not None and task.cancelling():
+            if is_cancelled():
                 raise
             raise RuntimeError("it waited for something that was cancelled") from error
 
@@ -458,6 +458,6 @@ class Activation:
 
 
 def _join_chain(turn: Turn, here: Call) -> None:
-    """Let the calls that `turn` makes say that it waits for them."""
+    """Add `turn` to the callers of each call that it makes, so that deadlocks can be found."""
     callers = (*turn.callers, turn.label)
     here.metadata = replace(here.metadata or Metadata(), message=None, callers=callers, caller=None)

@@ -19,7 +19,7 @@ class Agenda:
         self.horizon: float = -math.inf
         """All reminders that are due before this time are known."""
         self.changed: asyncio.Event = asyncio.Event()
-        """Is set when a reminder is due before the time that `next_after` has last returned."""
+        """Set when a reminder becomes due before the time that `next_after` last returned."""
         self._expected: dict[str, float] = {}
         self._wake_at = math.inf
 
@@ -50,7 +50,7 @@ class Agenda:
     def take_due(self, now: float, *, limit: int, but: Iterable[str]) -> list[str]:
         """Remove and return the keys of up to `limit` reminders that are due, at most one of each actor.
 
-        The actors of the reminders in `but` get none: it would only wait, in the place of another actor's.
+        Skips the actors of the keys in `but`: their reminders would only wait, and hold up other actors.
         """
         busy, keys = set(map(_actor_of, but)), list[str]()
         for key, due in self._expected.items():

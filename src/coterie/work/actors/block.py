@@ -47,7 +47,7 @@ class ActorBlock(Block):
         self.services: ServiceBlock = runtime.block(ServiceBlock)
         self.hosts: dict[str, Host] = {}
         self.channels: Channels = Channels(runtime.ports.wire)
-        """Apart from those of services, because they are cut when a node loses its lease."""
+        """Not shared with services, because a channel is closed when the node behind it loses its lease."""
         self.detector: DeadlockDetector = DeadlockDetector(runtime)
         self._numbers = itertools.count()
         self.events: Counter = Counter(
@@ -190,10 +190,8 @@ class ActorBlock(Block):
         found = []
         for host in self.hosts.values():
             if name in {"", host.spec.name}:
-                hot, matching = (
-                    set(host.hot),
-                    (each for each in host.active.values() if path in {"", each.actor.path}),
-                )
+                hot = set(host.hot)
+                matching = (each for each in host.active.values() if path in {"", each.actor.path})
                 for is_hot, rate, _, each in heapq.nlargest(
                     limit, ((a in hot, a.rate, a.actor.path, a) for a in matching)
                 ):

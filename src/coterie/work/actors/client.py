@@ -81,16 +81,14 @@ class ActorRemote(Remote):
         sent = plan.method.encode_call(args, kwargs)
         metadata = self._metadata(plan, path, here)
         plan.budget.fresh += 1
-        until, values = (
-            min(deadline, self._time() + RETRY_WINDOW_S) - _LAST_ATTEMPT_S,
-            (*args, *kwargs.values()),
-        )
+        until = min(deadline, self._time() + RETRY_WINDOW_S) - _LAST_ATTEMPT_S
+        values = (*args, *kwargs.values())
         return await self.run(
             _Delivery(plan, *sent, metadata, deadline, until, values=values, here=here, path=path)
         )
 
     def _metadata(self, plan: MethodPlan, path: str, here: Call) -> Metadata:
-        """Identify a message."""
+        """Return the metadata of a new message, with its id. Raises `CallCycle` if the chain is too long."""
         metadata = here.metadata or Metadata()
         target = f"{plan.method.target}/{path}"
         if len(metadata.callers) >= _MAX_DEPTH:

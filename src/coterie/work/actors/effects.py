@@ -52,7 +52,7 @@ class Effects:
         self._id = id_
         self._boottime = actor.resources.runtime.ports.clock.boottime
         self._events: dict[str, Staged] = {}
-        """By the keys that stand for them in `writes`, until they are complete."""
+        """The emitted events, by their placeholder keys in `writes`. `complete` replaces those."""
         self._new: dict[str, Reminder] = {}
         """The reminders that the turn has set, with their times by `boottime`."""
 

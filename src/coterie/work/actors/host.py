@@ -119,9 +119,7 @@ class Host:
             if sent.idempotency_key is not None:
                 who = sent.principal and sent.principal.identity
                 turn.id = derived_id(method.spec.target, path, who, sent.idempotency_key)
-                if (
-                    sent.caller is not None and sent.caller.prefix
-                ):  # An execution has made the key for this call.
+                if sent.caller is not None and sent.caller.prefix:  # An execution has made this key.
                     turn.first, turn.replies = turn.first and not sent.caller.resent, True
                 else:
                     turn.first, turn.digest = False, method.spec.digest(arguments)
@@ -174,7 +172,7 @@ class Host:
             self.sweep(self.resources.loop.time() - began)
 
     def sweep(self, elapsed_s: float) -> None:
-        """Account for the last `elapsed_s` seconds."""
+        """Compute the rates of the last `elapsed_s` seconds, find the hot actors, and passivate idle ones."""
         busy, idle = [], []
         for each in self.active.values():
             each.rate, each.messages = each.messages / elapsed_s, 0

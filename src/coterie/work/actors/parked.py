@@ -35,7 +35,8 @@ async def resume(store: Store, spec: ActorSpec, entry: Entry, *, restart: bool) 
     """Give what is parked in `entry` new attempts; with `restart`, on an empty journal."""
     record, unchanged = read_reminder(entry.value), Check(entry.key, entry.version)
     if restart and is_intent(entry):  # A reminder that has had an effect is an unfinished message.
-        await erase(store, reversed(await _journal(store, spec, record)), (unchanged,))  # It leaves no gap.
+        # From the end, so that an interruption leaves no gap.
+        await erase(store, reversed(await _journal(store, spec, record)), (unchanged,))
     await store.commit(Commit((Put(entry.key, encode(replace(record, parked=False))),), (), (unchanged,)))
 
 
@@ -47,7 +48,10 @@ async def end(runtime: Runtime, spec: ActorSpec, entry: Entry) -> None:
         await store.commit(commit)
         return
     message = read_message(spec.states.opened(Entry(spec.keys.states + record.path, record.body, ABSENT)))
-    ending = await (_skipped if message.reminder else _answered)(runtime, spec, record, message)
+    if message.reminder:
+        ending = await _skipped(runtime, record, message)
+    else:
+        ending = await _answered(runtime, spec, record, message)
     cleanup = Put(
         spec.keys.cleanup(record.path, record.id), encode(Reminder.of_cleanup(record.path, record.id))
     )
@@ -63,7 +67,7 @@ async def delete_journal(store: Store, spec: ActorSpec, record: Reminder, cleanu
     await erase(store, (*await _journal(store, spec, record), cleanup.key), (cleanup,))
 
 
-async def _skipped(runtime: Runtime, spec: ActorSpec, record: Reminder, message: Message) -> Commit:
+async def _skipped(runtime: Runtime, record: Reminder, message: Message) -> Commit:
     """Return the commit that deletes or advances the reminder that a message runs for."""
     entry = await runtime.ports.store.get(message.reminder)
     if entry is None or (reminder := read_reminder(entry.value)).turn_id != record.id:

@@ -138,9 +138,9 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         return max(self.due, self.retry_at)
 
     def after(self, verdict: Again | Failed, now: float, *, is_secret: bool) -> Reminder:
-        """Return it as operators should see it after a failed attempt.
+        """Return the reminder after a failed attempt.
 
-        The count that decides is the journal's.
+        `failures` is only a copy for operators: the count in the journal decides when it is parked.
         """
         error = type(verdict.error).__name__ if verdict.error else self.error
         if isinstance(verdict.error, Diverged) and not is_secret:

@@ -7,7 +7,6 @@ cancelled costs one read. The commit that saves a reminder's effects also delete
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Callable
 from contextlib import suppress
@@ -33,15 +32,14 @@ from .turns import Turn
 
 __all__ = ["Reminders"]
 
-_log = logging.getLogger("coterie.actors")
 _MAX_RUNNING = 16
 _POLL_S = 30.0
 """The longest sleep, since the wall clock may jump."""
 _OUTAGE_S = 0.5
 _BLOCKED_S = 1.0
-"""How long a reminder waits whose actor has an unfinished message."""
+"""How long a reminder is put off while its actor has an unfinished message."""
 _PARKED_S = 3600.0
-"""How often what is parked is read again, in case this node has missed the news that it was resumed."""
+"""How often a parked entry is read again, in case this node has missed the news that it was resumed."""
 
 
 class Reminders:

@@ -140,9 +140,8 @@ class Saver:
                 retention = resources.long_retention if turn.digest else resources.short_retention
                 puts.append(Put(key, reply, await retention.lease()))
                 checks.append(Check(key, ABSENT))
-                if (
-                    turn.copy is not None and turn.caller is not None
-                ):  # It expires if the caller's journal does.
+                if turn.copy is not None and turn.caller is not None:
+                    # The copy expires only if the caller's journal does.
                     lease = turn.caller.lease and await resources.long_retention.lease()
                     puts.append(Put(turn.copy.key, turn.copy.value, lease))
         commit = Commit(tuple(puts), tuple(deletes), tuple(checks))

@@ -49,7 +49,7 @@ class Turn(msgspec.Struct, eq=False):
     caller: Caller | None = None
     """The execution that has sent the message."""
     copy: Put | None = None
-    """The write of its reply into the journal of that execution, where it lasts for as long as is needed."""
+    """The write that copies its reply into the caller's journal, which keeps it for as long as needed."""
     resumed: bool = False
     """Whether it finishes a message that an earlier turn has left unfinished."""
     instance: object = None
@@ -98,7 +98,7 @@ class Turn(msgspec.Struct, eq=False):
         return self.has_effects or any(key not in own and not key.startswith(steps) for key in writes)
 
     def prepare_intent(self, here: Call) -> None:
-        """Give a call or a reminder its intent. Call it first: the method may change its arguments."""
+        """Create the intent of a call or a reminder, before the method can change its arguments."""
         effects = self.effects
         reminder = effects.check.key if effects and effects.check else ""
         if self.intent is None and (self.replies or reminder):
@@ -164,7 +164,7 @@ class Turn(msgspec.Struct, eq=False):
 
     @property
     def is_stored(self) -> bool:
-        """Whether the Store has what it runs for."""
+        """Whether it runs for an entry of the Store: a reminder, or an unfinished message."""
         return self.resumed or (self.effects is not None and self.effects.check is not None)
 
     async def _record(self) -> None:

@@ -85,7 +85,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
     step_key: str
     first: int | None = None
     """If `arguments` is a slice of a chunk, the position of its first input. The reply then has the results
-    of as many as there was time for, and whether the next one has not raised."""
+    of as many inputs as there was time for, and False if it stopped at one that raised or took too long."""
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):
@@ -100,6 +100,6 @@ class Reply(msgspec.Struct, frozen=True, array_like=True):
 
 
 def framed(message: object) -> bytes:
-    """Return a message after its length."""
+    """Encode a message, with its length in front."""
     encoded = msgspec.msgpack.encode(message)
     return NUMBER.pack(len(encoded)) + encoded

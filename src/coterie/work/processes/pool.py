@@ -173,7 +173,7 @@ class Workers:
         return self._idle.pop()
 
     def _errand(self, work: Awaitable[T]) -> asyncio.Future[T]:
-        """Do something with the template, in turn, and to its end even if the caller is cancelled."""
+        """Run `work` while nothing else uses the template. It finishes even if the caller is cancelled."""
 
         async def run() -> T:
             async with self._asking:

@@ -39,7 +39,7 @@ class RemoteWorkers(Workers):
         self._name = scheme = url.partition(":")[0]
         if scheme not in _POOLS:
             hint = "there are dask://HOST:PORT, ray://HOST:PORT and lambda://FUNCTION"
-            raise InvalidConfiguration(f"{mask_url(url)!r} is no pool", hint=hint)
+            raise InvalidConfiguration(f"{mask_url(url)!r} is not the URL of a pool", hint=hint)
         if "__main__" in modules:
             raise InvalidConfiguration(
                 f"{scheme} cannot import a task from the script that is running",
@@ -63,9 +63,8 @@ class RemoteWorkers(Workers):
         _log.warning("on %s, %s", self._name, "; ".join(text for text, holds in limits.items() if holds))
 
     async def _call(self, job: Job, request: Request) -> Reply:
-        if len(encoded := _encode((list(self._modules), request))) > (
-            most := self._pool.guarantees.max_bytes
-        ):
+        encoded, most = _encode((list(self._modules), request)), self._pool.guarantees.max_bytes
+        if len(encoded) > most:
             raise TooLarge(f"the arguments of {job.declared.name} exceed the {most:,} bytes of {self._name}")
         return _read_reply(await self._pool.run(encoded))
 

@@ -99,8 +99,8 @@ def _fork(control: socket.socket, descriptor: int) -> int:
         if sys.platform == "linux":  # In case the template itself is killed.
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         if (random := sys.modules.get("numpy.random")) is not None:
-            random.seed()  # Or all workers would draw the same numbers.
-        # Or a child that outlives it would hide its death from the node.
+            random.seed()  # Otherwise all workers would draw the same numbers.
+        # A child must not inherit the socket: while that is open, the node cannot see the worker die.
         null = os.open(os.devnull, os.O_RDONLY)
         os.register_at_fork(after_in_child=partial(os.dup2, null, descriptor, inheritable=False))
         link = socket.socket(fileno=descriptor)

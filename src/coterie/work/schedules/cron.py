@@ -5,8 +5,8 @@ Five fields: minute, hour, day of the month, month, day of the week. Each is `*`
 month. As in POSIX, when both days are restricted, either is enough. Also `@hourly`, `@daily`, `@weekly`,
 `@monthly` and `@yearly`.
 
-When clocks change, a job for certain hours still runs once a day, and a job with an interval keeps it, as
-with Vixie's and Debian's cron. The hour field decides:
+When clocks change, a schedule for certain hours still runs once a day, and one with an interval keeps that
+interval, as with Vixie's and Debian's cron. The hour field decides:
 
 * it names hours (`30 2 * * *`): a time that the clock skips is due at the moment of the jump; a time that
   comes twice is due the first time;
@@ -130,7 +130,7 @@ class Cron(msgspec.Struct, frozen=True):
         """Go through the elapsed time, a minute, an hour or a day at a time."""
         minutes, hours = sorted(self.sets[0]), self.sets[1]
         moment = math.floor(at / 60) * 60.0 + 60.0
-        limit = moment + _MAX_DAYS * 86400
+        limit = moment + _MAX_DAYS * DAY_S
         while moment < limit:
             local = self.at(moment)
             if not self._matches(local):

@@ -188,7 +188,7 @@ class Job(Synchronous):
             )
         now = bound().clock.time()
         if since.tzinfo is None or until.tzinfo is None or until.timestamp() > now:
-            raise InvalidArgument(f"from {since} to {until} is no past time with a time zone")
+            raise InvalidArgument(f"from {since} to {until} is not a past time with a time zone")
         first, last = since.timestamp() - 1e-6, until.timestamp() - 1e-6
         ticks, cut = due(self.schedule, first, last, most=_MAX_BACKFILLED)
         if cut:
@@ -201,7 +201,7 @@ class Job(Synchronous):
         return len(ticks)
 
     def prefix(self, here: Coordination) -> str:
-        """Return what the keys of this job begin with."""
+        """Return what the keys of this schedule begin with."""
         return f"{here.app}/schedule/{quoted(self.name)}/"
 
 

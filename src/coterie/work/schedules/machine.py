@@ -94,7 +94,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     attempt: int = 1
     """How often a node has taken it."""
     deaths: int = 0
-    """How many of them in a row have died."""
+    """How many nodes in a row have died while they ran it."""
     tries: int = 1
     """How often the last node has run it."""
     count: int = 1
@@ -206,7 +206,7 @@ class Decided(msgspec.Struct, frozen=True):
     record: ScheduleRecord
     run: Run | None
     dead: Run | None = None
-    """A run that has crashed for good: demand that its key is really gone."""
+    """A run that has crashed for good. The commit must check that its key is really gone."""
     stale: Run | None = None
     """A run whose journal is to be deleted first."""
 
@@ -224,7 +224,7 @@ def decide(
 ) -> Wait | Decided:
     """Return what `node` should do at `now`, given the record and the ticks whose runs are `alive`.
 
-    The node has known the record for `known_s`, and `followed` it: it was there when the tick was decided.
+    The node has known the record for `known_s`. `followed` says that it saw the last decision being made.
     """
     if record is None:
         return Decided(ScheduleRecord(tick=now), None)  # A new schedule: earlier ticks do not count.
@@ -353,6 +353,6 @@ def _advanced(record: ScheduleRecord, tick: float, runs: list[Run]) -> ScheduleR
     """Return the record once all up to `tick` is decided. It forgets old runs that are over."""
     keep = _KEEP_STORED if record.definition else _KEEP
     open_ = (RunStatus.RUNNING, RunStatus.PARKED, RunStatus.WAITING)
-    last = max(runs, key=lambda run: run.ended)  # All that were skipped during a long run must not hide it.
+    last = max(runs, key=lambda run: run.ended)  # Ticks skipped during a long run must not push it out.
     kept = [run for run in runs[:-keep] if run.status in open_ or (run is last and run.ended)]
     return msgspec.structs.replace(record, tick=tick, runs=(*kept, *runs[-keep:]), requested=msgspec.UNSET)

@@ -50,7 +50,7 @@ _MAX_ERROR = 500
 
 
 class JobRunner:
-    """Competes with the other nodes for each tick of one job, and runs the job for those that it wins.
+    """Competes with the other nodes for each tick of one schedule, and runs those that it wins.
 
     It decides a tick only within `turn`, which many runners may share.
     """
@@ -79,7 +79,7 @@ class JobRunner:
         self._runs: list[asyncio.Task[None]] = []
 
     async def run(self) -> None:
-        """Watch the job's keys, and `compete`."""
+        """Watch the schedule's keys, and `compete`."""
         background = Background(self._here.entropy.random)
         watch = partial(follow, self._here.store, self._prefix, self.apply)
         background.run(f"the view of the schedule {self._job.name!r}", watch)
@@ -108,7 +108,7 @@ class JobRunner:
             await cancel_and_wait(tuple(self._runs))
 
     def apply(self, batch: Batch) -> None:
-        """Take over what a watch has seen of the job's keys."""
+        """Take over what a watch has seen of the schedule's keys."""
         self._view.apply(batch, self._prefix)
         self._note_decision(followed=not batch.snapshot)
         self._changed.set()
@@ -129,7 +129,7 @@ class JobRunner:
         self._hands_over = self._job.policy.crashed == "again"
 
     def _note_decision(self, *, followed: bool) -> None:
-        """Remember since when this node knows the last decision, by a clock that nobody sets."""
+        """Remember since when this node knows the last decision, by a clock that never jumps."""
         record = self._view.record
         if record is not None and record.at != self._known_at:
             self._known_at, self._followed = record.at, followed
@@ -171,9 +171,8 @@ class JobRunner:
         """Write the record together with a key for `run`, and start the function; return the version."""
         job, leases, deciding = self._job, self._here.queues.node_leases, Commit((record,), (), (unchanged,))
         claim = await LeasedClaim.take(leases, self._key(run), b"%d" % run.attempt, deciding)
-        if (
-            version := claim.version
-        ) > self._view.version:  # Otherwise the watch has seen the key, and perhaps its end.
+        version = claim.version
+        if version > self._view.version:  # Otherwise the watch has seen the key, and perhaps its end.
             self._view.alive[run.tick] = version
         # Runs that may overlap do not end each other's right to write. A workflow never sees its tick.
         fence = None if job.policy.overlap == "allow" or job.starts_runs else f"{self._prefix}run"

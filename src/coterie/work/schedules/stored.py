@@ -102,7 +102,7 @@ class StoredJob(Job):
 
     @cached_property
     def _encoded(self) -> bytes:
-        """The arguments, decrypted only once: their key may be retired while the job runs."""
+        """The arguments, decrypted only once: their key may be retired while the schedule runs."""
         return unsealed(self._arguments, self._workflow.encrypt)
 
     @property

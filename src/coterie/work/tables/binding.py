@@ -1,4 +1,4 @@
-"""`TablesBinding`: what one node or connection has made of the team's database."""
+"""`TablesBinding`: how one node or connection reaches the team's database."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ class TablesBinding:
         return f"SELECT lane FROM coterie_outbox WHERE retry_at > 0 AND {condition}"
 
     def by_key(self, verb: Literal["DELETE", "UPDATE"], table: str) -> str:
-        """Return how a statement begins that changes rows with given primary keys.
+        """Return the beginning of a statement that changes rows by their primary keys.
 
         MySQL would rather scan a small table, and then waits for each row of an open transaction.
         """

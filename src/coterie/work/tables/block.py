@@ -1,4 +1,4 @@
-"""What a node makes of the team's own tables."""
+"""How a node uses the team's own tables."""
 
 from __future__ import annotations
 

@@ -54,7 +54,7 @@ _read_receipt = msgspec.msgpack.Decoder(list[tuple[int, str]]).decode
 
 
 class Relay:
-    """The relay of one database. In `wakers` it leaves what wakes it from any thread of this process."""
+    """The relay of one database. While it runs, `wakers` has a function that wakes it from any thread."""
 
     def __init__(self, tables: TablesBinding, wakers: set[Callable[[], object]]) -> None:
         self._tables = tables

@@ -56,7 +56,7 @@ def check_tables(connector: Connector) -> None:
 
 
 def listed(values: list[str]) -> str:
-    """Return keys or tokens as a list in SQL. Anything but letters and digits is dropped."""
+    """Return keys or tokens as a list in SQL. Those with anything but letters and digits are left out."""
     return "({})".format(
         ", ".join(f"'{each}'" for each in values if each.isascii() and each.isalnum()) or "''"
     )

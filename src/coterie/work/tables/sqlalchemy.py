@@ -45,9 +45,9 @@ _ENGINES: WeakSet[sa.Engine] = WeakSet()
 
 
 def _forget_connections() -> None:
-    """Worker processes and those of gunicorn would all talk on a connection that an import has opened."""
+    """After a fork, drop the parent's connections. Otherwise all workers would share them."""
     for engine in _ENGINES:
-        gc.freeze()  # Or this could collect the parent's garbage, whose finalizers may hang here.
+        gc.freeze()  # Otherwise this could collect the parent's garbage, whose finalizers may hang here.
         engine.dispose(close=False)
 
 
@@ -107,10 +107,8 @@ class _Connection:
         if dialect.driver == "aiomysql":  # With PyMySQL 1.2, its version 0.3 cannot send bytes.
             for name, value in parameters.items():
                 if isinstance(value, bytes):
-                    statement, parameters[name] = (
-                        statement.replace(f":{name}", f"UNHEX(:{name})"),
-                        value.hex(),
-                    )
+                    statement = statement.replace(f":{name}", f"UNHEX(:{name})")
+                    parameters[name] = value.hex()
         result = connection.execute(_text(statement), parameters)
         if result.returns_rows:
             return Result(columns=[*result.keys()], rows=result.all(), changed=0)

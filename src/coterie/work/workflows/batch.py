@@ -194,7 +194,7 @@ class Batch(Synchronous, Generic[R]):
             with suppress(NotFound):
                 await runs.cancel(path_of(self._task.name, self._chunk_id(number)))
 
-        numbers = reversed(range(record.chunks))  # Or nodes would begin the next ones meanwhile.
+        numbers = reversed(range(record.chunks))  # Otherwise nodes would begin the next ones meanwhile.
         while part := list(itertools.islice(numbers, _AT_ONCE)):
             await asyncio.gather(*map(cancel, part))
 
@@ -302,5 +302,5 @@ def _checked(chunks: Chunks, arguments: bytes, first: int) -> tuple[Any, ...]:
     except InvalidArgument as error:
         raise InvalidArgument(
             f"of the inputs for {chunks.name} from number {first} on: {error.__cause__}",
-            hint="the chunks before it go on. Mend it, and map all inputs again with the same id",
+            hint="the chunks before it go on. Correct it, and map all inputs again with the same id",
         ) from error

@@ -113,9 +113,8 @@ class WorkflowBlock(Block):
     def collect(self) -> Iterable[Family]:
         if (runner := self._runner) is None:
             return
-        if (
-            self._sampling is None and not runner.workload.leaving
-        ):  # It costs reads, so the first scrape starts it.
+        if self._sampling is None and not runner.workload.leaving:
+            # Counting costs reads, so it begins only with the first scrape.
             self._sampling = self._background.run("counting runs", partial(self._keep_sampling, runner))
         yield runner.events.family()
         yield gauge("coterie_workflow_runs", "Runs that this node works on.", len(runner.runs))

@@ -17,7 +17,7 @@ from .steps import BRANCHES, Asked, Body, Coro
 __all__ = ["Ended", "PlayedBody", "Stuck"]
 
 _STUBBORN = 100
-"""How often a body is closed that awaits something in a `finally`."""
+"""How often `close` tries to end a body that keeps awaiting something in a `finally`."""
 
 
 class Stuck(BaseException):
@@ -45,7 +45,7 @@ class _NoHandles(Bindings):
 
 
 class PlayedBody:
-    """The coroutine of a run, or of a branch of it. It takes `context` for its own."""
+    """The coroutine of a run, or of a branch of it. It runs in `context`, and changes that."""
 
     def __init__(self, node: str, coroutine: Coro[Any], calls: Body, context: Context) -> None:
         self.calls: Body = calls

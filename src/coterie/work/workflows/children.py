@@ -56,10 +56,8 @@ class Child:
         parent = self._parent
         while (entry := await parent.answer(self._entry)) is None:
             put = await parent.put(self._key, StepRecord(""))
-            if (
-                await parent.claim.insist(Commit((put,), (), parent.journal.conditions(self._key).checks))
-                is None
-            ):
+            commit = Commit((put,), (), parent.journal.conditions(self._key).checks)
+            if await parent.claim.insist(commit) is None:
                 await parent.check_owned()
         if not (path := entry.name):
             return False

@@ -1,7 +1,7 @@
 """`Chunks`: how a node works on a part of the inputs of `Task.map`. No I/O but through steps.
 
 A chunk is a run of its task, so it is taken, taken over, cancelled and kept like any other. Each input is a
-step. That is too dear for a quick function, so a worker process gets a *slice* as one step: it goes through
+step. That is too costly for a quick function, so a worker process gets a *slice* as one step: it goes through
 the inputs until a second has passed, or one raises. An input that raises, and the inputs of a slice whose
 worker has crashed or hung, become steps of their own. So only the guilty one fails.
 """
@@ -125,7 +125,7 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
     async def _call(self, at: int, value: Any) -> Any:
         result = await self._task.call({self._parameter: value}, f"{_key()}-{at}")
         try:
-            encode_result(self._task.result, result)  # Or the step would park the whole chunk.
+            encode_result(self._task.result, result)  # Otherwise the step would park the whole chunk.
         except (*UNENCODABLE, InvalidArgument) as error:
             raise InvalidArgument(f"the result of the task {self.name} cannot be stored: {error}") from error
         return result

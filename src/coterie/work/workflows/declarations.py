@@ -98,8 +98,8 @@ class WorkflowDeclarations(ServiceDeclarations):
     ) -> Any:
         """Declare an `async def` function as a workflow: its runs continue even if their node dies.
 
-        The body may await only `step`, `sleep`, `wait_for` and `gather`. A node that takes over a run replays
-        the body from its journal, so the body must call the same steps each time.
+        The body may await only `step`, `sleep`, `wait_for`, `gather` and `first`. A node that takes over a
+        run replays the body from its journal, so the body must call the same steps each time.
 
         A run keeps the `version` that it started with, and only nodes that declare that version work on it.
         So declare a new version next to the old one. For small changes, use `patches`: see `patched`.
@@ -148,7 +148,7 @@ class WorkflowDeclarations(ServiceDeclarations):
 
             run = await send_invoice.start(order.id)     # or send_invoice.sync.start(order.id)
 
-        An `async def` runs on the event loop, and a plain `def` on a thread. A node takes the job only if it
+        An `async def` runs on the event loop, and a plain `def` on a thread. A node takes a run only if it
         has a thread, or a worker process, for it. The function runs at least once; what it does through
         handles happens once. A task is a workflow with one step, and has all the methods of one. See
         `TaskOptions`, and `workflow` for the other parameters.

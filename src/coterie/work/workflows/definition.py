@@ -37,7 +37,7 @@ class WorkflowDefinition(Generic[P, R]):
     pool = ""
     """The pool of a node in which each run needs a place, if any."""
     expires: float | datetime | None = None
-    """The default of that option."""
+    """The default for the option `expires`."""
 
     def __init__(
         self,

@@ -53,7 +53,7 @@ class Keys:
         self.queues: str = f"{self.all}queue/"
         self.batches: str = f"{self.all}batch/"
         self.ready: tuple[str, ...] = (f"{self.due}-", f"{self.queues}~")
-        """What the index entries begin with of the runs that wait only for a node."""
+        """The prefixes of the index entries of runs that wait only for a node."""
         self._ended = f"{self.all}ended/"
         self._attributes = f"{self.all}by/"
 
@@ -103,7 +103,7 @@ class Keys:
         return f"{self.all}served/{queue}"
 
     def latest(self, path: str) -> str:
-        """Return the key of the name of the run that was started last for something that is debounced."""
+        """Return the key that holds the id of the latest run for a debounced id."""
         return f"{self.all}latest/{path}"
 
     def ended(self, status: Status) -> str:
@@ -163,7 +163,8 @@ class Keys:
         """Return the commit that replaces a head, if it still has this version, and all its indexes."""
         key = self.head(after.path)
         old, new = [] if before is None else self.indexes(before), self.indexes(after)
-        kept = () if before is None or before.has_ended else old  # Others get another lease.
+        # The indexes of a run that had ended are written again, since they must lose its lease.
+        kept = () if before is None or before.has_ended else old
         checks = [Check(key, version)]
         if after.place and after.place not in old:
             checks.append(Check(after.place, ABSENT))

@@ -73,7 +73,7 @@ class NumberedStep(FinalStep):
 
     @property
     def detail(self) -> bytes:
-        """That of the record in its last commit."""
+        """The detail of the record in its last commit."""
         return self._record.detail
 
     async def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> int:

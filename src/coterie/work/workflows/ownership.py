@@ -19,6 +19,7 @@ from ...kernel import Journal, StepRecord, read_record
 from ...kernel.claims import Claim, Lost
 from ...kernel.commits import erase, joined, size_of
 from ...kernel.executions import patiently
+from ...kernel.reading import pages
 from ...kernel.sessions.session import Session
 from ...ports.store import ABSENT, Check, Commit, Put, Store, version_of
 from .body import Stuck
@@ -129,10 +130,8 @@ class OwnedRun:
         async with self._storing_answers:
             answers = dict(self.answers)
             if extra or answers != self._stored_answers:
-                if (
-                    await self.claim.insist(Commit((self._put_answers(), *extra), (), self.claim.checks))
-                    is None
-                ):
+                commit = Commit((self._put_answers(), *extra), (), self.claim.checks)
+                if await self.claim.insist(commit) is None:
                     raise Lost
                 self._stored_answers = answers
 
@@ -274,9 +273,5 @@ class OwnedRun:
 async def stale_pieces(store: Store, keys: Keys, path: str, *kept: bytes) -> list[str]:
     """Return the keys of the large values of a run that none of `kept` needs."""
     needed = tuple(filter(None, map(pieces_of, kept)))
-    after, more, found = "", True, []
-    while more:
-        page = await store.scan(keys.pieces(path), after=after, limit=8)  # Each may have 256 KiB.
-        found += [entry.key for entry in page.entries]
-        after, more = found[-1] if found else "", page.more
-    return [key for key in found if not needed or not key.startswith(needed)]
+    pieces = pages(store, keys.pieces(path), size=8)  # Each may have 256 KiB.
+    return [entry.key async for page in pieces for entry in page if not entry.key.startswith(needed)]

@@ -24,7 +24,7 @@ INLINE_BYTES = 32 * 1024
 """Larger values have pieces of their own."""
 _PIECE_BYTES = 256 * 1024
 _PIECES = b"\xc1p"
-"""What no value in MessagePack begins with."""
+"""Marks a reference to pieces. No value in MessagePack begins with this."""
 
 
 class _Pieces(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -62,11 +62,11 @@ class Seals:
         return kept
 
     def is_mark(self, kept: bytes, digest: bytes) -> bool:
-        """Return whether `kept` is what is kept of `digest`."""
+        """Return whether `kept` is what `Payloads.mark` makes of `digest`."""
         return kept == digest if self._encryption is None else self._encryption.is_mark(kept, digest)
 
     def marks_any(self, kept: bytes, digests: tuple[bytes, ...]) -> bool:
-        """Return whether `kept`, a row of marks, has that of one of the `digests` in its place."""
+        """Return whether any of the marks joined in `kept` matches the digest at the same position."""
         size = len(digests[0])
         return any(self.is_mark(kept[at * size :][:size], each) for at, each in enumerate(digests))
 
@@ -134,5 +134,5 @@ class Payloads(Seals):
         return self._encryption.encrypt(value, self._scope, self._path, self._secret)
 
     def mark(self, digest: bytes) -> bytes:
-        """Return what is kept of a digest: from it alone, nobody can guess what it is of."""
+        """Return a digest as it is stored. With encryption, nobody can test guesses against that."""
         return digest if self._encryption is None else self._encryption.mark(digest)

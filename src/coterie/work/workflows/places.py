@@ -134,7 +134,7 @@ class Places:
         return found
 
     async def _in_turn(self, rank: str, many: int) -> AsyncGenerator[tuple[str, str], None]:
-        """Yield the runs of a rank with their keys, from behind the key that was served last round to it."""
+        """Yield the runs of a rank with their keys. Begin after the key served last, and wrap around."""
         prefix, last = f"{self._waiting}{rank}/", self._served.last.get(rank)
         first = "" if last is None else f"{prefix}{last}0"
         after, is_round = first, not first
@@ -156,7 +156,7 @@ class Places:
                     after, is_round = "", True
 
     def commit(self, taken: Sequence[str]) -> Commit:
-        """Return what must be a part of the commit that takes these of the runs."""
+        """Return the change of the queue's record, for the commit that takes the runs `taken`."""
         due, last = self._served.due, dict(self._served.last)
         if self._queue.rate is not None:
             _, due, _ = grant(self._queue.rate, due, self._now, least=len(taken), most=len(taken))

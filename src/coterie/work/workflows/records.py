@@ -53,9 +53,9 @@ LATEST = 10**10
 SEEN = "~seen"
 """The entry of a mailbox that holds the causal context of its signals. No signal has this name."""
 UNTIL = "-until"
-"""How the key of a record ends that only says until when the run waits."""
+"""The suffix of the key of a record that only says until when the run waits."""
 UNDO = "-undo"
-"""How the key of a record ends that says that a step was undone."""
+"""The suffix of the key of a record that says that a step was undone."""
 
 
 _MAX_ID = 200
@@ -94,7 +94,7 @@ class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @classmethod
     def of(cls, failure: Failure) -> Cause:
-        """Return an error that is given in the form in which it would be sent.
+        """Return the stored form of an error, given the form in which it would be sent.
 
         Of one that is too large, the type and the beginning of the message are kept.
         """
@@ -118,7 +118,7 @@ class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     at: float
     """When the record was made, in seconds since 1970."""
     arguments: bytes = b""
-    """Their digests, one after the other."""
+    """The digests of the step's arguments, one after the other."""
     cause: Cause | None = None
     """The error that it ended with."""
     attempts: int = 1
@@ -145,7 +145,7 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, 
     digest: bytes
     """Of its value; empty if the receipt had expired when the answer came."""
     answer: bytes = b""
-    """That of the run, if the signal is an update."""
+    """The run's answer, if the signal is an update."""
 
 
 class Parent(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -188,7 +188,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     retries: int = 0
     """How many of those turns were retries."""
     patches: tuple[str, ...] = ()
-    """Those of the workflow when the run began."""
+    """The patches that the workflow declared when the run began."""
     attributes: Mapping[str, str] = {}
     """What it can be found by."""
     principal: Principal | None = None

@@ -26,7 +26,7 @@ class Replayed(msgspec.Struct):
     """What the code makes of a run."""
 
     problem: str = ""
-    """Why a run with these records cannot continue this code, or nothing."""
+    """Why a run with these records cannot continue under this code, or nothing."""
     open: list[tuple[str, str]] = []
     """What it is at: positions and names of the calls that have not ended."""
     undo: list[str] = []

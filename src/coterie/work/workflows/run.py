@@ -371,7 +371,7 @@ class Run(OwnedRun, Player):
             text = "%s of %s failed and will be retried: %s"
             _log.log(level, text, call.name, self.path, _text(error), exc_info=unexpected(error))
         await self._workload.rest(self.head, self.waits.pause(verdict.pause_s))
-        await self.check_owned()  # Or the retry could follow another node's undo.
+        await self.check_owned()  # Otherwise the retry could follow another node's undo.
 
     async def _give_up(
         self, call: StepCall, verdict: Failed, began: float, *, undoes: bool, unsure: bool

@@ -69,7 +69,7 @@ _SEARCHERS = 3
 _FIRST_PAGE = 32
 """Most polls find only a few due runs, ahead of many that sleep."""
 _IDLE_S = 60.0
-"""A node that has had no run for so long asks only so often whether the Store assigns some to it."""
+"""After this time without a run, a node asks only at this interval whether the Store assigns it any."""
 
 
 class Runner(Runs):
@@ -478,8 +478,8 @@ class Runner(Runs):
     async def _take_orphans(self) -> NoReturn:
         """Take over the runs of nodes that have left the cluster, forever.
 
-        A node sees most departures. It searches for the others when it starts, and then the more rarely the
-        more nodes there are, so that its share of that work does not grow.
+        A node sees most departures. It searches for the others when it starts, and then at intervals that
+        grow with the number of nodes, so that the cluster as a whole does not search more often.
         """
         time, search_at = self.runtime.ports.clock.monotonic, 0.0
         while True:
@@ -542,9 +542,8 @@ class Runner(Runs):
         """Interrupt a run that this node still works on but no longer owns."""
         if (run := self.runs.get(path)) is not None:
             entry = await self.store.get(self.keys.head(path))
-            if (
-                entry is None or read_head(entry.value).claim != run.head.claim
-            ) and not run.task.cancelling():
+            is_replaced = entry is None or read_head(entry.value).claim != run.head.claim
+            if is_replaced and not run.task.cancelling():
                 run.stop()
 
     async def _is_still_working(self, path: str) -> bool:

@@ -83,7 +83,7 @@ WAKE: Question[tuple[str, str], bool] = Question[tuple[str, str], bool]("workflo
 _MAX_WOKEN = 8
 """How many nodes are asked for one run. The others look for work when they have finished some."""
 _ALL_BUSY_S = 0.05
-"""How long none is asked, after none has had room."""
+"""How long to pause after no node has had room."""
 POLL_S = 5.0
 """How often a node looks for work, if nobody tells it of some."""
 _EXPIRED = "has expired before any node began it"
@@ -141,7 +141,7 @@ class Runs:
         self._looking: dict[str, asyncio.Event] = {}
         """Events that wake polling callers early if their run ends on this node, by path."""
         self._unannounced: dict[tuple[str, str, bool], None] = {}
-        """The workflows and queues with a run of which no node was told yet, and whether it has a timer."""
+        """What no node was told of yet: the workflow and queue of a run, and whether it waits for a timer."""
         self._timekeeping = Chore(runtime, lambda node: (node.workflows, node.queues))
         """Only its owners wake for timers. They tell the other nodes of their shares."""
         self._announcing: asyncio.Task[None] | None = None

@@ -70,6 +70,6 @@ class Signal(Generic[R]):
 
 
 def _refuses(validate: Callable[[R], object], value: R) -> bool:
-    """A function may raise or return nothing. But a lambda's None is a verdict, like that of `re.match`."""
+    """Return whether a validator refuses `value`. None refuses only from a lambda, as with `re.match`."""
     verdict = validate(value)
     return not verdict and (verdict is not None or getattr(validate, "__name__", "") == "<lambda>")

@@ -89,7 +89,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 Ts = TypeVarTuple("Ts")
 Coro: TypeAlias = Coroutine[Any, Any, R]
-"""What type checkers report if nobody awaits it."""
+"""Unlike with `Awaitable`, type checkers report one that nobody awaits."""
 
 _MAX_BRANCHES = 1000
 """How many branches of one call run side by side."""
@@ -115,7 +115,7 @@ class Body:
         answers: dict[str, bytes],
     ) -> None:
         self.function: Callable[..., object] = function
-        """The workflow's."""
+        """The function of the workflow."""
         self.patches: Mapping[str, bool] = patches
         """Whether the run began with each patch of the workflow."""
         self.now: float = now
@@ -532,7 +532,7 @@ def _given(arguments: tuple[Any, ...]) -> Iterable[Coro[Any]]:
 def _branch_out(call: GatherCall) -> Generator[Any, Any, Any]:
     try:
         return (yield from ask(call))
-    finally:  # Or Python warns of the branches that a cancel has kept from beginning.
+    finally:  # Otherwise Python warns of the branches that a cancel has kept from beginning.
         for branch in call.branches if isinstance(call.branches, Collection) else ():
             if inspect.iscoroutine(branch):
                 branch.close()
@@ -707,7 +707,7 @@ def _described(
 def _digests(what: str, arguments: Any) -> tuple[bytes, ...]:
     """Return the digests of the arguments of a step. A replay must match one of them.
 
-    The first outlasts a new field with a default, and the second another default of a field.
+    The first still matches after a field with a default was added, the second after a default has changed.
     """
     first = digest(what, arguments)
     if type(arguments) is tuple and _IMMUTABLE.issuperset(map(type, arguments)):

@@ -73,7 +73,7 @@ class Task(Workflow[P, R]):
                 raise InvalidConfiguration("memory_mb limits a worker process", hint="add process=True")
         self.retry: Retry | None = retry
         self.errors: ErrorRegistry = ErrorRegistry()
-        """Those of its app, once that has it."""
+        """The errors that its app declares. The app sets this when it declares the task."""
         self._version = version
         self.timeout_s: float | None = timeout_s
         self.repeatable: bool = repeatable

@@ -103,7 +103,7 @@ class Waits:
                 if not await self._linger(unchanged, leaves):
                     await self._idle(call.position, _Wait(until, call.signal.name))
                 continue
-            await self._player.take_turn(call)  # Or it could take the signal, and then lose in `first`.
+            await self._player.take_turn(call)  # So it cannot take the signal, and then lose in `first`.
             value, taking = b"", Commit()
             if first is not None:
                 mail.remove(first)

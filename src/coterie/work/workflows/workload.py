@@ -96,7 +96,10 @@ class Workload:
         return tuple(filter(None, (self.pools.get(head.workflow), queue)))
 
     def count(self, needs: Iterable[str], change: int) -> None:
-        """Note that a run takes up what it `needs`, with 1, or no longer does, with -1."""
+        """Note that a run takes up what it `needs`, with 1, or no longer does, with -1.
+
+        With 0, only hand out the places that have become free in another way.
+        """
         for name in needs:
             was_full = self.free(name) <= (not change)
             self._used[name] += change
