@@ -37,13 +37,13 @@ from .views import View, check_version, coordinator_unit
 __all__ = ["TopicBlock"]
 
 _SAVE_S = 1.0
-"""The part of a shutdown that is kept for saving the cursors."""
+"""How much of a shutdown is reserved for saving the cursors."""
 
 
 def _external(
     runtime: Runtime, topics: Iterable[Topic[Any]]
 ) -> tuple[dict[Topic[Any], ExternalTopic], dict[Topic[Any], Topic[Any]]]:
-    """Return where topics of others are kept and, for each topic on a queue, the topic that sends to it."""
+    """Return the log of each external topic and, for each topic on a queue, the topic that sends to it."""
     logs, sending = {}, {}
     for topic in topics:
         found = runtime.ports.external.get(topic.name)

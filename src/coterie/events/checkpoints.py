@@ -2,8 +2,8 @@
 
 The cursor is written about once a second. In between, each commit of a handler adds a record to a journal:
 `<offset>` says that events are done, and below `<offset>/` are the pages of its handler's execution. A batch
-goes by its last offset.
-They are deleted once the cursor covers the event, unless it has become a dead letter: see `parked`.
+is stored under its last offset. The records are deleted once the cursor covers their event, unless that has
+become a dead letter: see `parked`.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def open_journal(
 
 
 def _key(journal: Journal, events: Sequence[Stored]) -> str:
-    """Return the key for events in the order of their offsets. The cursor passes the last one last."""
+    """Return the key for events, sorted by offset. It names the last one, which the cursor covers last."""
     return f"{journal.prefix}{events[-1].offset:016}"
 
 
@@ -112,7 +112,7 @@ async def fix_start(runtime: Runtime, subscription: Subscription[Any], publisher
             await store.commit(Commit((put,), (), (Check(put.key, ABSENT),)))
 
     await asyncio.gather(*map(fix, range(1, subscription.topic.partitions)))
-    await fix(0)  # It says that all are fixed.
+    await fix(0)  # Last, because its cursor says that all partitions have one.
 
 
 class EventExecution(msgspec.Struct):

@@ -51,7 +51,7 @@ _CANCEL_S = 0.25
 _THREADS_S = 600.0
 """How long the thread of a handler may hold up a retry on another node, or the move of its partition."""
 _HOLD_S = 300.0
-"""How long an event waits that has diverged or killed its nodes, if it cannot become a dead letter."""
+"""The pause before an event that has diverged or killed its nodes is retried, if it has no dead letters."""
 _STEADY = 16
 """After so many batches of the size that a handler has asked for, it gets a larger one."""
 _HERE = ""
@@ -104,7 +104,7 @@ class Consumer:
             await self._dispatcher.finish(within_s)
 
 
-def _is_passing(error: BaseException) -> bool:
+def _is_transient(error: BaseException) -> bool:
     return is_outage(error) or type(error) in {Conflict, Shorter}
 
 
@@ -121,7 +121,7 @@ class _Worker(msgspec.Struct, eq=False):
     interrupted: Exception | None = None
     """Why the handler was cancelled."""
     threads: Started = msgspec.field(default_factory=Started)
-    """Those of first attempts, which have no `Execution` yet."""
+    """The threads of first attempts, which have no `Execution` yet."""
 
     @property
     def has_threads(self) -> bool:
@@ -225,7 +225,7 @@ class _Dispatcher:
             await self._checkpoint.save(self.progress, last=True)
 
     async def _outlast(self, workers: Collection[_Worker]) -> None:
-        """Wait for the threads of handlers. Nothing can stop them, and the next attempt would run beside."""
+        """Wait for the threads of handlers. They cannot be stopped, and would overlap the next attempt."""
         until = self._loop.time() + _THREADS_S
         while self._loop.time() < until and await self._have_threads(workers):  # noqa: ASYNC110
             await asyncio.sleep(_CANCEL_S)
@@ -509,14 +509,14 @@ class _Dispatcher:
 
     def _shorten(self, events: int, error: BaseException) -> bool:
         """Return whether a view gets fewer events instead. After an error it gets half, until one is left."""
-        if events > 1 and self._subscription.gives == "stretch" and not _is_passing(error):
+        if events > 1 and self._subscription.gives == "stretch" and not _is_transient(error):
             error = Shorter(events // 2, is_usual=type(error) is TooLarge)
         if isinstance(error, Shorter):
             self._most, self._fits = error.events, 0 if error.is_usual else _STEADY
         return isinstance(error, Shorter)
 
     async def _dissolve(self, lanes: Iterable[Lane]) -> None:
-        """Let the events of a batch go their own ways, since it has changed nothing after all."""
+        """Split a batch into single events again, since it has had no effect after all."""
         for lane in lanes:
             lane.batch = None
         await patiently(partial(self._checkpoint.write, self.progress), self._random)

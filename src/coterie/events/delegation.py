@@ -59,7 +59,7 @@ class _Result(msgspec.Struct, frozen=True):
     records: set[str]
     """The keys that the handler may have added to the journal."""
     outcome: str = "handled"
-    """Or a key of `_ERRORS`."""
+    """If the handler has raised, a key of `_ERRORS`."""
     error: str = ""
     trace: str = ""
     in_doubt: bool = False
@@ -68,7 +68,7 @@ class _Result(msgspec.Struct, frozen=True):
 
 _HANDLE = Question[_Assignment, _Result]("handle")
 _HAS_THREADS = Question[tuple[int, int], bool]("has threads")
-"""Of a partition and an offset."""
+"""Whether a thread still works on the event at this partition and offset."""
 _ERRORS = {"outage": Unavailable, "diverged": Diverged, "undecodable": Undecodable, "failed": AssistantError}
 
 

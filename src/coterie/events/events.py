@@ -85,7 +85,7 @@ class Event(msgspec.Struct, Generic[E], frozen=True, kw_only=True):
 def journal_of(event: Stored) -> int:
     """Return the offset under which the effects of an event are recorded.
 
-    A replayed one has an earlier one.
+    For a replayed dead letter with effects, that is the offset of the original event.
     """
     _, at, offset = header(event.record, ONLY).partition("@")
     return int(offset) if at and offset.isdigit() else event.offset
@@ -131,7 +131,7 @@ def number_of(record: Record) -> int:
 
 
 def default_id(topic: str, partition: int, offset: int, event: Stored) -> str:
-    """Return the id of an event that has none. Its time tells it from one of an earlier stream there."""
+    """Return the id of an event that has none. It includes the time, since a restored Log reuses offsets."""
     return f"{topic}/{partition}/{offset}/{round(time_of(event) * 1e6) // 1_000_000}"
 
 

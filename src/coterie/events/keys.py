@@ -1,6 +1,6 @@
-"""Under which keys the Store keeps what is known of topics.
+"""The keys under which the Store keeps the state of topics.
 
-group/...                               see `sharding.keys`; a unit is `<group>/<topic>`
+group/...                               see `kernel.partitions.keys`; a unit is `<group>/<topic>`
 cursor/<group>/<topic>/<partition>      the progress of the group
 done/<group>/<topic>/<partition>/...    events beyond that whose handlers have committed
 layout/<topic>                          its number of partitions, and whether it uses its outbox

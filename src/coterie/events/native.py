@@ -104,7 +104,7 @@ class NativeConsumer:
         """Move the cursor past the events that other programs have handled."""
         if (offset := await self._group.member.committed(self._owner.partition)) is not None:
             await self._owner.settle()
-            ours = await self._cursor()  # Where a new group begins does not count: this one is not new.
+            ours = await self._cursor()  # The broker knows this group, so `start=` does not apply.
             cursor = _advanced(ours if ours and ours.has_run else Cursor(0), offset)
             await self._owner.commit(Commit((Put(self._key, encode(cursor)),)))
             self._copied = offset

@@ -25,7 +25,7 @@ __all__ = ["Outbox", "staged_at"]
 _RELAY = Question[int, None]("relay")
 _MAX_EVENTS = 10_000
 _MAX_BYTES = 64 * 1024 * 1024
-"""So much may wait in the outbox of a partition."""
+"""The limits of the outbox of one partition."""
 _MEASURE_AFTER = 0.1
 """A process measures an outbox whenever it has added this share of the limit."""
 _FULL_S = 0.5

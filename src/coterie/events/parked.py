@@ -51,7 +51,7 @@ class ParkedJournal:
                 )
 
     async def resume(self, event: Stored) -> Sequence[Stored]:
-        """Note that `event` replays its dead letter. Return the events of its batch, if it is of one."""
+        """Note that `event` replays its dead letter. Return the events of its batch, if it has one."""
         journal, key = self._journal, f"{self.prefix}{REPLAY}{event.offset}"
         if await journal.store.get(key) is None:
             await self._owner.commit(

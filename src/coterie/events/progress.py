@@ -64,7 +64,7 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     waiting: int = 0
     """How many handlers have had an effect, and have met nothing but outages for long."""
     has_run: bool = False
-    """Whether a consumer has written it that no longer waits for the parent of its partition."""
+    """Whether it was written by a consumer that no longer waits for the parent of its partition."""
     marks: tuple[Mark, ...] = ()
     """See `Progress.marks`."""
 
@@ -105,11 +105,11 @@ class Lane(msgspec.Struct, eq=False):
     after: Again | None = None
     """How the last attempt at it has ended."""
     died: bool = False
-    """Whether an assistant has died in it."""
+    """Whether an assistant has died during the last attempt."""
     waiting: bool = False
     """See `Cursor.waiting`."""
     batch: Batch | None = None
-    """The one that its first events belong to."""
+    """The batch that its first events belong to."""
 
 
 class Batch(msgspec.Struct, eq=False):
@@ -181,7 +181,7 @@ class Progress:
 
     @property
     def marks(self) -> tuple[Mark, ...]:
-        """What `position` belongs to: `verified`, and the last record. That may be of a new stream."""
+        """What identifies the stream: `verified`, and the last record, which may be of a new stream."""
         return (
             self.verified if self._last is None else (*dict.fromkeys((*self.verified, Mark.of(self._last))),)
         )
@@ -206,7 +206,7 @@ class Progress:
         )
 
     def hold_only(self, keys: Set[str]) -> None:
-        """Let the events of all `held` keys go but these."""
+        """Release all `held` keys except for `keys`."""
         for key in sorted(self.held - keys):
             self.stuck.pop(key, None)
             self.release(self._lanes[key])
@@ -235,9 +235,8 @@ class Progress:
     def _screen(self, event: Stored, last: int) -> tuple[bool, int]:
         """Return whether an event is for this group and no duplicate, and the greatest outbox number."""
         number = number_of(event.record)
-        return not 0 < number <= last and header(event.record, ONLY).partition("@")[0] in self._groups, max(
-            number, last
-        )
+        wanted = not 0 < number <= last and header(event.record, ONLY).partition("@")[0] in self._groups
+        return wanted, max(number, last)
 
     def add(self, event: Stored) -> None:
         """Queue an event behind the others of its key, unless it was handled."""

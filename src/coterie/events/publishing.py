@@ -43,7 +43,7 @@ __all__ = ["IDS_S", "Publication", "Publisher"]
 IDS_S = 86400.0
 """How long the ids of events are remembered."""
 _MAX_CHUNK_BYTES = 4 * 1024 * 1024
-"""So much of `publish_many` is in memory at a time."""
+"""How much of `publish_many` is in memory at a time."""
 _SMALL_BYTES = 16 * 1024
 _POLL_S = 0.5
 
@@ -124,7 +124,7 @@ class Publisher:
         yield Usage("outbox", name, int(self.outbox.full), 1)
 
     def _lane_of(self, key: str, lanes: int) -> int:
-        """Return which of so many queues or outboxes an event takes. Without a key, they take turns."""
+        """Return which of the `lanes` (queues or outboxes) an event takes: by its key, or else in turn."""
         if self._external is not None:
             return self._external.partition_of(key)
         if key:
@@ -159,7 +159,7 @@ class Publisher:
                 return
             with self.operations.begin("publish", topic.name, Publication(topic, records, id_, after_s)):
                 if id_:
-                    await self.publish_once(records[0], id_=id_, after_s=after_s, step=step)
+                    await self._publish_once(records[0], id_, after_s, step)
                 elif after_s or step is not PLAIN:
                     await self._commit(records, await self.outbox.due(after_s), step)
                 else:
@@ -278,10 +278,8 @@ class Publisher:
         for outbox in set(outboxes):
             self.wake(outbox)
 
-    async def publish_once(
-        self, event: Record, *, id_: str, after_s: float = 0.0, step: Step = PLAIN
-    ) -> bool:
-        """Publish an event; return false instead if one with this id was published within the last day."""
+    async def _publish_once(self, event: Record, id_: str, after_s: float, step: Step) -> None:
+        """Publish an event, unless one with this id was published within the last day."""
         put, partition = await self.stage(event, await self.outbox.due(after_s), id_)
         known = self._keys.id(self._topic.name, id_)
         while True:
@@ -292,10 +290,10 @@ class Publisher:
                 self._ids.forget()
             except Conflict:
                 await step.saw(b"")
-                return False
+                return
             else:
                 self.wake(partition)
-                return True
+                return
 
     # For readers.
 
@@ -324,7 +322,7 @@ class Publisher:
         return Backlog(cursor, bounds, cursor.unfinished + unread)
 
     async def lag(self, unit: str, start: Start) -> int:
-        """Return how many events a group has yet to handle, about."""
+        """Return about how many events a group has yet to handle."""
         await self.routing.current()
         backlog = partial(self.backlog, unit, start=start)
         return sum(each.lag for each in await asyncio.gather(*map(backlog, range(self._topic.partitions))))

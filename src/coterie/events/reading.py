@@ -230,9 +230,8 @@ class Tail(Generic[E]):
         self._largest = max([1 + self._largest // 2, *(size_of(each.record) for each in segment.records)])
         if segment.records and segment.records[0].offset == offset:
             return segment, 0
-        first = (
-            await self._log.bounds(self._name, partition)
-        ).first  # Offsets can also have gaps without a loss.
+        # Offsets can also have gaps without a loss.
+        first = (await self._log.bounds(self._name, partition)).first
         return segment, first if first > offset else 0
 
     @property

@@ -186,7 +186,7 @@ class Relay:
         for entry in entries:
             record = with_header(read_outgoing(entry.value), NUMBER, str(numbers[entry.key]))
             parts[self._partition_of(record, plan)].append((entry.key, record))
-        # Topics of others take one record at a time. That is safe, since each comes after the last one.
+        # External topics take one record at a time. That is safe, since each comes after the last one.
         together = self._publisher.log.guarantees.max_append_records
         for partition, records in parts.items():
             for first in range(0, len(records), together):
@@ -199,11 +199,9 @@ class Relay:
         if given := header(record, PARTITION):
             return int(given)
         layout = replace(layout, partitions=plan.partitions)
-        return (
-            layout.partition_of(record.key)
-            if record.key
-            else layout.place(own + layout.base * number_of(record))
-        )
+        if record.key:
+            return layout.partition_of(record.key)
+        return layout.place(own + layout.base * number_of(record))
 
     async def _offer(self, partition: int, records: Mapping[str, Record]) -> None:
         """Append records, given by their keys in the outbox. One that is refused becomes a dead letter."""
@@ -213,11 +211,10 @@ class Relay:
             if self._topic.holds_dead_letters:
                 raise
             for key, record in records.items():
-                await (
-                    self._give_up(key, record, error)
-                    if len(records) == 1
-                    else self._offer(partition, {key: record})
-                )
+                if len(records) == 1:
+                    await self._give_up(key, record, error)
+                else:
+                    await self._offer(partition, {key: record})
 
     async def _give_up(self, key: str, record: Record, error: InvalidArgument) -> None:
         letters = self._runtime.bindings[Publisher, self._topic.dead_letters]

@@ -20,7 +20,7 @@ __all__ = ["forget_lost", "offsets_of"]
 
 
 def offsets_of(key: str, record: StepRecord) -> Collection[int]:
-    """Return the events that a record is about. Its key has the offset of one."""
+    """Return the offsets that a record says are done: those that it lists, or else the one in its key."""
     if record.detail:
         together: list[int] = msgspec.msgpack.decode(record.detail)
         return together

@@ -1,6 +1,6 @@
-"""`Routing`: into which partition, and on which way, the events of a topic go, so that keys keep their order.
+"""`Routing`: chooses the partition and the path of each event, so that keys keep their order.
 
-**Two ways.** An event goes straight to the Log, or through the outbox. Once a topic has used its outbox,
+**Two paths.** An event goes straight to the Log, or through the outbox. Once a topic has used its outbox,
 whoever goes straight has to look there first.
 
 **More partitions** are added by linear hashing (Litwin, 1980): a new one takes some keys of one older

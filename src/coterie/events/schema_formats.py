@@ -28,6 +28,8 @@ _AVRO_TYPES = (bytes, bytearray, date, datetime, Decimal, time)
 """What fastavro converts itself, as the schema's logical types say."""
 _FIRST_MESSAGE = b"\x02\x00"
 """The indexes of the first message of a `.proto` file. Most writers shorten them to one zero byte."""
+_BUILT_IN = ("google/protobuf/", "google/type/", "confluent/")
+"""The `.proto` files that a registry already knows."""
 
 
 class _SchemaFormat(Format):
@@ -154,9 +156,8 @@ class Protobuf(_SchemaFormat):
         """Return the id of the schema and the indexes of the message in it, followed by the message."""
         prefix = self._writer()
         try:
-            return prefix + self._json.Parse(
-                codec.encode_json(event), self._message()
-            ).SerializeToString(), {}
+            message = self._json.Parse(codec.encode_json(event), self._message())
+            return prefix + message.SerializeToString(), {}
         except Exception as error:  # The library's errors have no common base.
             raise InvalidArgument(f"the event does not match the message {self._name}: {error}") from error
 
@@ -194,9 +195,7 @@ class Protobuf(_SchemaFormat):
                 "version": self._register_file(each, versions_path(name))["version"],
             }
             for each in file.dependencies
-            if not (name := each.name).startswith(
-                ("google/protobuf/", "google/type/", "confluent/")
-            )  # Built in.
+            if not (name := each.name).startswith(_BUILT_IN)
         ]
         text = b64encode(file.serialized_pb).decode()
         schema = {"schemaType": "PROTOBUF", "schema": text, "references": references}

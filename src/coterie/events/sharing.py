@@ -96,7 +96,7 @@ class SharedCommits:
         self._staged, self._ended = asyncio.Event(), asyncio.Event()
         self._waiting = 0
         self._skip = self._next_skip = 0
-        """So many events do not try to share: a handler that needed its own commit probably will again."""
+        """How many events do not try to share: a handler that needed its own commit probably will again."""
 
     def accepts(self, lane: Lane) -> bool:
         """Return whether the next event of a lane should go to `call`, rather than commit alone."""

@@ -24,10 +24,7 @@ from typing import (
 from msgspec.structs import replace
 
 from ..calls.resilience import Retry
-from ..errors import (
-    InvalidArgument,
-    InvalidConfiguration,
-)
+from ..errors import InvalidArgument, InvalidConfiguration
 from ..kernel import checked_function, checked_name
 from ..kernel.executions import RetryPolicy, recording
 from ..kernel.synchronous import Synchronous, as_async, is_plain
@@ -59,8 +56,6 @@ Gives: TypeAlias = Literal["value", "event", "batch", "stretch"]
 """What a handler gets: a value, an `Event`, a list of values, or a `Stretch` of a partition."""
 
 _MAX_AT_ONCE = 1000
-
-
 _MAX_BYTES = 900_000
 _MAX_HEADER_BYTES = 32_000
 
@@ -74,7 +69,7 @@ class Topic(TopicDefinition[E], Synchronous):
         super().__init__(name, tp, **options)
         self._subscribe = subscribe
         self.max_bytes: int = _MAX_BYTES
-        """Of one event. A ledger lowers it."""
+        """The size limit of one event. A ledger lowers it."""
 
     def make_internal(self) -> None:
         """Turn an external topic into one of the app's own, for the simulator, which has no brokers."""
@@ -246,15 +241,15 @@ class Topic(TopicDefinition[E], Synchronous):
         """Make a function, `async` or plain, the handler of `group`. Each group gets each event.
 
         The nodes share the partitions, and run up to `concurrency` handlers for each. Events with the same
-        key are handled in order. If not `ordered`, they are not, and nodes without a partition help, too.
+        key are handled in order. `ordered=False` drops that order, and lets nodes without a partition help.
 
         A handler may run again for the same event, but what it writes to maps and publishes happens once.
         If it takes a transaction as its second argument, these effects are also atomic.
 
         A failing event is retried and then goes to the dead letters. Meanwhile only its key waits.
         `Unavailable`, `Overloaded` and `DeadlineExceeded` are outages, and are retried without limit.
-        The options are `start`, `retry`, `repeatable`, `dead_letter`, `timeout_s` and `handover_s`: see
-        `Options`.
+        The options are `start`, `retry`, `repeatable`, `dead_letter`, `timeout_s`, `handover_s` and `native`:
+        see `Options`.
         """
         return self._subscribing("value", group=group, ordered=ordered, concurrency=concurrency, **options)
 

@@ -52,7 +52,7 @@ _MAX_TIMERS = 500
 _TIMEOUT_S = 10.0
 """How long the functions of the program may take for the timers of one commit."""
 _SAMPLE_S = 5.0
-"""For how long the end of a partition says whether the view has given up all that has come since."""
+"""For how long a sample of the end of a partition may be used: see `_has_backlog`."""
 _CALLS_S = 5.0
 """How often it looks for calls that events have queued, or whose dead letters have been replayed."""
 

@@ -64,7 +64,7 @@ class Tables:
     def __init__(self, name: str) -> None:
         self.control: StrongMap[Control] = StrongMap(f"{name}.control", Control)
         self.fired: StrongMap[str] = StrongMap(f"{name}.fired", str)
-        """The last timer whose calls were made in any version, `earlier` by the `delay_s` of that one."""
+        """The last timer whose calls any version has made, moved `earlier` by that version's `delay_s`."""
         self.calls: StrongMap[list[Call]] = StrongMap(f"{name}.calls", list[Call])
         """Calls that have failed, by timer or by `QUEUE` and key. The live version makes them one by one."""
         # The keys of the others are `versioned`.

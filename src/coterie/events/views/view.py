@@ -195,7 +195,7 @@ class View:
                 await result
 
     def retried(self, letter: Record) -> Put:
-        """Return the write that has the call of a dead letter made again."""
+        """Return the write that queues the call of a dead letter again."""
         calls, call = self.tables.calls, msgspec.msgpack.decode(letter.value, type=Call)
         return Put(binding_of(calls).prefix + timer(0, header(letter, "offset")), calls.encode([call]))
 
@@ -239,7 +239,7 @@ class View:
         await self._pass(txn, partition, stretch, inputs, in_timers=not parts)
 
     async def _follow(self, txn: Transaction, cells: dict[str, Cell]) -> None:
-        """In a standby: take over from the cells of the live version for which events it has made calls."""
+        """In a standby: copy from the live version's cells which events have been matched."""
         if isinstance(self.operator, SlidingJoin):
             live, table = (await txn.get(self.tables.control, CONTROL, Control(0))).live, self.tables.cells
             # Outside the transaction, since they change all the time.
@@ -359,9 +359,8 @@ class View:
         # These reads are outside the transaction: the live version's position rises all the time.
         for _ in range(_POLLS):
             if control.oldest <= self.version != control.live:
-                limit = (
-                    await self.tables.positions.get(versioned(control.live, partition), Position())
-                ).offset
+                position = await self.tables.positions.get(versioned(control.live, partition), Position())
+                limit = position.offset
                 if events[-1].offset < limit:
                     return False
                 if events[0].offset < limit:

@@ -34,7 +34,7 @@ _MAX_EVENTS = 10_000
 _PUNCTUAL_S = 300.0
 """An event is punctual if it is published within so many seconds of its time."""
 _AHEAD_S = 1.0
-"""An event is of the future if it is dated so many seconds, and `late_s`, after it was published."""
+"""An event counts as future-dated if its time is more than this plus `late_s` after it was published."""
 
 
 class LateEvent(Exception):
@@ -90,7 +90,7 @@ class Window:
         return type(self), *(getattr(self, each.name) for each in fields(self) if not each.kw_only)
 
     def seen(self, before: Position, time: float, published: float) -> Position:
-        """Return the position in a partition after an event. One of the future says nothing about time."""
+        """Return the position in a partition after an event. A future-dated one does not move it."""
         if time > published + self.late_s + _AHEAD_S:
             return before
         since, until = before.punctual
@@ -108,7 +108,7 @@ class Window:
         """
         active = [each.position for each in partitions if each.silent_s <= self.idle_s]
         if not active:
-            newest = max(each.position.newest for each in partitions) or math.inf  # All were of the future.
+            newest = max(each.position.newest for each in partitions) or math.inf  # All were future-dated.
             return newest + min(each.silent_s for each in partitions) - self.late_s
         overdue = min(each.published for each in active) - self.idle_s
         live = (each.position for each in partitions if 0 < each.position.punctual[0] <= overdue)
@@ -194,7 +194,7 @@ class Latest(Buffering):
 
 
 def window_key(key: str, start: float) -> str:
-    """Return what the window of a key is called that begins at `start`."""
+    """Return the name of a key's window that begins at `start`."""
     return f"{key}/{datetime.fromtimestamp(start, UTC).isoformat()}"
 
 

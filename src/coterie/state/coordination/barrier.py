@@ -79,7 +79,7 @@ class Barrier(Synchronous):
         here, until = bound(), wait_until(self._wait_s)
         if self.parties > (most := fitting(here.store, each=2, reserve=2)):
             raise TooLarge(
-                f"{self!r} is released by one commit, and this engine's have room for {most} parties"
+                f"{self!r} is released by one commit, which on this engine has room for {most} parties"
             )
         kind, name = scoped("barrier", self.name, per_tenant=self.per_tenant)
         node_lease = await here.queues.node_leases.current()
@@ -110,7 +110,7 @@ class Barrier(Synchronous):
                 if round_ != _ARRIVED:
                     return round_
                 arrived = sorted((version, each) for each, (round_, version) in entries.items() if not round_)
-                # The party that makes them complete lets all of them continue.
+                # The last party to arrive releases all of them.
                 if len(arrived) >= self.parties and arrived[self.parties - 1][1] == key:
                     await self._let_go(here, prefix, [each for _, each in arrived[: self.parties]])
         raise Unavailable("the engine has ended the watch of the barrier", outcome=Outcome.NOT_APPLIED)

@@ -1,16 +1,11 @@
-"""How a node runs what leaders do, and follows configurations."""
+"""How a node runs the functions of leaders, and follows configurations."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
 
-from ...kernel import (
-    Block,
-    Declarations,
-    Requirement,
-    Runtime,
-)
+from ...kernel import Block, Declarations, Requirement, Runtime
 from ...kernel.questions import Question
 from ...kernel.telemetry import Family, counter
 from ...ports.background import Background

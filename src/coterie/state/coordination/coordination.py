@@ -137,7 +137,7 @@ class Coordination:
         await self.queues.node_leases.release()
 
     async def close(self) -> None:
-        """Stop without a word to the Store, as a crash would. Idempotent."""
+        """Stop without telling the Store, as a crash would. Idempotent."""
         await self.queues.node_leases.close()
 
     def _owner(self) -> _Owner:
@@ -172,7 +172,7 @@ def bound() -> Coordination:
 
 
 def wait_until(wait_s: float | None) -> float | None:
-    """Return until when the running call may wait, as a time of the loop's clock: None for any time.
+    """Return until when the running call may wait, as a time of the loop's clock: None for no limit.
 
     That is its deadline, or `wait_s` from now if that is sooner.
     """

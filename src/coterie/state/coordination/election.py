@@ -27,7 +27,7 @@ class Leader(msgspec.Struct, frozen=True):
 
 
 class Election(Lockable):
-    """A lock whose holder is the leader, which everybody can look up. Candidates wait for any time.
+    """A lock whose holder is the leader, which everybody can look up. By default, candidates never time out.
 
         async with app.election("billing") as lease:    # the body begins when this task leads
             ...

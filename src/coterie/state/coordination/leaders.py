@@ -23,7 +23,7 @@ class LeaderFunction(msgspec.Struct, frozen=True, eq=False):
     function: Callable[[Lease], Awaitable[object]]
 
     async def run(self, operations: Operations) -> None:
-        """Become a candidate, and call the function when this node leads. Ends by an error only."""
+        """Become a candidate, and call the function when this node leads. It never returns."""
         async with Election(self.name) as lease:
             _log.info("this node leads %r with the token %d", self.name, lease.token)
             with operations.begin("lead", self.name, lease):

@@ -15,7 +15,7 @@ __all__ = ["Lease"]
 class Lease:
     """The right to a lock, for as long as `lost` is false.
 
-    No look at a clock makes an action safe: the process may be paused right after it. So let the Store
+    Checking `lost` does not make an action safe: the process may be paused right after it. So let the Store
     decide: `put(..., fence=lease)` is refused as soon as the lease is over.
     """
 
@@ -26,7 +26,7 @@ class Lease:
         self.token: int = token
         """The fencing token. Of two leases of one name, the later one has the greater token."""
         self.version: int = token
-        """That of its entry. It is the token, except in the replay of a section that is over."""
+        """The version of its entry. It is the token, except in the replay of a section that is over."""
         self.behind: int = behind
         """How many waited for the lock when it was taken."""
         self.reason: str = ""
@@ -38,8 +38,9 @@ class Lease:
         self.bookmark: str = ""
         """The key that has the mark of a reader, in place of the tail."""
         self.section: tuple[Execution, Section] | None = None
-        self._node_lease = node_lease
-        self._key = key
+        self.node_lease: NodeLease = node_lease
+        self.key: str = key
+        """The key of the entry that stands for this lease."""
         self._fence = fence
         self._ended = asyncio.Event()
         self._on_lost: list[Callable[[], None]] = []
@@ -54,12 +55,12 @@ class Lease:
     @property
     def lost(self) -> bool:
         """Whether somebody else may hold the lock by now: the lease was lost, or given back."""
-        return self._ended.is_set() or not self._node_lease.valid
+        return self._ended.is_set() or not self.node_lease.valid
 
     @property
     def checks(self) -> tuple[Check, ...]:
         """The check that only the holder's commits pass: its entry in the queue is still there."""
-        return (Check(self._key, self.version),)
+        return (Check(self.key, self.version),)
 
     @property
     def fences(self) -> tuple[Fence, ...]:
@@ -76,15 +77,6 @@ class Lease:
         self._on_lost.append(callback)
 
     # What follows is for the code that has made this lease.
-
-    @property
-    def node_lease(self) -> NodeLease:
-        return self._node_lease
-
-    @property
-    def key(self) -> str:
-        """The key of the entry that stands for this lease."""
-        return self._key
 
     def lose(self, reason: str) -> None:
         """Note that somebody else may hold the lock now."""

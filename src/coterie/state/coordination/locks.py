@@ -76,7 +76,7 @@ class Lock(Lockable):
             await stock.put("tea", 10, fence=lease)
 
     Raises `DeadlineExceeded` if the lock is not free before the call's deadline, or within `wait_s` seconds
-    (None: any time; 0: only if it is free now). If the lease is lost, the body is cancelled and `LeaseLost`
+    (None: no limit; 0: only if it is free now). If the lease is lost, the body is cancelled and `LeaseLost`
     raised after it. A task that holds the lock and asks for it again gets `InvalidArgument`.
 
     Not promised: that nobody else holds the lock while the body runs. A process can be paused until its lease

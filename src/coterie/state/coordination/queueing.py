@@ -204,10 +204,8 @@ class Queues:
         unchanged: tuple[Check, ...] = ()
         if mark is None:
             tail = await self.store.get(self._tail(spec))
-            mark, unchanged = (
-                b"" if tail is None else tail.value,
-                (Check(self._tail(spec), version_of(tail)),),
-            )
+            mark = b"" if tail is None else tail.value
+            unchanged = (Check(self._tail(spec), version_of(tail)),)
         try:
             version, free = await self._enter(node_lease, spec, key, owner, mark=mark, unchanged=unchanged)
         except (Conflict, LeaseLost):

@@ -44,7 +44,7 @@ async def begin_section(
 
 
 async def send_request(commit: Commit, send: Callable[[Commit], Awaitable[int]]) -> int:
-    """Enter a lock's queue, but only while the attempt lasts. Later it would overwrite the next's mark."""
+    """Enter a lock's queue, but only while the attempt lasts. A late request would overwrite a new mark."""
     if (execution := recording()) is None:
         return await send(commit)
     conditions, journal = execution.pages.conditions(), execution.pages.journal
@@ -67,7 +67,10 @@ def break_section(section: tuple[Execution, Section] | None, error: LeaseLost) -
 
 
 async def end_section(lease: Lease, *, well: bool) -> None:
-    """Call this before a lease is given back. If its section had an effect and ended `well`, so has this."""
+    """End the section of a lease. Call this before the lease is given back.
+
+    If the section has had an effect and ended `well`, its release is recorded as an effect too.
+    """
     if lease.section is None:
         return
     (execution, section), lease.section = lease.section, None

@@ -69,7 +69,7 @@ class Sequence(Synchronous):
     async def reserve(self, count: int) -> range:
         """Return `count` numbers in a row. Raises as `next` does."""
         if not 1 <= count <= _MAX_NUMBERS:
-            raise InvalidArgument(f"one can have 1 to {_MAX_NUMBERS} numbers at once, not {count}")
+            raise InvalidArgument(f"a sequence reserves 1 to {_MAX_NUMBERS} numbers at once, not {count}")
         kind, name = scoped("sequence", self.name, per_tenant=self.per_tenant)
         first = await recorded(f"reserve {name}", partial(self._reserve, kind, name, count), int, count)
         return range(first, first + count)

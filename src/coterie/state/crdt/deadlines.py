@@ -14,7 +14,7 @@ def set_deadline(draft: Draft, time_s: float) -> None:
 
 
 def drop_deadline(draft: Draft) -> None:
-    """Let the key stay."""
+    """Remove the deadline, so that the key does not expire."""
     draft.drop(draft.entries.at(DEADLINE))
 
 

@@ -224,7 +224,7 @@ class Kind(Generic[M]):
         self.cls: type[M] = cls
         self.path: bytes = prefix + cls._tag
         self.codec: Codec[Any] = codec
-        """Of the elements."""
+        """The codec of the elements."""
         self.fields: dict[str, Kind[Any]] = {}
         self.name: str = cls._name() + ("" if codec is _UNTYPED else f"[{type_name(codec.type)}]")
 

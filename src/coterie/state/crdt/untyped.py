@@ -52,7 +52,7 @@ def delete(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
 
 
 def erase(draft: Draft) -> None:
-    """Do the same within a draft."""
+    """Like `delete`, within a draft."""
     for kind in _kinds(draft.entries):
         if kind.cls is Counter:
             kind.view(draft).reset()

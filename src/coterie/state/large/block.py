@@ -1,4 +1,4 @@
-"""What a node or a caller makes of large maps. Both use the engine directly."""
+"""How a node or a caller runs large maps. Both use the engine directly."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _CLOCK_S = 60.0
 
 
 class LargeMapBlock(Block):
-    """Is the binding of large maps, in place of `Access`."""
+    """The binding of large maps. It takes the place of `Access`."""
 
     name = "large maps"
     has_outbox = True

@@ -1,4 +1,4 @@
-"""What a node makes of eventual and causal maps."""
+"""How a node runs eventual and causal maps."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ _GOSSIP_S = 1.0
 _SETTLE_S = 0.05
 _CLOCK_S = 60.0
 _LEAVE_S = 4.0
-"""Less than all blocks have together, so that the others still give back their leases."""
+"""Less than the time that all blocks have for leaving, so that the others can still give back leases."""
 
 
 class ReplicationBlock(Block):
@@ -85,9 +85,8 @@ class ReplicationBlock(Block):
         in_sessions = CausalAccess(runtime, self.messenger, self._local, outboxes, frontier)
         for each in self.maps.values():
             runtime.bindings[Access, each] = in_sessions if each.log == CAUSAL else eventual
-            runtime.bindings.refuse(
-                each, each.no_transactions
-            )  # A transaction asks for that of a strong map.
+            # A transaction asks for the binding of a strong map, and gets this error instead.
+            runtime.bindings.refuse(each, each.no_transactions)
 
     async def _open_replicas(self) -> None:
         runtime, log = self.runtime, self.runtime.ports.log
@@ -188,7 +187,7 @@ class ReplicationBlock(Block):
             await self._compare_clocks()
 
     async def _follow_members(self, gossip: Gossip) -> NoReturn:
-        """Keep each log of which no member with a lower id has a copy, and remember some peers."""
+        """Be the keeper of each log that no member with a lower id copies, and remember some peers."""
         changed = asyncio.Event()
         self._membership.followers.append(lambda _: changed.set())
         while True:

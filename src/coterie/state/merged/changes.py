@@ -145,9 +145,9 @@ class Layer(State):
         super().__init__(knows_causes=below.knows_causes)
         self.seen: VersionVector = below.seen.copy()
         self.changes: dict[Dot, Change] = {}
-        """Causes first."""
+        """In causal order."""
         self.size: int = 0
-        """Of all its changes, in bytes."""
+        """The bytes of all its changes."""
         self.ahead: VersionVector = VersionVector()
         """The last dot of each writer among its changes."""
         self._below = below

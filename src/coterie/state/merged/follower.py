@@ -38,7 +38,7 @@ _GATHER_S = 0.025
 
 
 class Follower:
-    """Between one replica and the engine."""
+    """Keeps one replica in step with the engine."""
 
     def __init__(self, runtime: Runtime, log: Log, replica: Replica, seal: Seal) -> None:
         ports, app = runtime.ports, runtime.app.name
@@ -65,7 +65,7 @@ class Follower:
         self._note_tail()
 
     def _note_tail(self) -> None:
-        """The wait counts from now, also while `run` hangs, pauses after a failure, or has yet to begin."""
+        """Wake `run`. `waiting_s` counts even if that hangs, pauses after a failure, or has yet to begin."""
         if self.replica.view.changes and self._busy_since is None:
             self._busy_since = self._time()
         self._wanted.set()

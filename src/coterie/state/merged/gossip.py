@@ -55,15 +55,13 @@ class Gossip:
         storage: Storage[Replica],
         followers: Mapping[str, Follower],
     ) -> None:
-        self._runtime, self._messenger, self._storage, self._followers = (
-            runtime,
-            messenger,
-            storage,
-            followers,
-        )
+        self._runtime = runtime
+        self._messenger = messenger
+        self._storage = storage
+        self._followers = followers
         self._membership = runtime.block(MembershipBlock).membership
         self._remembered: dict[str, Contact] = {}
-        """The latest last."""
+        """The most recently seen peer comes last."""
         self._note(read_contacts(storage.meta[PEERS]) if PEERS in storage.meta else ())
         messenger.serve("gossip", tuple[Contact, dict[str, News]], self._answer)
 
@@ -73,7 +71,7 @@ class Gossip:
         return [Contact(each.name, each.address) for each in members if each.copies and each.name != me]
 
     def peers(self) -> list[Contact]:
-        """Return those, and nodes that were members not long ago. They may only have lost the engine."""
+        """Return the `members`, and nodes that were members recently. Those may only have lost the engine."""
         return list((self._remembered | {each.name: each for each in self.members()}).values())
 
     async def remember(self) -> None:
@@ -102,10 +100,8 @@ class Gossip:
         if not (peers := self.peers() + 3 * self.members()):
             return
         peer = peers[self._runtime.ports.entropy.randbelow(len(peers))]
-        me, ours = (
-            Contact(self._runtime.name, self._runtime.address),
-            self._news(dict.fromkeys(self._followers)),
-        )
+        me = Contact(self._runtime.name, self._runtime.address)
+        ours = self._news(dict.fromkeys(self._followers))
         with suppress(CoterieError):
             for _ in range(_MAX_EXCHANGES):
                 theirs = await self._messenger.ask(peer, "gossip", (me, ours), dict[str, News])

@@ -21,7 +21,7 @@ from ...ports.background import Work
 from ...ports.codec import record_decoder
 from ...ports.codec.encryption import MissingKey
 from ...ports.ranges import DAY_S
-from ...ports.store import Batch, Check, Commit, Entry, Put
+from ...ports.store import Batch, Check, Commit, Entry, Put, version_of
 from ..crdt import Delta, Dot, Entries, collect, delete, leaves_garbage, may_have_garbage, unpack
 from ..crdt.deadlines import has_expired
 from .changes import Change, Layer, Mutator, batch_of
@@ -35,7 +35,7 @@ __all__ = ["Keeper"]
 _log = logging.getLogger("coterie.replication")
 
 MARK_S = DAY_S
-"""Seven of these are the horizon, after which tombstones go."""
+"""The time between two marks. Tombstones are removed after seven such intervals: the *horizon*."""
 TIDY_S = 60.0
 MIN_LOG_BYTES = 1024 * 1024
 """A new snapshot is due when the Log has grown by this, and by `_GROWTH` of the size of the last one."""
@@ -50,7 +50,7 @@ _read_intent = record_decoder(Change, "an update in the outbox")
 
 
 class Keeper:
-    """Of the log of `follower`, which holds `maps`."""
+    """The keeper of the log of `follower`, which holds `maps`."""
 
     def __init__(self, runtime: Runtime, follower: Follower, maps: Sequence[MapSpec[Any]]) -> None:
         self.follower: Follower = follower
@@ -124,7 +124,7 @@ class Keeper:
                 "the Store is older than the Log of %s, so updates by steps since the Store's backup may "
                 "count twice. Always restore both to the same time", self._replica,
             )  # fmt: skip
-        checks = (Check(key, 0 if counted is None else counted.version),)
+        checks = (Check(key, version_of(counted)),)
         with suppress(Conflict):
             keys = tuple(self.outbox + name for name in names)
             await self._store.commit(Commit((Put(key, b"%d" % relays),), keys, checks))

@@ -144,11 +144,11 @@ class LocalReplica:
     async def change(
         self, log: str, key: str, mutate: Mutator, *, durable: bool, wait_s: float | None = None
     ) -> Written:
-        """Do as `write`, without reading first."""
+        """Like `write`, without reading first."""
         follower = self.follower(log)
         entries, dot = await follower.replica.write(key, mutate)
         self._counters.updates += dot is not None
-        if durable:  # Also if nothing has changed: the caller counts on what has made that unnecessary.
+        if durable:  # Even without a change: the caller relies on the value that it has seen.
             async with engine_in_time(follower, has_written=dot is not None, wait_s=wait_s):
                 await follower.delivered(follower.replica.view.ahead.copy())
         return entries, dot

@@ -40,7 +40,7 @@ MARKS = 8
 
 class _Record(msgspec.Struct, frozen=True, array_like=True):
     generation: int
-    """Readers skip the records of any but the current one."""
+    """Readers skip the records of all generations but the current one."""
 
 
 class Began(_Record, frozen=True, tag=0):
@@ -124,7 +124,7 @@ class Seal(NamedTuple):
         return stored
 
     def is_outdated(self, id_: bytes) -> bool:
-        """Return whether what has this key's id has to be written again."""
+        """Return whether data that is encrypted with the key `id_` has to be written again."""
         return self.keys is not None and not self.keys.decrypt_only and id_ != self.keys.current()
 
     def encode(self, record: LogRecord) -> bytes:
@@ -157,7 +157,7 @@ class Head(msgspec.Struct, kw_only=True):
 
     position: Position = Position()
     time: float = 0.0
-    """These are of its last record."""
+    """The position and the time of its last record."""
     count: int = 0
     size: int = 0
     """How many records it has read, and their bytes."""

@@ -57,7 +57,7 @@ class MergedMap(MapSpec[M], Synchronous):
     engine has it. With `fresh=True` a read does the first of these. Both raise `Unavailable` without the
     engine.
 
-    In a handler, a workflow step, a job, an actor or an `@idempotent` method, a write goes through the
+    In a handler, a workflow step, a schedule, an actor or an `@idempotent` method, a write goes through the
     engine, and is not repeated when the code runs again. In a transaction, it raises `InvalidArgument`.
 
     Not promised: a plain read may be stale, and a plain write is lost with its disk until the engine has it.

@@ -30,7 +30,7 @@ _read_answer = msgspec.msgpack.Decoder(tuple[bytes, str]).decode
 
 
 class Outbox:
-    """Of one log."""
+    """The outbox of one log."""
 
     def __init__(self, store: Store, entropy: Entropy, keeper: Keeper) -> None:
         self._store, self._entropy, self._keeper = store, entropy, keeper

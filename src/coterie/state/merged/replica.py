@@ -67,7 +67,7 @@ class Replica(Durable):
     def __init__(self, name: str, disk: Disk) -> None:
         super().__init__(name, disk)
         self.logged: Logged = Logged()
-        """Another object after each `replace`."""
+        """`replace` puts a new object here."""
         self.on_logged: list[Callable[[Collection[str]], None]] = []
         """Each is called with the keys that have changed in `logged`; with none if it was replaced."""
         self.own: set[Dot] = set()
@@ -218,7 +218,7 @@ class Replica(Durable):
     async def replace(self, logged: Logged, deliver: Callable[[Redone], Awaitable[None]]) -> None:
         """Begin again with the state of the engine. Writes wait meanwhile. Only one task may call it.
 
-        After a restore the tail no longer fits. Then `deliver` has to append records and bring `logged` on.
+        After a restore the tail no longer fits. Then `deliver` has to append records and update `logged`.
         """
         self._is_open.clear()
         try:

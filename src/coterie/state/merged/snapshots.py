@@ -32,7 +32,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
     number: int = 0
     name: str = ""
-    """Of its pieces. It begins with `number`, and rivals for that number differ in the rest."""
+    """The prefix of its pieces. It begins with `number`, and rivals for that number differ in the rest."""
     pieces: int = 0
     size: int = 0
     position: Position = Position()
@@ -45,7 +45,7 @@ _read_manifest = record_decoder(Manifest, "the manifest of a snapshot")
 
 
 class Snapshots:
-    """Those of the log under `prefix`."""
+    """The snapshots of the log under `prefix`."""
 
     def __init__(self, store: Store, prefix: str, seal: Seal, entropy: Entropy) -> None:
         self._store, self._seal, self._entropy = store, seal, entropy

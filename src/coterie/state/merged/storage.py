@@ -33,7 +33,7 @@ META = "="
 
 
 class Storage(Generic[D]):
-    """Holds a state for each log in `keys`, which has what encrypts its records, or None.
+    """Holds a state for each log in `keys`, which maps its name to its encryption keys, or to None.
 
     The records of other logs stay on the disk unread, for the version of the program that declares them.
     """
@@ -120,8 +120,7 @@ class Storage(Generic[D]):
             raise type(error)(
                 f"the replica in {self.directory} cannot be read: {error.message}", hint=error.hint or hint
             ) from error
-        for log in self.logs.values():
-            log.roll_back()
+        self._roll_back()
 
     def append(self, name: str, record: object, publish: Callable[[], None]) -> asyncio.Future[None]:
         """Write a record of the log `name`; see `Journal.append`."""

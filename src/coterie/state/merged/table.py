@@ -45,16 +45,12 @@ class Table:
 
     def set(self, key: str, entries: Entries) -> None:
         """Replace the entries of `key`. Empty entries remove the key."""
-        self.set_packed(key, pack(entries) if entries else None)
-
-    def set_packed(self, key: str, packed: Packed | None) -> None:
-        """Replace what `get` returns for `key`."""
         index = bisect_right(self._firsts, key) - 1
         if self._shared[index]:
             self._pages[index], self._shared[index] = self._pages[index].copy(), False
         page = self._pages[index]
-        if packed is not None:
-            page[key] = packed
+        if entries:
+            page[key] = pack(entries)
         else:
             page.pop(key, None)
         if len(page) > _PAGE_KEYS:

@@ -48,7 +48,7 @@ class MapBinding(Generic[V]):
     operations: Operations = field(default_factory=Operations)
     expiry: Expiry | None = None
     indexes: Sequence[IndexBinding] = ()
-    """An edge node has neither these nor `expiry`. The centre sees to both."""
+    """An edge node has neither these nor `expiry`. The centre maintains both."""
     lines: Lines | None = None
 
     # Finding keys
@@ -71,7 +71,7 @@ class MapBinding(Generic[V]):
         return stored
 
     def locate_prefix(self, prefix: str) -> str:
-        """Return the same for reading the keys that start with `prefix`, which may be empty."""
+        """Like `locate`, for reading the keys that start with `prefix`, which may be empty."""
         stored = self.prefix + prefix
         self.operations.authorize("read", self.values.name, "", lambda: {"prefix": prefix})
         return stored

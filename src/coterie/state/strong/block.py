@@ -1,16 +1,10 @@
-"""What a node makes of strong maps and transactions."""
+"""How a node runs strong maps and transactions."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ...kernel import (
-    Block,
-    Declarations,
-    GlobalTransactions,
-    Requirement,
-    Runtime,
-)
+from ...kernel import Block, Declarations, GlobalTransactions, Requirement, Runtime
 from ...kernel.reading import read_all
 from ...kernel.telemetry import Family, counters, gauge
 from ...ports import Durability

@@ -60,7 +60,7 @@ class Draft:
         self.asked: list[object] = []
         """What the program has asked it to write, without ids and times. A replay knows it by this."""
         self.keys: EncryptionKeys | None = None
-        """Those of a map that it writes, if any is encrypted."""
+        """The encryption keys of the first encrypted map or topic that it writes."""
         self.encrypted: MapValues[Any] | None = None
         """An encrypted map that it has used, whose keys then protect its result."""
         self.ended = False

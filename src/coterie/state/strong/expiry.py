@@ -37,7 +37,7 @@ __all__ = ["Expiry"]
 _POLL_S = 1.0
 _IDLE_POLLS = 60
 _MAX_RESTS = 15
-"""A process that writes no timers leaves out so many polls in a row, unless it knows of one that is due."""
+"""How many polls in a row a process that writes no timers skips, unless it knows of one that is due."""
 _PAGE = 1000
 _BATCH = 30
 """Each timer takes up to four keys of a commit."""

@@ -105,10 +105,8 @@ class ForeignIndexes:
     async def _ask(self, index: _Foreign, commit: Commit) -> Commit:
         runtime, answer = self._runtime, None
         puts = tuple(put for put in commit.puts if put.key.startswith(index.keys.entries))
-        body = (
-            index.path,
-            Commit(puts, tuple(key for key in commit.deletes if key.startswith(index.keys.entries))),
-        )
+        deletes = tuple(key for key in commit.deletes if key.startswith(index.keys.entries))
+        body = index.path, Commit(puts, deletes)
         first = runtime.ports.entropy.randbelow(len(index.enforcers) or 1)
         for address in (index.enforcers[first:] + index.enforcers[:first])[:_MAX_ASKED]:
             with suppress(CoterieError):

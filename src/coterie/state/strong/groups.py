@@ -20,7 +20,7 @@ _MAX_CACHE_BYTES = 1024 * 1024
 _ENTRY_BYTES = 200
 """About how much memory an entry takes beside its value."""
 _COMMITS_WITHOUT_CACHE = 16
-"""After a conflict. Others write these keys, so what this process remembers is probably stale."""
+"""How many commits after a conflict go without the cache. Others write these keys, so it would be stale."""
 
 
 class NeedsOwnCommit(Exception):
@@ -65,7 +65,7 @@ class TransactionGroup:
         self._without_cache = 0
 
     def fits(self, draft: Draft, more_keys: int = 0, more_bytes: int = 0) -> bool:
-        """Return whether the next commit has room for a transaction, and for so much beside the drafts."""
+        """Return whether the next commit has room for a transaction, and for `more_keys` and `more_bytes`."""
         all_ = self.draft
         if self._bytes + more_bytes > _MAX_BYTES:
             return False

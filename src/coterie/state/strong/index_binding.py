@@ -45,7 +45,7 @@ class Backfill(msgspec.Struct, frozen=True, omit_defaults=True):
     """The progress of a backfill. Any process that declares the index can continue it."""
 
     after: str = ""
-    """The last key that has been indexed. Once it is ready: that `code` was checked on, if any are left."""
+    """The last key that was indexed or, once `ready`, checked against `code`. Empty when none are left."""
     ready: bool = False
     code: str = ""
     """The fingerprint of the function that has built it, or that was last checked against it."""
@@ -76,7 +76,7 @@ class IndexBinding:
         tag = INDEX + self.definition.id
         self._tags = {tag, tag + UNIQUE} if self.definition.unique else {tag}
         self.has_new_code: bool = False
-        """Whether the function is not the one that the entries were checked with, until they have been."""
+        """Whether the function has changed, and the entries have not all been checked against it yet."""
         self._ready = False
         self._checked = asyncio.Event()
         self._wait_until: float | None = None

@@ -153,7 +153,7 @@ class IndexKeys:
 
 
 class IndexRecords(IndexKeys):
-    """Writes the records of an index that this process declares. It is one `of` so many of its map."""
+    """Writes the records of an index that this process declares. Its map has `of` indexes in all."""
 
     def __init__(self, upkeep: Upkeep, store: Store, definition: IndexDefinition[Any], *, of: int) -> None:
         super().__init__(upkeep.runtime.app.name, definition.mapping, definition.id)
@@ -345,12 +345,9 @@ class IndexRecords(IndexKeys):
             if entry is not None and value is msgspec.UNSET:
                 return  # A later version may read what this one cannot.
             stale = sorted(set(suspects[stored]).difference(await self._tokens(stored, terms)))
-            keys, unchanged = (
-                [self.record(stored, token).key for token in stale],
-                Check(stored, version_of(entry)),
-            )
+            keys = [self.record(stored, token).key for token in stale]
             try:
-                await erase(self._store, keys, (unchanged,))
+                await erase(self._store, keys, (Check(stored, version_of(entry)),))
             except Conflict:
                 await self._store.commit(
                     Commit((Put(*self._stale(msgspec.msgpack.encode({stored: stale}))),))

@@ -96,7 +96,7 @@ class Turn:
         await self.round.ended.wait()
         if isinstance(self.round.result, int):
             return self.round.result
-        raise copy(self.round.result)  # Each may change the outcome of its own.
+        raise copy(self.round.result)  # A copy for each member, since callers change the outcome.
 
 
 class _Round(Step):
@@ -239,7 +239,7 @@ class _Line:
         """All keys of its last round."""
         self._turn_s = _TURN_S
         self._is_quick = True
-        """Whether its transactions take little time beside their commit."""
+        """Whether its transactions take little time compared with their commit."""
         self._calm = 0
         self._rivals = 0.0
         """About how many other processes want the keys."""

@@ -23,7 +23,7 @@ from ...ports.store import Check, Commit, Put, Store
 __all__ = ["Tickets"]
 
 _KEPT_S = 120.0
-"""When a ticket vanishes whose process has died, if nobody wants its keys."""
+"""How long the ticket of a dead process stays, if nobody wants its keys."""
 
 
 class _Ticket(msgspec.Struct, frozen=True, array_like=True):
@@ -49,7 +49,7 @@ class Tickets:
         """The first in the queue comes first."""
 
     async def look(self) -> None:
-        """Read them."""
+        """Read the tickets from the Store."""
         try:
             entries = (await self._store.scan(self._prefix)).entries
             queue = sorted(entries, key=lambda entry: entry.version)

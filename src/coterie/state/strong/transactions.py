@@ -30,13 +30,7 @@ from typing import (
 import msgspec
 
 from ...errors import Conflict, CoterieError, InvalidArgument
-from ...kernel import (
-    Attempts,
-    GlobalTransactions,
-    Operation,
-    Operations,
-    SelfRecording,
-)
+from ...kernel import Attempts, GlobalTransactions, Operation, Operations, SelfRecording
 from ...kernel.executions import (
     PLAIN,
     Ask,
@@ -471,8 +465,8 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
         def run(txn: Transaction) -> Awaitable[R]:
             return self.function(txn, *args, **kwargs)
 
-        def is_all(result: R) -> bool:
-            """Return whether its arguments say what it does, and its recorded result all that it gives."""
+        def is_replayable(result: R) -> bool:
+            """Return whether a replay can trust the recorded result, and need not rehearse the function."""
             if (
                 not isinstance(step, RecordedStep)
                 or identity[-1] is None
@@ -492,7 +486,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
                     bound.operations.begin("transaction", self.name, self) as operation,
                     Contender(bound.store, bound.entropy, bound.lines, step) as contender,
                 ):
-                    return await self._run(bound, operation, contender, run, is_all, captured=captured)
+                    return await self._run(bound, operation, contender, run, is_replayable, captured=captured)
 
     def _identity(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[object, ...]:
         """Return what tells this call from others.
@@ -555,7 +549,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
             return self._results().encode(result)
         except UNENCODABLE as error:
             raise InvalidArgument(
-                f"the result of {self!r} cannot be recorded, and so not be returned again: {error}"
+                f"the result of {self!r} cannot be recorded, so a replay could not return it: {error}"
             ) from error
 
     async def _run(
@@ -564,7 +558,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
         operation: Operation,
         contender: Contender,
         run: Callable[[Transaction], Awaitable[R]],
-        is_all: Callable[[R], bool],
+        is_replayable: Callable[[R], bool],
         *,
         captured: bytes,
     ) -> R:
@@ -577,7 +571,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
                     operation.progress(txn)
                     # What it did in another database cannot be rehearsed.
                     by_writes = isinstance(step, RecordedStep) and not (
-                        branches.are_used or is_all(returned[0])
+                        branches.are_used or is_replayable(returned[0])
                     )
                     recorded = (
                         None if by_writes else self._recorded(step, draft, branches, returned[0], captured)

@@ -77,7 +77,7 @@ class GlobalTransaction(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     """A transaction over several databases, as the Store keeps it until all of them have ended it."""
 
     name: str
-    """That of its function."""
+    """The name of its function."""
     began: float
     """In seconds since 1970."""
     owner: str
@@ -126,7 +126,7 @@ class Coordinator:
         self._active: set[str] = set()
         self._woken = asyncio.Event()
         self.in_doubt: int = 0
-        """How many transactions had not ended everywhere when this node has looked last."""
+        """How many transactions had not ended everywhere when this node last looked."""
         self._closed = False
 
     async def begin(self, database: Database) -> Branch:
@@ -195,7 +195,7 @@ class Coordinator:
     ) -> None:
         """Let all databases prepare, and commit to the Store. If that fails, roll all of them back."""
         try:
-            # Who has lost a race already need not prepare.
+            # A transaction that has already lost a race fails here, and need not prepare.
             version = await self._store.commit(
                 joined(self._records.put(id_, record, expect=ABSENT), unchanged)
             )
@@ -316,7 +316,7 @@ class Coordinator:
         self._background.run("transactions in doubt", self._recover)
 
     async def close(self) -> None:
-        """Stop without a word to any database. Other nodes end what is left. Idempotent."""
+        """Stop without telling any database. Other nodes end what is left. Idempotent."""
         self._closed = True
         await self._background.stop()
 

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from ...errors import Outcome, Unavailable
 from ...kernel import Runtime
-from ...ports.background import Background, cancel_and_wait
+from ...ports.background import Background, cancel_and_wait, ignore_error
 from ...ports.context import CURRENT, Call
 from .fencing import unapplied
 
@@ -41,7 +41,7 @@ class Upkeep:
         task: asyncio.Task[T] | None = self._shared.get(key)
         if task is None:
             task = self._shared[key] = asyncio.create_task(self._as_app(work))
-            task.add_done_callback(lambda done: self._shared.pop(key).cancelled() or done.exception())
+            task.add_done_callback(lambda _: ignore_error(self._shared.pop(key)))
         await asyncio.wait((task,))
         if task.cancelled():
             raise Unavailable("the node is stopping", outcome=Outcome.NOT_APPLIED)
