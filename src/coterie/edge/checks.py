@@ -48,13 +48,13 @@ def served(maps: Mapping[str, T], name: str) -> T:
 
 
 def admit(action: Action, target: str) -> None:
-    """Raise `PermissionDenied` unless a rule opens `target`. For the app's own code, no rule means yes."""
+    """Raise `PermissionDenied` unless a rule opens `target`. The app itself needs no rule."""
     if (who := current().principal) is not None:
         current().bindings[Permissions].check(who, action, target)
 
 
 def for_tenant(tenant: str) -> AbstractContextManager[None]:
-    """Act for the tenant that an edge names, if any. Raises `PermissionDenied` for another than its own."""
+    """Act for the tenant that an edge names, if any. Raises `PermissionDenied` unless it is its own."""
     if (who := current().principal) is None:
         return as_tenant(tenant) if tenant else nullcontext()
     if tenant not in {"", who.tenant}:

@@ -88,14 +88,13 @@ class Edge:
         self._changed, self._wanted, self._progress = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._begun = self._finished = self._failures = 0  # A round syncs every map once.
         self._waiting = 0  # Calls of `sync`.
-        self._refusals: dict[
-            str, tuple[float, CoterieError]
-        ] = {}  # By map, with the time of the next attempt.
+        self._refusals: dict[str, tuple[float, CoterieError]] = {}
+        """By map, with the time of the next attempt."""
         for copy in disk.copies.values():
             copy.log.on_write = self._changed.set
 
     def status(self) -> EdgeStatus:
-        """Return the state of this moment."""
+        """Return the current state."""
         pending = sum(len(copy.pending()) for copy in self._disk.copies.values())
         sent, received = self._traffic.sent, self._traffic.received
         return EdgeStatus(self._centre, pending, self._synced_at, sent, received, self._problem)

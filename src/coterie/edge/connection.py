@@ -72,7 +72,7 @@ class CentreConnection:
     async def call(
         self, target: str, body: bytes, timeout_s: float, metadata: Metadata | None = None
     ) -> bytes:
-        """Do as `Channel.request`."""
+        """Send a request as `Channel.request` does. Raises `TooLarge` beyond `MAX_BODY_BYTES`."""
         if len(body) > MAX_BODY_BYTES:
             raise TooLarge(f"a request of an edge must have fewer than {MAX_BODY_BYTES:,} bytes")
         return await self._channel.request(target, body, timeout_s=timeout_s, metadata=metadata)

@@ -57,7 +57,7 @@ FIRST_WRITER = 2**62
 """Edges draw their writer ids from here upwards, and nodes below. So an edge cannot write as a node."""
 MAX_REQUEST_BYTES = 4 * 1024 * 1024
 MAX_BODY_BYTES = 3 * 1024 * 1024
-"""Of a request, and of the result of a call. A frame has room for it, and for the small ones before it."""
+"""The limit of a request, and of the result of a call. A frame also fits the small messages before it."""
 MAX_REPLY_BYTES = 64 * 1024 * 1024
 BATCH_BYTES = 128 * 1024
 """About how much data one message carries before compression. A broken connection loses at most that."""

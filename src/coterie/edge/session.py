@@ -114,11 +114,11 @@ class EdgeSession:
             CURRENT.reset(token)
 
     async def send(self, message: bytes) -> None:
-        """Be the wire's `Link`."""
+        """Send a message. This session is the `Link` that the wire uses."""
         await self._metered(self._link.send(message))
 
     async def receive(self) -> bytes:
-        """Be the wire's `Link`. A busy principal has to wait."""
+        """Return the next message, as a `Link` does. A busy principal has to wait."""
         if self._throttle is None:
             return await self._link.receive()
         while pause_s := self._throttle.pause_s:  # noqa: ASYNC110

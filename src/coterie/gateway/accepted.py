@@ -37,7 +37,7 @@ class Connections:
         self.open: set[Accepted] = set()
         self.silent: SilentConnections[Accepted] = SilentConnections()
         self.excess: dict[Accepted, None] = {}
-        """Those that came when there were too many, the oldest first. They get only a health check."""
+        """The connections that came when there were too many, oldest first. They get only health checks."""
         self.repeats: Repeats = Repeats()
         self.tasks: set[asyncio.Task[object]] = set()
         self.changed: asyncio.Event = asyncio.Event()

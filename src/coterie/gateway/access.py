@@ -13,9 +13,9 @@ from ..kernel.regions import Homes
 from ..kernel.rules import Action
 from ..kernel.tenancy import Budgets
 from .config import LOOPBACK_HOSTS, GatewayConfig
-from .exchange import Exchange, ResponseHeaders
+from .exchange import Exchange
 from .guard import RequestGuard
-from .problems import HttpError
+from .problems import HttpError, ResponseHeaders
 from .request import Headers
 
 __all__ = ["OPEN_PATHS", "Access", "check_same_site", "unauthorized"]

@@ -31,12 +31,20 @@ from .backend import Backend
 from .caching import READS, Caching, query_as_json
 from .config import GatewayConfig
 from .edges import serve_edge
-from .exchange import EDGE, JSON, TOPICS, Exchange, ResponseHeaders, WebSocketExchange
+from .exchange import EDGE, JSON, TOPICS, Exchange, WebSocketExchange
 from .guard import RequestGuard
 from .ledgers import LEDGERS, LedgerPages
 from .operators import Console
 from .pages import Pages
-from .problems import PROBLEM_HEADERS, BadArguments, HttpError, Problem, internal_problem, problem_of
+from .problems import (
+    PROBLEM_HEADERS,
+    BadArguments,
+    HttpError,
+    Problem,
+    ResponseHeaders,
+    internal_problem,
+    problem_of,
+)
 from .request import (
     Disconnected,
     Receive,
@@ -391,7 +399,7 @@ class Gateway:
         else:
             labels = ("", exchange.path if exchange.path in self._pages else "")
         self._requests.add((*labels, str(exchange.status)))
-        if method is not None or exchange.stream is None:  # How long a client follows a topic is no latency.
+        if method is not None or exchange.stream is None:  # How long a client follows a topic is not latency.
             self._latency.observe(labels, seconds)
 
 

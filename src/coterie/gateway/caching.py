@@ -15,8 +15,8 @@ import msgspec
 
 from ..calls.services.spec import MethodSpec
 from .config import GatewayConfig
-from .exchange import JSON, Exchange, ResponseHeaders
-from .problems import HttpError
+from .exchange import JSON, Exchange
+from .problems import HttpError, ResponseHeaders
 
 __all__ = ["READS", "Caching", "query_as_json"]
 

@@ -64,12 +64,12 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The limits and timeouts of the gateway. Validated on construction."""
 
     address: str = "127.0.0.1:8000"
-    """Where `HttpServer` listens: `host:port`, port 0 for any free one. IPv6 hosts stand in brackets."""
+    """Where `HttpServer` listens: `host:port`, port 0 for any free one. IPv6 hosts go in brackets."""
     token: str = ""
-    """The bearer token that clients must send; empty for none, which only loopback allows."""
+    """The bearer token that clients must send; empty for none. Only loopback needs no authentication."""
     trusted_hosts: tuple[str, ...] | None = None
-    """The host names, without port, that requests may use. None is for any if callers have to authenticate.
-    Otherwise it is for those of loopback, so that no web page can reach the node by DNS rebinding."""
+    """The host names, without port, that requests may use. None allows any if callers have to authenticate.
+    Otherwise it allows those of loopback, so that no web page can reach the node by DNS rebinding."""
     allow_cross_site: bool = False
     """Whether a web page of another origin may call a node that has no token."""
     origins: tuple[str, ...] = ()
@@ -172,7 +172,7 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         if own := table.keys() & {"address", "token"}:
             raise InvalidConfiguration(
                 f"[gateway] has no {min(own)!r}",
-                hint="set `http` and `http_token`, which stand above all tables",
+                hint="set `http` and `http_token`, which are settings of the node",
             )
         known = [name for name in cls.__struct_fields__ if name not in {"address", "token"}]
         for name in table:

@@ -16,9 +16,9 @@ from ..errors import Overloaded
 from .accepted import Accepted, Connections, too_many_connections
 from .access import OPEN_PATHS
 from .asgi import HttpCall
-from .exchange import PEER, ResponseHeaders
+from .exchange import PEER
 from .handler import SENT, Handler, head_too_large, invalid
-from .problems import PROBLEM_HEADERS, HttpError, coterie_problem, http_problem
+from .problems import PROBLEM_HEADERS, HttpError, ResponseHeaders, coterie_problem, http_problem
 from .websocket import WebSocketCall, wants_websocket
 
 __all__ = ["HttpConnection"]

@@ -37,7 +37,7 @@ class _AsgiLink:
 
 
 def _is_device(runtime: Runtime, who: Principal | None) -> bool:
-    """The keys of people and of operators' tools are meant to expire."""
+    """Return whether the key of `who` may be renewed. Those of people and of operators' tools must expire."""
     if who is None or who.kind != "service":
         return False
     return not any(

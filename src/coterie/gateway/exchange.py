@@ -10,7 +10,7 @@ from typing import ClassVar
 from ..kernel.sessions.session import Session, Sessions
 from ..kernel.telemetry.tracing import Span
 from ..ports.context import Metadata, Principal
-from .problems import HttpError
+from .problems import HttpError, ResponseHeaders
 from .request import Headers, Scope, Send
 from .sessions import resume_session
 
@@ -24,12 +24,10 @@ __all__ = [
     "TOPICS",
     "WITHOUT_BODY",
     "Exchange",
-    "ResponseHeaders",
     "WebSocketExchange",
     "stream_format",
 ]
 
-ResponseHeaders = list[tuple[bytes, bytes]]
 
 JSON: ResponseHeaders = [(b"content-type", b"application/json")]
 TOPICS = "/topics/"
@@ -131,10 +129,7 @@ class Exchange:
             headers = [
                 (b"content-type", stream.content_type),
                 (b"cache-control", b"no-store"),
-                (
-                    b"x-accel-buffering",
-                    b"no",
-                ),  # Otherwise some proxies collect items before they pass them on.
+                (b"x-accel-buffering", b"no"),  # Otherwise some proxies hold items back.
                 *self.extra,
             ]
             await self.send({"type": "http.response.start", "status": 200, "headers": headers})

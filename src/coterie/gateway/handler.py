@@ -1,4 +1,4 @@
-"""aiohttp's protocol for one connection. All that relies on more than its documented API stands here.
+"""aiohttp's protocol for one connection. All that relies on more than its documented API is here.
 
 `test_http_limits.py` and `test_http_framing.py` fail if one of these things changes.
 """
@@ -21,7 +21,7 @@ from .problems import HttpError
 __all__ = ["SENT", "Handler", "head_too_large", "invalid"]
 
 _BUFFERED_BYTES = 32 * 1024
-"""Twice as many bytes of a body wait for the app before the client has to."""
+"""Up to twice this much of a body is buffered for the app. Then the client has to wait."""
 _PLAIN_END = b"\n0\r\n\r\n"
 """How a chunked body without trailers ends. No head and no trailer can end so."""
 

@@ -102,10 +102,8 @@ class Login:
         await exchange.respond(204, [], b"")
 
     async def _redirect(self, issuer: Issuer, exchange: Exchange) -> None:
-        url, verifier = (
-            await issuer.endpoint("authorization_endpoint"),
-            self._runtime.ports.entropy.secret(32).hex(),
-        )
+        url = await issuer.endpoint("authorization_endpoint")
+        verifier = self._runtime.ports.entropy.secret(32).hex()
         query = {
             "response_type": "code",
             "client_id": issuer.config.client_id,

@@ -29,6 +29,7 @@ from ..errors import (
 from ..kernel import Runtime
 from ..kernel.executions import OUTAGES
 from ..kernel.questions import TIMEOUT_S
+from ..ports.background import ignore_error
 from ..ports.context import CURRENT, Call
 from ..security.audit import AuditLog
 from ..security.permission_block import PermissionBlock
@@ -101,10 +102,8 @@ class Console:
         if exchange.method != "POST":
             await exchange.answer_other_method(b"POST, OPTIONS")
             return
-        name, previews = (
-            exchange.path.removeprefix("/console/api/").removesuffix("/preview"),
-            exchange.path.endswith("/preview"),
-        )
+        name = exchange.path.removeprefix("/console/api/").removesuffix("/preview")
+        previews = exchange.path.endswith("/preview")
         endpoint = await self._admit(exchange, name, previews=previews)
         body = await read_body(receive, exchange.headers, self._config.max_body_bytes)
         guard.called(self._config.max_timeout_s)
@@ -201,16 +200,12 @@ class Console:
             except TimeoutError as error:
                 raise DeadlineExceeded(f"`coterie {endpoint.command}` did not finish in time") from error
 
-        def ended(task: asyncio.Task[Any]) -> None:
-            self._running.discard(task)
-            if not task.cancelled():
-                task.exception()  # Nobody may be waiting for it any more.
-
         if len(self._running) >= 2 * _MAX_QUERIES:
             raise Overloaded("too many actions of the console are running", hint="try again later")
         task = asyncio.create_task(run(), name="coterie-console", context=contextvars.Context())
         self._running.add(task)
-        task.add_done_callback(ended)
+        task.add_done_callback(self._running.discard)
+        task.add_done_callback(ignore_error)  # The browser may have left.
         return task
 
     async def _audit(self, endpoint: Endpoint, arguments: dict[str, Any], who: str, reason: str) -> None:

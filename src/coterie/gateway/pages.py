@@ -1,4 +1,4 @@
-"""The pages that are no calls of services: the index, the OpenAPI document, health checks and metrics."""
+"""The pages that are not calls of services: the index, the OpenAPI document, health checks and metrics."""
 
 from __future__ import annotations
 

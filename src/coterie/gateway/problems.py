@@ -41,10 +41,12 @@ from .backend import DeclaredErrors
 
 __all__ = [
     "PROBLEM_HEADERS",
+    "STATUSES",
     "ArgumentFault",
     "BadArguments",
     "HttpError",
     "Problem",
+    "ResponseHeaders",
     "argument_fault",
     "coterie_problem",
     "http_problem",
@@ -52,9 +54,12 @@ __all__ = [
     "problem_of",
 ]
 
-Headers = list[tuple[bytes, bytes]]
+ResponseHeaders = list[tuple[bytes, bytes]]
 
-PROBLEM_HEADERS: Headers = [(b"content-type", b"application/problem+json"), (b"cache-control", b"no-store")]
+PROBLEM_HEADERS: ResponseHeaders = [
+    (b"content-type", b"application/problem+json"),
+    (b"cache-control", b"no-store"),
+]
 
 STATUSES: dict[type[CoterieError], int] = {
     InvalidArgument: 400,
@@ -77,7 +82,7 @@ STATUSES: dict[type[CoterieError], int] = {
 """The status of an error and of its subclasses, where the nearest class counts. All others have 500."""
 
 _RETRY_AFTER_S = 1
-"""How long a client shall wait if the error does not say: long enough for a failover."""
+"""How long a client should wait if the error does not say: long enough for a failover."""
 
 
 class ArgumentFault(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -118,11 +123,11 @@ class HttpError(CoterieError):
     default_outcome = Outcome.NOT_APPLIED
 
     def __init__(
-        self, status: int, message: str, *, hint: str | None = None, headers: Headers | None = None
+        self, status: int, message: str, *, hint: str | None = None, headers: ResponseHeaders | None = None
     ) -> None:
         super().__init__(message, hint=hint)
         self.status = status
-        self.headers: Headers = headers or []
+        self.headers: ResponseHeaders = headers or []
 
 
 class BadArguments(InvalidArgument):
@@ -137,7 +142,7 @@ class BadArguments(InvalidArgument):
 
 def problem_of(
     error: BaseException, declared: DeclaredErrors, *, for_operator: bool = False
-) -> tuple[Problem, Headers] | None:
+) -> tuple[Problem, ResponseHeaders] | None:
     """Return what a client is told of `error`, and headers for the response.
 
     None if the error is internal, so that the client may only get an `internal_problem`. Only an
@@ -160,7 +165,7 @@ def problem_of(
     return problem, headers
 
 
-def coterie_problem(error: CoterieError, status: int) -> tuple[Problem, Headers]:
+def coterie_problem(error: CoterieError, status: int) -> tuple[Problem, ResponseHeaders]:
     """Return what a client is told of an error of Coterie, and headers for the response."""
     return _for_proxies(_problem(error, status, error.code), error)
 
@@ -171,7 +176,7 @@ def http_problem(error: HttpError) -> Problem:
     return _problem(error, error.status, phrase.lower().replace(" ", "_").replace("-", "_"))
 
 
-def _for_proxies(problem: Problem, error: BaseException) -> tuple[Problem, Headers]:
+def _for_proxies(problem: Problem, error: BaseException) -> tuple[Problem, ResponseHeaders]:
     """Return a response that invites a proxy to repeat the call only if that has had no effect."""
     if problem.status not in COME_BACK:
         return problem, []
@@ -213,7 +218,7 @@ def _problem(error: CoterieError, status: int, code: str) -> Problem:
 
 
 def _declared_problem(error: BaseException, name: str, status: int) -> Problem:
-    # A declared error that is no CoterieError does not say whether the call had an effect before.
+    # A declared error that is not a CoterieError does not say whether the call had an effect before.
     outcome = error.outcome if isinstance(error, CoterieError) else Outcome.UNKNOWN
     title = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", " ", name).capitalize()
     return Problem(

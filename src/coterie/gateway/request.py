@@ -111,16 +111,15 @@ def arguments(method: MethodSpec, headers: Headers, body: bytes) -> Any:
     try:
         if body:  # First, since the codec would not screen a value that a repeated key hides.
             _SCANNER.raw_decode(body.decode().lstrip())
-        decoded = method.arguments_json.decode_json(body or b"{}")
+        return method.arguments_json.decode_json(body or b"{}")
     except InvalidArgument as error:
         raise _bad_arguments(method, error) from error
     except RecursionError:
         raise _bad_body("the JSON is nested too deeply") from None
-    except (_DuplicateKey, _BigNumber) as error:
+    except _RefusedJson as error:
         raise _bad_body(str(error)) from None
     except ValueError as error:
         raise _bad_body(f"the body is not valid JSON: {error}") from None
-    return decoded
 
 
 def check_content_type(value: bytes) -> None:
@@ -145,12 +144,8 @@ def check_content_type(value: bytes) -> None:
         )
 
 
-class _DuplicateKey(Exception):
-    pass
-
-
-class _BigNumber(Exception):
-    pass
+class _RefusedJson(Exception):
+    """Valid JSON that the gateway does not accept."""
 
 
 def _pairs(pairs: list[tuple[str, Any]]) -> None:
@@ -158,13 +153,13 @@ def _pairs(pairs: list[tuple[str, Any]]) -> None:
         seen = set()
         for name, _ in pairs:
             if name in seen:
-                raise _DuplicateKey(f"the key {name[:100]!r} stands twice in one object")
+                raise _RefusedJson(f"the key {name[:100]!r} appears twice in one object")
             seen.add(name)
 
 
 def _integer(text: str) -> None:
     if len(text) > 18 and not -(1 << 63) <= int(text[:21]) < 1 << 64:
-        raise _BigNumber(f"the number {text[:24]}… does not fit into 64 bits")
+        raise _RefusedJson(f"the number {text[:24]}… does not fit into 64 bits")
 
 
 # msgspec accepts duplicate keys, and whole numbers that cannot cross the wire. A separate scan finds both.
@@ -242,7 +237,7 @@ def idempotency_key(headers: Headers) -> str | None:
         raise HttpError(
             400,
             f"Idempotency-Key must have 1 to {MAX_KEY} printable ASCII characters",
-            hint="a UUID does well",
+            hint="a UUID is a good choice",
         )
     return text
 
@@ -263,13 +258,13 @@ _ONCE = (
 def check_head(scope: Scope, headers: Headers, max_bytes: int) -> None:
     """Raise a 431 when the target and the headers together are larger than `max_bytes`.
 
-    Raise a 400 when a header that has a meaning here stands twice: a proxy may have checked the other one.
+    Raise a 400 when a header that has a meaning here appears twice: a proxy may have checked the other one.
     """
     if len(headers) != len(scope["headers"]):
         names = [name for name, _ in scope["headers"]]
         for name in _ONCE:
             if names.count(name) > 1:
-                raise HttpError(400, f"the header {name.decode()} stands twice")
+                raise HttpError(400, f"the header {name.decode()} appears twice")
     size = len(scope.get("raw_path") or b"") + len(scope["query_string"])
     size += sum(len(name) + len(value) for name, value in scope["headers"])
     if size > max_bytes:

@@ -73,7 +73,7 @@ class Listener(ABC):
         """Bind the address and serve.
 
         Raises `InvalidConfiguration` when the address cannot be bound, or when other machines can reach it
-        and there is no token.
+        and callers need not authenticate.
         """
         connection = self._connection_maker()
         if self._config.certificate:

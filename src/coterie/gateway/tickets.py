@@ -2,8 +2,8 @@
 
 `EventSource` and `WebSocket` cannot send an Authorization header, and the token allows every call. A ticket
 is a random text that the Store knows only by a hash, so a copy of the Store yields none. The hash is keyed
-with the token, so a new token revokes all tickets. Those of a tenant begin alike, and count as its
-stored bytes.
+with the token, so a new token revokes all tickets. The tickets of a tenant share a prefix, and count as
+its stored bytes.
 """
 
 from __future__ import annotations

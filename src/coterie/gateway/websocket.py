@@ -53,7 +53,7 @@ class WebSocketCall(HttpCall):
             )
             if self._socket.can_prepare(self._handshake):
                 return
-        raise invalid("it is no handshake of a WebSocket")
+        raise invalid("it is not a WebSocket handshake")
 
     async def receive(self) -> Message:
         if self._more_body:

@@ -102,7 +102,7 @@ async def test_costly_bodies_are_refused_and_large_ones_are_not(tmp_path: Path) 
             (f'{{"prices": [[{",".join(f"{each}.0" for each in SAME_HASH)}]]}}', "same hash"),
             (json.dumps({"pairs": [["a", each] for each in UUIDS]}), "same hash"),
             (json.dumps({"folder": {"files": ["no UUID", *UUIDS]}}), "same hash"),
-            (f'{{"sizes": {json.dumps(dict.fromkeys(UUIDS, 1))}, "sizes": null}}', "stands twice"),
+            (f'{{"sizes": {json.dumps(dict.fromkeys(UUIDS, 1))}, "sizes": null}}', "appears twice"),
             (f'{{"page": {"[" * 100}{"]" * 100}}}', "nested too deeply"),
         ]:
             answer = await web.post("/Drive/take", content=body)

@@ -283,7 +283,7 @@ async def test_a_wrong_query_is_refused(web: httpx.AsyncClient) -> None:
     for query, reason in {
         "": "`sku` is missing",
         "sku=tea&utm_source=mail": "no parameter `utm_source`",
-        "sku=tea&s%6Bu=tea": "stands twice",
+        "sku=tea&s%6Bu=tea": "appears twice",
         "sku=%FF": "not valid UTF-8",
         "sku=tea&count=many": "Expected `int`",
         'sku=tea&count=1,"x":2': "Expected `int`",

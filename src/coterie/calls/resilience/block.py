@@ -1,4 +1,4 @@
-"""What a node makes of shared rate limits and of listeners to policies."""
+"""How a node runs shared rate limits, and calls the listeners of policies."""
 
 from __future__ import annotations
 

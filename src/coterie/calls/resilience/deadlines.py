@@ -21,8 +21,7 @@ __all__ = ["deadline", "remaining_s"]
 
 @contextmanager
 def deadline(seconds: float) -> Iterator[float]:
-    """Let the calls within this block take at most `seconds` in all, or the time that was left, if that is
-    less.
+    """Let the calls within this block take at most `seconds` in all. An earlier deadline still applies.
 
     Yields the deadline as a time of the loop's clock. It bounds calls of services and whatever runs under a
     policy: a call that would begin after it raises `DeadlineExceeded`. Other code that waits is not

@@ -100,7 +100,7 @@ class Guard:
     ) -> T:
         """Call `function(*args, **kwargs)` under the policy and return its result.
 
-        `idempotent` allows to call it again even if the first call may have had its effect. Raises what the
+        `idempotent` allows calling it again even if the first call may have had its effect. Raises what the
         last attempt raised, `DeadlineExceeded`, and `Overloaded` or `Unavailable` (both not applied) if the
         policy refuses the call.
         """

@@ -21,7 +21,7 @@ __all__ = ["AdmissionQueue", "Priority", "QueueConfig", "Waiting"]
 T = TypeVar("T")
 
 Priority = int
-"""0 is the most important; the lowest is 3."""
+"""From 0, the most important, to 3."""
 LEVELS = 4
 
 

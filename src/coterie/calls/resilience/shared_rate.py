@@ -85,7 +85,7 @@ class RateLimit(Synchronous):
         binding = bound(RateBinding, self)
         if not 1 <= units <= self.rate.burst:
             raise InvalidArgument(
-                f"{self.name}: at once one can have 1 to {self.rate.burst} units, not {units}",
+                f"{self.name}: one call can take 1 to {self.rate.burst} units, not {units}",
                 hint="raise the burst of the limit",
             )
         if len(key) > _MAX_KEY or "\0" in key:
@@ -188,7 +188,7 @@ class RateBinding:
             ) from error
         now = self._clock.monotonic()
         if not granted:
-            # If one unit is too much, so is any other number.
+            # If even one unit is refused, so is any larger request.
             batch.refused_until = now + wait_s if units == 1 else 0.0
             return wait_s
         quickly = now - batch.since < _HOLD_S / 4

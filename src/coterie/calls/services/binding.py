@@ -1,4 +1,4 @@
-"""The calling side: what a node makes of a service that its code calls."""
+"""The calling side: how the code on a node reaches a service."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from .registry import ErrorRegistry
 from .remote import FAIR_S, Directory, Pending, Remote
 from .spec import MethodSpec, ServiceSpec
 
-__all__ = ["Directory", "Send", "ServiceBinding", "callee"]
+__all__ = ["Send", "ServiceBinding", "callee"]
 
 Send = Callable[[MethodPlan, tuple[Any, ...], dict[str, Any], Call, float], Coroutine[Any, Any, Any]]
 """Makes a call, given its plan, its arguments by position and by name, its caller and its deadline."""
@@ -38,7 +38,7 @@ _PATIENCE_S = 2.0
 class ServiceBinding:
     """How the code on one node calls one service: in process if the node hosts it, else over the wire.
 
-    `dispatcher` answers the calls if the node hosts the service; `host` sets it later. A call that certainly
+    If the node hosts the service, `host` sets the dispatcher that answers the calls. A call that certainly
     reached no node goes to another one at once. `Retry.decide` says whether any other failure is repeated.
 
     With `delegate`, that function makes the calls that the policy admits, and chooses their node. If the
@@ -54,7 +54,6 @@ class ServiceBinding:
         channels: Channels,
         errors: ErrorRegistry,
         entropy: Entropy,
-        dispatcher: Dispatcher | None = None,
         delegate: Send | None = None,
         is_foreign: bool = False,
         is_balanced: bool = False,
@@ -64,7 +63,7 @@ class ServiceBinding:
         self.deduplicates: bool = delegate is not None
         """Whether the service recognises every repeated call by its key."""
         self.spec = spec
-        self._dispatcher = dispatcher
+        self._dispatcher: Dispatcher | None = None
         self._delegate = delegate
         self._is_balanced = is_balanced
         self._directory = directory
@@ -115,7 +114,7 @@ class ServiceBinding:
     ) -> Any:
         """Make the first attempt of a plain call to another node, and leave any further ones to `Remote`.
 
-        `_call` would do the same. But most calls end here, and under load it needs 75 % more processor time.
+        `_call` would do the same. But most calls end here, and under load `_call` needs 75 % more CPU time.
         """
         now, router = self._time(), plan.router
         deadline = now + plan.timeout_s if here.deadline is None else self._deadline(plan, here)
@@ -253,7 +252,7 @@ class ServiceBinding:
     async def _call_here(self, plan: MethodPlan, sent: tuple[str, bytes], here: Call, deadline: float) -> Any:
         """Make a call in process. What it is given, and what it returns, is encoded as for another node."""
         method, dispatcher = plan.method, self._dispatcher
-        assert dispatcher is not None  # noqa: S101 - the callers have looked
+        assert dispatcher is not None  # noqa: S101 - the callers have checked
         metadata = _outgoing(here)
         if method.keeps_replies and here.key is not None:
             metadata = _keyed(metadata, here.key)
@@ -276,7 +275,7 @@ class ServiceBinding:
         self, method: MethodSpec, sent: tuple[str, bytes], here: Call
     ) -> AsyncGenerator[Any, None]:
         dispatcher = self._dispatcher
-        assert dispatcher is not None  # noqa: S101 - the callers have looked
+        assert dispatcher is not None  # noqa: S101 - the callers have checked
         inner = callee(here, here.deadline, _outgoing(here))
         try:
             hosted, arguments = dispatcher.accept(*sent, streaming=True)

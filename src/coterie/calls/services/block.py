@@ -69,7 +69,7 @@ class ServiceBlock(Block):
         super().__init__(runtime)
         self.app: ServiceDeclarations = cast("ServiceDeclarations", runtime.app)
         self.dispatcher: Dispatcher | None = None
-        """Answers calls to this node; None on a mere caller, and before the node is prepared."""
+        """Answers calls to this node; None in a process that only calls, and before the node is prepared."""
         self.replies: Replies = Replies(
             runtime.ports.store,
             f"{runtime.app.name}/reply/",
@@ -236,9 +236,8 @@ class ServiceBlock(Block):
         for client, plans in self._plans:
             for router in plans.parts(Router):
                 for address, reading in router.readings():
-                    if (
-                        address in names or client.provider is not None
-                    ):  # Another app's nodes have no names here.
+                    # Another app's nodes have no names here.
+                    if address in names or client.provider is not None:
                         yield ("peer", client.service.name, names.get(address, address)), reading
 
     def queues(self) -> Iterable[Usage]:

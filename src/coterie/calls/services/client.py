@@ -71,33 +71,33 @@ class ClientMethod(NamedTuple):
 
     spec: MethodSpec
     client: object
-    """What a node knows its binding by."""
+    """The key under which a node keeps its binding."""
     leading: tuple[object, ...] = ()
     """The arguments before those of the caller: the key of an actor."""
 
     def bind(self) -> tuple[ServiceBinding, Call]:
-        """Return the binding on the running node, and the running call, which has an effect now."""
+        """Return the binding on the running node, and the running call, now marked as `acted`."""
         return _binding(self.client)
 
 
 def client_method(method: object) -> ClientMethod:
-    """Return what `method` calls. Raises `InvalidConfiguration` unless it is a client's, with one result."""
+    """Return what `method` calls. Raises `InvalidConfiguration` where `called_by` returns None."""
     if (found := called_by(method)) is None:
         raise InvalidConfiguration(
-            f"a fallback is for a method of a client that is no stream and has no quorum, not {method!r}",
+            f"a fallback needs a method of a client that neither streams nor asks a quorum, not {method!r}",
             hint="for instance fallback(app.client(Prices).quote)",
         )
     return found
 
 
 def called_by(method: object) -> ClientMethod | None:
-    """Return what `method` calls, or None unless it is a client's, with one result."""
+    """Return what `method` calls, or None unless it is a non-streaming method of a client."""
     describe: Callable[[object], ClientMethod] | None = getattr(method, _METHOD, None)
     return describe(method.__self__) if describe is not None and inspect.ismethod(method) else None
 
 
 def describe_with(function: object, describe: Callable[[Any], ClientMethod]) -> None:
-    """Let `called_by` know a method by what `describe` returns for its object."""
+    """Make `called_by` return `describe(obj)` for `function` as a method of `obj`."""
     setattr(function, _METHOD, describe)
 
 
@@ -263,7 +263,7 @@ def _is_traced(method: MethodSpec, here: Call) -> bool:
 
 
 def _binding(bound: object) -> tuple[ServiceBinding, Call]:
-    """Return the binding of a client on the running node, and the running call, which has an effect now."""
+    """Return the binding of a client on the running node, and the running call, now marked as `acted`."""
     here = current()
     binding = here.bindings[ServiceBinding, bound]
     here.acted = True

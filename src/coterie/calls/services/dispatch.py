@@ -84,7 +84,7 @@ class Hosted:
         """Calls the method with its arguments by position."""
         self.encode: Callable[[Any], bytes] = bytes if receiver else spec.result.encode
         self.receives: bool = receiver is not None
-        """Whether a receiver answers it, which then sees to effects once."""
+        """Whether a receiver answers it, and so makes sure that effects happen only once."""
         self.limiters: tuple[Limiter, ...] = limiters
         """A call enters them in this order: that of the method, then that of its service."""
         self.priority: Priority = priority

@@ -55,7 +55,7 @@ def place(file: str, table: str, name: str = "") -> str:
 def check_tables(
     file: str, table: str, overrides: Mapping[str, Any], specs: Mapping[str, ServiceSpec], fields: Set[str]
 ) -> None:
-    """Raise `InvalidConfiguration` if a name in a table is no service, no method and not in `fields`."""
+    """Raise `InvalidConfiguration` if a name in a table is not a service, a method or in `fields`."""
     known = {*specs, *(method.target for spec in specs.values() for method in spec.methods.values())}
     for name, values in overrides.items():
         if name in fields:

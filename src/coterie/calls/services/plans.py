@@ -102,13 +102,13 @@ class Plans:
         spec: ServiceSpec,
         policy_of: Callable[[MethodSpec], Policy],
         *,
-        priority_of: Callable[[MethodSpec], Priority] = lambda method: method.priority,
-        timeout_s: float | None = None,
-        new_balancer: Callable[[], Balancer | None] = lambda: None,
-        key: str | None = None,
-        listener: Listener | None = None,
-        attempts: bool = False,
-        deduplicated: bool = False,
+        priority_of: Callable[[MethodSpec], Priority],
+        timeout_s: float | None,
+        new_balancer: Callable[[], Balancer | None],
+        key: str | None,
+        listener: Listener,
+        attempts: bool,
+        deduplicated: bool,
     ) -> None:
         if timeout_s is not None:
             Range(above=0, most=_MAX_S).number("timeout_s of a client", timeout_s)
@@ -119,7 +119,7 @@ class Plans:
         self._new_balancer = new_balancer
         self._key = key
         self._listener = listener
-        self._attempts = attempts and listener is not None
+        self._attempts = attempts
         self._deduplicated = deduplicated
         self._shared: dict[Any, Any] = {}
 
@@ -135,9 +135,8 @@ class Plans:
         policy = self._policy_of(method)
         router = self._share(("breaker", policy.breaker, policy.ejection), lambda: self._router(policy))
         plan = MethodPlan(method, policy, router, timeout_s=self._timeout_s)
-        if self._listener is not None:
-            plan.tell = partial(_tell, self._listener, method.target)
-            plan.tells_attempts = self._attempts
+        plan.tell = partial(_tell, self._listener, method.target)
+        plan.tells_attempts = self._attempts
         if policy.retry is not None:
             budget = policy.retry.budget
             plan.budget = self._share(budget, lambda: RetryBudget(budget))
@@ -162,12 +161,10 @@ class Plans:
         return Throttle(name, gcra, limiter, plan.tell)
 
     def _router(self, policy: Policy) -> Router:
-        tell = None
-        if self._listener is not None:
-            listener, name = self._listener, self._spec.name
+        listener, name = self._listener, self._spec.name
 
-            def tell(kind: PolicyEventKind, target: str) -> None:
-                listener(PolicyEvent(kind, name, target))
+        def tell(kind: PolicyEventKind, target: str) -> None:
+            listener(PolicyEvent(kind, name, target))
 
         return Router(policy.breaker, policy.ejection, balancer=self._new_balancer(), tell=tell)
 

@@ -75,7 +75,7 @@ class Replicated:
 
 
 class _Vote(NamedTuple):
-    """The answer of one node, or the error because of which there is none. Equal answers have equal keys."""
+    """The answer of one node, or the error that prevented it. Equal answers have equal keys."""
 
     key: object = None
     value: Any = None

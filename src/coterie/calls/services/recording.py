@@ -103,7 +103,7 @@ async def _call_recorded(
     # What another app has done cannot be seen from here. A kept reply may stand for an effect outside.
     is_effect = binding.is_foreign or key is not None or (method.keeps_replies and not binding.deduplicates)
     only_reads = method.is_reentrant or (by_quorum and not is_effect)
-    # Such a callee knows the call only by its key, and forgets that.
+    # Such a callee knows the call only by its key, and forgets the key after a while.
     is_forgetful = (key is not None or binding.is_foreign) and not method.is_harmless
     began = await recorded(f"the time of a call of {method.target}", _now, float) if is_forgetful else None
     async with RecordedStep(scope, ask) if only_reads else Intent(scope, ask, is_effect=is_effect) as step:

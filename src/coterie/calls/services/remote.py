@@ -39,7 +39,7 @@ from .spec import MethodSpec, names_in, with_names
 __all__ = ["FAIR_S", "Directory", "Pending", "Remote", "is_answer", "stored_call"]
 
 FAIR_S = 0.1
-"""If an attempt with a timeout below this is not answered in time, that is no fault of the endpoint."""
+"""If an attempt with a timeout below this is not answered in time, the endpoint is not to blame."""
 _POLL_AGAIN_S = 0.25
 """The longest pause before another search for an endpoint."""
 _FAULTS = frozenset({Unavailable.code, DeadlineExceeded.code, Overloaded.code, RemoteError.code})
@@ -313,7 +313,7 @@ class Remote:
     def give_up_or_retry(call: Pending, peer: Peer, error: Unavailable) -> None:
         """Let the call go to another endpoint if it certainly reached no node; else raise `error`.
 
-        The policy does not count that as a retry, since no node has had work with the call yet.
+        The policy does not count that as a retry, since the call has not cost any node work yet.
         """
         if error.outcome is not Outcome.NOT_APPLIED:
             raise error
@@ -322,7 +322,7 @@ class Remote:
         call.count_attempt()
 
     def after_refusal(self, call: Pending, peer: Peer, failure: Failure) -> None:
-        """Let a stream that `peer` has refused go to another endpoint; raise the error of any other one."""
+        """Let a stream that `peer` has refused go to another endpoint; raise any other failure."""
         if not failure.refused or not self._ask_another(call, peer, failure):
             raise self._errors.from_failure(failure) from None
 
@@ -352,7 +352,7 @@ class Remote:
         return pause_s
 
     def refresh(self, router: Router, now: float) -> None:
-        """Give `router` the endpoints of now, if the directory has changed."""
+        """Give `router` the current endpoints, if the directory has changed."""
         serving = self._directory.serving
         if serving is not router.directory:
             router.directory = serving

@@ -13,8 +13,8 @@ the method: its reply is for the next call.
 
 If a node dies, or a method runs out of time, a duplicate runs the method again. What the method has changed
 through handles is not changed a second time: see `coterie.kernel.executions`. Everything else that it did,
-such as a call to another API, may happen twice. An error that says `not_applied` is no reply: the next call
-runs the method.
+such as a call to another API, may happen twice. An error that says `not_applied` is not kept as a reply: the
+next call runs the method.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class _KeyRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """The record of a key. It is a claim while `reply` and `failure` are None."""
 
     digest: bytes
-    """The digest of the arguments. One of another length is of another version, and says nothing."""
+    """The digest of the arguments. A call with the same key and another digest is refused."""
     claim: str
     """The identifier of the claim: a key can be claimed several times."""
     reply: bytes | None = None
@@ -78,7 +78,7 @@ class _KeyRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     seen: str = ""
     """The causal context at the end of the call, for those who get the reply again."""
     member: str = ""
-    """The id of the node that has the claim; empty if that was no member of the cluster."""
+    """The id of the node that has the claim; empty if it was not a member of the cluster."""
 
     @property
     def kept(self) -> bool:
@@ -121,9 +121,9 @@ class Replies:
         errors: ErrorRegistry,
         clock: Clock,
         entropy: Entropy,
-        retention_s: float = 86400.0,
-        claim_s: float = 3.0,
-        results: Payloads | None = None,
+        retention_s: float,
+        claim_s: float,
+        results: Payloads | None,
     ) -> None:
         self.results: Payloads | None = results
         self._store = store
@@ -156,7 +156,7 @@ class Replies:
         Raises `KeyReused` if the first call had other arguments, the declared error that it ended with, and
         whatever `work` raises.
         """
-        # The length of the key comes first, so that no stored key is the beginning of another one. Else a
+        # The length of the key comes first, so that no stored key is a prefix of another. Otherwise a
         # watch of one would show others.
         name = f"{method.target}/{_scope()}{len(check_key(key))}:{key}"
         stored = self._prefix + name
@@ -237,10 +237,10 @@ class Replies:
         finally:
             claim.abandon()
 
-    def _failed(self, claim: _KeyRecord, error: BaseException) -> _KeyRecord:
+    def _failed(self, taken: _KeyRecord, error: BaseException) -> _KeyRecord:
         sent = self._errors.to_failure(error)
         failure = (sent.code, sent.message, sent.hint, sent.outcome.value, sent.detail)
-        return _KeyRecord(claim.digest, claim.claim, None, failure, save_session())
+        return _KeyRecord(taken.digest, taken.claim, None, failure, save_session())
 
     async def _settled(self, method: MethodSpec, stored: str, digest: bytes) -> _KeyRecord | None:
         """Wait for the reply of another call; return its record, or None if the claim is gone without one."""

@@ -197,7 +197,7 @@ class Router:
     def streamed(self, peer: Peer, now: float, took_s: float) -> None:
         """Count a stream whose first item has arrived: the endpoint works.
 
-        The time until then is no latency: there may have been no item before.
+        The time until then does not count as latency: the stream may have had nothing to send.
         """
         if peer.breaker is not None:
             self._record(peer, peer.breaker, now, min(took_s, self._slow_s), failed=False)
@@ -211,8 +211,7 @@ class Router:
         peer.count(took_s, failed=True)
         usual_s = max(peer.load.latency.seconds, took_s, _MIN_S)
         self._loads.measured(peer.load, now, min(_OUTRUN * usual_s, _REFUSED_S), failed=False)
-        if peer.breaker is not None:
-            peer.breaker.forget(now, took_s=took_s)
+        self.unused(peer, now, took_s)
 
     def outrun(self, peer: Peer, now: float, took_s: float) -> None:
         """Count an attempt that was cancelled because a hedge at another endpoint has answered first.
@@ -223,7 +222,7 @@ class Router:
         self._loads.measured(peer.load, now, _OUTRUN * took_s, failed=False)
 
     def _record(self, peer: Peer, breaker: Breaker, now: float, took_s: float, *, failed: bool) -> None:
-        assert self._ejection is not None  # noqa: S101 - the breaker is one of its
+        assert self._ejection is not None  # noqa: S101 - every breaker comes from it
         if peer.fine:
             breaker.succeeded(now, peer.fine)
             peer.calls += peer.fine
@@ -237,7 +236,7 @@ class Router:
                 self._tell(PolicyEventKind(changed.value), peer.address)
 
     def _note_ejected(self, admitted: Sequence[Target]) -> None:
-        assert self._tell is not None  # noqa: S101 - the caller has looked
+        assert self._tell is not None  # noqa: S101 - the caller has checked
         ejected = frozenset(self._peers).difference(target.address for target in admitted)
         for address in sorted(ejected - self._ejected):
             self._tell(PolicyEventKind.EJECT, address)

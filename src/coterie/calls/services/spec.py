@@ -153,8 +153,8 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         The target names the arguments, such as `Shop.buy(order,count)`, and the body has their values. So a
         node of another version finds each of them by its name, or refuses the call if it does not know one.
         For what is not given it uses its own default. If arguments hold objects, a digest of the names of
-        their fields follows: only if it is another one than its own, a node looks for fields in the body that
-        it does not know.
+        their fields follows: a node searches the body for fields that it does not know only if that digest
+        differs from its own.
 
         Raises `InvalidArgument` when the arguments do not fit, or when one cannot be sent.
         """

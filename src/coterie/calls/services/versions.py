@@ -24,7 +24,7 @@ For an anonymous caller, only the methods count that anyone may call.
 
 
 def offer_methods(runtime: Runtime, services: Mapping[str, ServiceSpec]) -> None:
-    """Let other nodes see whether this one has other methods than they have, and ask it about them."""
+    """Let other nodes see whether this one's methods differ from theirs, and ask it about them."""
     methods = {
         f"/{service.name}/{method.name}": method.arguments_json
         for service in services.values()

@@ -49,12 +49,12 @@ _MIXED_S = 86400.0
 _HELD_S = 3600.0
 _IN_DOUBT_S = 60.0
 _EDGE_EXPIRY_S = 35 * 86400.0
-"""An edge without a warning can go offline for a month."""
+"""The doctor warns this long before a credential expires, so that an edge can go offline for a month."""
 _CRASH_LOOP = 3
 _MAX_ALIKE = 5
 _STALLED_S = 600.0
 _FEWEST_CALLS = 3
-"""Fewer failed calls are no pattern. An undeclared error among them is a finding by itself."""
+"""Fewer failed calls are not a pattern. An undeclared error among them is a finding by itself."""
 _AFTERMATH_S = 10.0
 """For how long after the end of a fault work may still fail because of it."""
 _FAILING = {
@@ -100,7 +100,7 @@ class Facts:
     unwritable: str = ""
     """Why it cannot write there."""
     outgrown: StoreGuarantees | None = None
-    """Those of the Store, if it has more keys than it carries well."""
+    """The guarantees of the Store, if it has more keys than it carries well."""
     nodes: dict[Member, NodeFacts] = field(default_factory=dict)
     silent: dict[Member, str] = field(default_factory=dict)
     health: dict[Member, Health] = field(default_factory=dict)
@@ -158,7 +158,7 @@ def finding(check: str, summary: str, *subjects: str, **words: object) -> Findin
 def diagnose(facts: Facts) -> list[Finding]:
     """Return what is wrong, most urgent first, with symptoms under their causes.
 
-    Of one check there are five findings at most.
+    Each check gives at most five findings.
     """
     found = defaultdict[str, list[Finding]](list)
     for rule in _RULES:

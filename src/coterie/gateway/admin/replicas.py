@@ -108,10 +108,8 @@ def _health(
     having = {node: each for node, each in reports.items() if each and mapping.log in each.logs}
     newest, copies = max((each.logs[mapping.log].records for each in having.values()), default=0), []
     for node, report in having.items():
-        log, keys = (
-            report.logs[mapping.log],
-            report.census.keys.get(mapping.name, 0) if report.census else None,
-        )
+        log = report.logs[mapping.log]
+        keys = report.census.keys.get(mapping.name, 0) if report.census else None
         copies.append(MapCopy(node, keys, newest - log.records, log.undelivered, log.waiting_s))
     counts = [each.census for each in having.values() if each.census]
     return MapHealth(

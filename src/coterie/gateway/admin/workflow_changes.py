@@ -54,7 +54,7 @@ class Change:
     may: Callable[[Head], bool]
     """Whether a run that a filter finds is one to change."""
     act: Callable[[Runs, str], Awaitable[str]]
-    """Changes a run; returns the name of the run to tell of, or nothing if that was left as it is."""
+    """Changes a run; returns the name of the run to report, or an empty string if nothing has changed."""
 
 
 class Refusal(msgspec.Struct, frozen=True):

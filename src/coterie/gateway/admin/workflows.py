@@ -178,7 +178,7 @@ def runs_of(runtime: Runtime) -> Runs:
 
 @query("workflows list")
 async def run_counts(runtime: Runtime) -> RunCounts:
-    """Count the runs by status. The work does not grow beyond that for 1,000 runs of each."""
+    """Count the runs by status. Counting stops at 1,000 runs for each status."""
     names = sorted({each.base for each in runtime.app.declared(Workflow).values()})
     found = {each: await count_runs(runs_of(runtime), each, limit=_MAX_COUNTED) for each in Status if names}
     counts = {each: found[each].total() if names else 0 for each in Status}
@@ -236,11 +236,9 @@ async def queues(runtime: Runtime) -> list[QueueSummary]:
         runs = runs_of(runtime)
         summary = await _backlog(runs, queue.name, runs.keys.queue(queue.name))
         summary.running = len(await read_all(runs.store, runs.keys.places(queue.name)))
-        summary.concurrency, summary.per_key, summary.per_node = (
-            queue.concurrency,
-            queue.per_key,
-            queue.per_node,
-        )
+        summary.concurrency = queue.concurrency
+        summary.per_key = queue.per_key
+        summary.per_node = queue.per_node
         summary.starts_per_s = None if queue.rate is None else queue.rate.rate
         found.append(summary)
     if any(each.queue is None for each in declared):
@@ -376,7 +374,7 @@ async def _summary(runs: Runs, head: Head, note: str, with_arguments: bool = Fal
 
 
 async def notes_of(runs: Runs, heads: list[Head]) -> dict[str, str]:
-    """Return for each run what keeps it, or why it has ended."""
+    """Return for each run what holds it up, or why it has ended."""
     notes = {head.path: _note(runs, head) for head in heads}
     now = runs.clock.time()
     slow = [head for head in heads if head.status is Status.RUNNING and now - head.began > _SLOW_S]

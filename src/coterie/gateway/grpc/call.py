@@ -11,8 +11,8 @@ import msgspec
 from grpc import StatusCode
 
 from ...errors import DeadlineExceeded, InvalidArgument
-from ..exchange import PEER, ResponseHeaders
-from ..problems import HttpError, Problem, coterie_problem, internal_problem
+from ..exchange import PEER
+from ..problems import HttpError, Problem, ResponseHeaders, coterie_problem, internal_problem
 from ..request import Disconnected, Message
 from .connection import Stream
 from .schema import Rpc

@@ -19,8 +19,7 @@ from h2.settings import SettingCodes, Settings
 
 from ...errors import DeadlineExceeded, TooLarge
 from ..accepted import Accepted, Connections
-from ..exchange import ResponseHeaders
-from ..problems import HttpError
+from ..problems import HttpError, ResponseHeaders
 from .frames import Frames, is_farewell
 
 __all__ = ["GrpcConnection", "Stream"]

@@ -1,4 +1,4 @@
-"""The services as protobuf, and the way between its messages and the gateway's JSON.
+"""The services as protobuf, and the translation between its messages and the gateway's JSON.
 
 It is derived from the JSON schemas, so that gRPC and OpenAPI cannot disagree.
 """
@@ -134,7 +134,7 @@ class ProtoSchema:
             try:
                 return msgspec.json.encode(request.read(self._classes[request.name].FromString(data)))
             except DecodeError:
-                raise InvalidArgument(f"the request is no {request.name}") from None
+                raise InvalidArgument(f"the request is not a valid {request.name}") from None
             except TooLarge:
                 raise
             except (ValueError, RecursionError) as error:
@@ -177,7 +177,8 @@ class ProtoSchema:
                 **{to: kind.write(item) for (to, kind), item in given if item is not None}
             )
 
-        made = self._types[source] = _Type(name, Field.TYPE_MESSAGE, read, write)  # Now: it may hold itself.
+        # It is registered before its fields, since it may contain itself.
+        made = self._types[source] = _Type(name, Field.TYPE_MESSAGE, read, write)
         message = self.file.message_type.add(name=name)
         self.comments[name] = schema.get("description", "")
         for json_name, described in schema.get("properties", {}).items():
@@ -200,7 +201,7 @@ class ProtoSchema:
         """Give a field its type, and return how its whole value is read and written."""
         plain, nullable = self._without_null(schema)
         items = _items(plain)
-        # protobuf does not tell an empty list from none. Where that matters, the list stands in a message.
+        # protobuf does not tell an empty list from none. Where that matters, a message wraps the list.
         if items is None or nullable or not (required or schema.get("default") in ([], {})):
             kind = self._single(plain)
             if nullable or not required:  # Otherwise 0 would be taken for None, or for the default.
@@ -226,7 +227,7 @@ class ProtoSchema:
             field.type_name = self._full_name(kind)
 
     def _single(self, schema: Schema) -> _Type:
-        """Return a type that holds the whole value, and so can also stand in a list or a map."""
+        """Return a type that holds the whole value, and so can also be an item of a list or a map."""
         plain, nullable = self._without_null(schema)
         if nullable:
             inner = self._single(plain)

@@ -80,11 +80,9 @@ class GrpcServer(Listener):
         elif (rpc := self._rpcs.get(path)) is not None:
             await call.answer(rpc, headers.get(b"grpc-timeout"))
         elif path in _REFLECTION:
-            if await call.request("GET", "/openapi.json") == 200:  # It has the same secrets.
+            if await call.request("GET", "/openapi.json") == 200:  # It reveals as much as reflection.
                 await self._reflect(call.stream)
-        elif (
-            await call.request("GET", "/grpc") == 404
-        ):  # Strangers hear the same as for a method that exists.
+        elif await call.request("GET", "/grpc") == 404:  # Strangers get what they would for a real method.
             raise HttpError(501, "there is no such method", hint="see `coterie services proto`")
 
     async def _check_health(self, call: GrpcCall, path: str) -> None:
