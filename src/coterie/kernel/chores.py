@@ -16,12 +16,12 @@ from .runtime import Runtime
 __all__ = ["Chore"]
 
 _OWNERS = 3
-"""So nothing has to be taken over when one of them dies or hangs, and another is being restarted."""
+"""With three, one is left when one dies or hangs while another is being restarted."""
 _MAX_ROUNDS = 12
 
 
 class Chore:
-    """Work that the three nodes with the lowest ids do, of each `kind`: unlike nodes may know unlike work.
+    """Work that the three nodes with the lowest ids do, for each `kind` of node: kinds may differ in work.
 
     The others look now and then, in case the owners cannot do the work or cannot reach them.
     """
@@ -51,7 +51,7 @@ class Chore:
 
     @property
     def rounds(self) -> float:
-        """How many rounds of an owner make one of this node: from 1 to 12.
+        """How many times an owner looks for each time that this node does: from 1 to 12.
 
         Up to that limit, all others together look as often as the owners.
         """

@@ -14,7 +14,7 @@ __all__ = ["Attempts", "Overtaken"]
 
 
 class Overtaken(Conflict):
-    """A commit is known to have lost a race. So nobody needs to ask whether its owner was replaced."""
+    """A `Conflict` that is known to be a lost race, so there is no need to check who owns the work."""
 
 
 class Attempts:

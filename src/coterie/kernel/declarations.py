@@ -72,7 +72,7 @@ class Declarations:
         self.features: set[str] = set()
         """Which optional blocks its nodes have to load, such as `topics` or `secrets`."""
         self.everything: list[tuple[str, Any]] = []
-        """Each declaration, after what messages call it."""
+        """Pairs of what messages call a declaration, and the declaration."""
         self.presence: Presence = Presence(self.connect)
         """Where threads find it running in this process."""
         self._declared: dict[type, dict[str, Any]] = {}
@@ -208,7 +208,11 @@ def checked_name(what: str, name: str) -> str:
 
 
 def checked_function(what: str, function: Any, first: str = "", *, allows: bool = False) -> None:
-    """Raise `InvalidConfiguration` unless `function` is `async` and takes a first argument called `first`."""
+    """Raise `InvalidConfiguration` unless `function` is `async`.
+
+    If `first` is given, the function must take an argument, which messages call that. Only if it `allows`
+    may it have an `@allow`.
+    """
     if not is_async(function):
         raise InvalidConfiguration(f"{what} must be an `async def` function, not {function!r}")
     if hasattr(function, "__coterie_allow__") and not allows:

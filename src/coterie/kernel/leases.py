@@ -10,7 +10,7 @@ from ..ports.store import Store
 __all__ = ["QUEUE_FENCE", "StoreLease"]
 
 QUEUE_FENCE = "queue:"
-"""The fence of a lock is called so, followed by the prefix of the entries in its queue.
+"""The name of a lock's fence is this, followed by the prefix of the entries in its queue.
 
 The Store would keep a token for each name for ever. So such a fence never gets there: a write checks instead
 that the entry whose version is the token is still in the queue.

@@ -88,7 +88,7 @@ class View(msgspec.Struct):
     members: dict[str, Member] = msgspec.field(default_factory=dict)
 
     def apply(self, batch: Batch) -> list[Event]:
-        """Take over `batch`, and return what has changed."""
+        """Update the view from `batch`, and return what has changed."""
         events: list[Event] = []
         if batch.snapshot:
             present = {change.key[len(self.prefix) :] for change in batch.changes}

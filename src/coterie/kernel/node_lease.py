@@ -37,7 +37,7 @@ _IDLE_RENEWALS = 10
 class _Member(msgspec.Struct, frozen=True):
     on_lost: Callable[[str], None]
     check: Check | None
-    """Of the entry, if each renewal is to look whether somebody has deleted it."""
+    """If set, each renewal uses it to find out whether somebody has deleted the entry."""
 
 
 class NodeLease:

@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import Any, Literal, Protocol, Self, TypeAlias, TypeVar, get_args
 
-from ..errors import CoterieError, Outcome
+from ..errors import CoterieError, Outcome, outcome_of
 from ..ports.context import CURRENT, Call
 from .events import PolicyEvent
 from .rules import Action
@@ -28,8 +28,8 @@ _log = logging.getLogger("coterie.operations")
 
 Kind: TypeAlias = Literal[
     "call",  # a call to a service, as its caller sees it; subject: the `MethodSpec`
-    "serve",  # the same call, as the node sees it that answers; subject: the `MethodSpec`
-    "execute",  # the body of an idempotent method runs, which a repeated call spares; subject: the key
+    "serve",  # the same call, as the node that answers it sees it; subject: the `MethodSpec`
+    "execute",  # the body of an idempotent method runs, which a repeated call skips; subject: the key
     "read",  # one entry of a map is read; subject: its key
     "scan",  # entries of a map are read in order; subject: prefix and limit; progress: each `Item`
     "commit",  # one commit to the maps; subject: the `Commit`
@@ -59,7 +59,7 @@ _TRACED = frozenset({"read", "scan", "commit", "get", "update", "transaction", "
 
 
 class Operation:
-    """One operation. As a context manager it tells the observers of its begin and its end."""
+    """One operation. As a context manager it tells the observers when it begins and ends."""
 
     __slots__ = (
         "_observers",
@@ -118,7 +118,7 @@ class Operation:
                 self._observers = self._observers[:count]
                 self._end(error)
                 raise
-            except Exception:  # noqa: BLE001 - who watches an operation must not fail it
+            except Exception:  # noqa: BLE001 - an observer's bug must not fail the operation
                 _log.exception("an observer failed at the begin of %s %s", self.kind, self.name)
         return self
 
@@ -130,11 +130,10 @@ class Operation:
     def _end(self, error: BaseException | None) -> None:
         self.duration_s = self._time() - self.began_s
         self.error = error
-        if error is None or isinstance(error, GeneratorExit):  # Who has seen enough may leave a stream.
+        if error is None or isinstance(error, GeneratorExit):  # A reader may leave a stream early.
             self.outcome = "ok"
         else:
-            certain = isinstance(error, CoterieError) and error.outcome is Outcome.NOT_APPLIED
-            self.outcome = "not_applied" if certain else "unknown"
+            self.outcome = "not_applied" if outcome_of(error) is Outcome.NOT_APPLIED else "unknown"
         for observer in reversed(self._observers):
             _tell(observer.ended, self)
 
@@ -294,5 +293,5 @@ class Operations:
 def _tell(method: Callable[..., None], *arguments: Any) -> None:
     try:
         method(*arguments)
-    except Exception:  # noqa: BLE001 - who watches an operation must not fail it
+    except Exception:  # noqa: BLE001 - an observer's bug must not fail the operation
         _log.exception("an observer failed at %s", arguments[0])

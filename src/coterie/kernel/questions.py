@@ -49,7 +49,7 @@ class Question(Generic[Q, A]):
     def __init__(self, name: str) -> None:
         self.name = name
         self.target: str = f"_node.{name}"
-        """Its name on the wire, and for permissions. No service has a name that begins so."""
+        """Its name on the wire, and for permissions. No service is called `_node`."""
 
     def about(self, subject: str) -> Question[Q, A]:
         """Return a question with the same types that each topic, say, answers by itself."""

@@ -1,4 +1,4 @@
-"""Reads of the Store that several blocks make: all that is under a prefix, once or forever."""
+"""Reads of everything under a prefix of the Store: once, or by following its changes."""
 
 from __future__ import annotations
 

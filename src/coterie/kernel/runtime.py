@@ -117,7 +117,7 @@ class Runtime:
         self.ports = ports
         self.node = node
         self.serves: bool = node or serves
-        """Whether it answers HTTP, if only as no member."""
+        """Whether it answers HTTP, which it may do without being a member."""
         self.timeout_s = timeout_s
         self.id: str = ports.entropy.identifier()
         """New at each start; the name stays."""
@@ -145,7 +145,7 @@ class Runtime:
         self.operations: Operations = Operations((*observers, *app.observers), ports.clock.monotonic)
         self.failures: Failures = Failures(ports.clock.monotonic)
         self.results: EncryptedResults | None = None
-        """How journals and replies store results, unless as they are."""
+        """What encrypts the results in journals and replies; None if they are stored as they are."""
         if app.result_keys is not None:
             self.results = EncryptedResults(app.result_keys, ports.entropy)
         self.bindings[Supervisor] = Supervisor(ports.store, ports.clock, ports.entropy)
@@ -182,7 +182,7 @@ class Runtime:
         return [block for block in self.blocks if self.node or block.serves_without_a_node]
 
     async def prepare(self) -> None:
-        """Make ready what answers others, and return before anybody is told of it."""
+        """Start what answers other nodes, before any of them knows of this one."""
         follow_branches()
         for block in self._serving:
             await block.prepare()
@@ -282,9 +282,9 @@ class Block:
     """
 
     name: ClassVar[str]
-    """How the block is called in `coterie status`."""
+    """The block's name in `coterie status`."""
     serves_without_a_node: ClassVar[bool] = False
-    """Whether the methods in brackets are also called in a process that answers HTTP, but is no member."""
+    """Whether the methods in brackets are also called in a process that answers HTTP but is not a member."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
@@ -349,8 +349,8 @@ class Block:
         return {}
 
 
-async def _within(timeout_s: float, work: Any) -> None:
-    """Await `work` for at most `timeout_s`; whether it succeeds is not worth an error."""
+async def _within(timeout_s: float, work: Awaitable[object]) -> None:
+    """Await `work` for at most `timeout_s`. A timeout or an error of Coterie is ignored."""
     with suppress(CoterieError, TimeoutError):
         async with asyncio.timeout(timeout_s):
             await work

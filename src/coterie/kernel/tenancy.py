@@ -62,7 +62,7 @@ class Budgets(Protocol):
 
 
 def as_tenant(name: str) -> AbstractContextManager[None]:
-    """Act as the app itself within the `with`, on the data of the tenant `name`: for jobs, scripts and tests.
+    """Act as the app itself within the `with`, on the data of the tenant `name`: in schedules or scripts.
 
     No rule applies to the app itself, so never take `name` from an argument that a tenant controls.
     Entering raises `WrongRegion` if the tenant has its home in another region.

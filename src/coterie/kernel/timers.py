@@ -28,7 +28,7 @@ class Due(NamedTuple):
 
     entries: list[Entry]
     next_at: float
-    """When to look again: infinite if there are no others, and minus that if more may be due already."""
+    """When to look again: `inf` if there are no others, and `-inf` if more may be due already."""
 
     @property
     def more(self) -> bool:
@@ -50,7 +50,7 @@ class Timers:
         return float(due), subject
 
     async def due(self, limit: int, *, after: str = "", first: int = 1) -> Due:
-        """Return up to `limit` timers that are due, from the key `after` on.
+        """Return up to `limit` timers that are due, and whose keys come after `after`.
 
         Most looks find few or none. So it reads only the `first` ones, unless all of those are due.
         """

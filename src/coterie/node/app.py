@@ -42,8 +42,8 @@ class App(
     """One program: what it declares, without a trace of where it runs.
 
     The declarations are handles. They work in any code that runs on a node of this app, or inside
-    `async with app.connect():`. `policy` is what all clients call under where nothing nearer says otherwise;
-    `limit` and `queue` are how many calls one node answers at once, to each service without an own limit.
+    `async with app.connect():`. `policy` is the default policy of all clients. `limit` is how many calls one
+    node answers at once, and `queue` says how further ones wait, for each service without its own limit.
     """
 
     @property

@@ -49,7 +49,7 @@ async def connect(
     blocks: Iterable[type[Block]] = (),
     observers: Iterable[Observer] = (),
 ) -> AsyncIterator[Connection]:
-    """Make the handles of `app` work within the `async with`, as a caller that is no member.
+    """Make the handles of `app` work within the `async with`, as a caller that is not a member.
 
     The engine is `engine`, else that of `config`, else what `coterie run` would use here. `timeout_s`
     is a deadline for all that is done inside. `blocks` and `observers` are as for `Node`.

@@ -1,7 +1,7 @@
 """How a command finds the nodes while it cannot reach the engine, which lists them.
 
 Each node knows all members, so the address of one is enough. A node that starts leaves a few addresses in its
-data directory. They open no door: the command connects as always, with the cluster key or a certificate.
+data directory. They grant no access: the command connects as always, with the cluster key or a certificate.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ from .moved import Ends, Move, read_move, serve_moved, stays_behind, write_move
 from .moved_log import MovedLog, copied, original
 from .regions import check_region, check_settings, check_store, region_key
 
-__all__ = ["Difference", "EngineData", "compare", "export_data", "import_data", "open_data"]
+__all__ = ["Difference", "EngineData", "Source", "compare", "export_data", "import_data", "open_data"]
 
 _PAGE_BYTES = 8 * 1024 * 1024
 _APPEND_RECORDS = 100
@@ -42,7 +42,7 @@ _LEASE_KEYS = 1000
 _NOT_COPIED = -(2**53)
 """Added to the offsets of records that no import has written, so that they are before all others."""
 _ROUNDS = 10
-"""How often an import looks for differences before it says that somebody changes the data all the time."""
+"""How often an import looks for differences before it gives up on a source that keeps changing."""
 
 
 @dataclass(slots=True)
@@ -52,9 +52,9 @@ class Difference:
     entries: int = 0
     records: int = 0
     missing: int = 0
-    """Entries and records that the engine has not, or not as the source has them."""
+    """Entries and records that the engine lacks, or has in another form than the source."""
     extra: int = 0
-    """Entries and topics that the source has not."""
+    """Entries and topics that the source lacks."""
 
     def __bool__(self) -> bool:
         return bool(self.missing or self.extra)
@@ -83,7 +83,7 @@ class Source(Protocol):
         ...
 
     async def version(self) -> int:
-        """Return a version that no entry exceeds, nor any lock that there ever was."""
+        """Return a version that no entry exceeds, nor the token of any earlier lock."""
         ...
 
 

@@ -1,4 +1,4 @@
-"""Opens engines by URL, and holds an app's declarations against what they guarantee.
+"""Opens engines by URL, and checks an app's declarations against what they guarantee.
 
 This is the only place that turns a URL into an engine. `coterie.engines` says which there are.
 """
@@ -50,6 +50,7 @@ __all__ = [
     "open_engines",
     "open_rows",
     "open_served",
+    "open_topics",
     "open_wire",
 ]
 
@@ -102,7 +103,7 @@ async def open_served(
 
 
 class Opened(NamedTuple):
-    """What a configuration names."""
+    """The Store and the Log that a configuration names, and their engines."""
 
     store: Store
     log: Log | None
@@ -133,7 +134,7 @@ async def open_engines(
 
 
 def open_databases(app: Declarations, *, node: bool, entropy: Entropy) -> dict[str, Participant]:
-    """Return what the other databases of an app are reached by. They connect when they are first used.
+    """Return a `Participant` for each of the app's other databases. Each connects when it is first used.
 
     Raises `InvalidConfiguration` if there is no URL for one. Mere callers may do without.
     """

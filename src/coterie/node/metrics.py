@@ -12,19 +12,15 @@ from ..gateway.admin.facts import DETAIL, SUMMARIES
 from ..kernel import Runtime
 from ..kernel.telemetry import Family, Histogram, Key, Reading, counter, gauge, gauges, otlp, process
 from ..kernel.telemetry.exemplars import with_exemplars
-from ..kernel.telemetry.history import (
-    FRAME_S,
-    MetricHistory,
-    Snapshot,
-)
+from ..kernel.telemetry.history import FRAME_S, MetricHistory, Snapshot
 from ..kernel.telemetry.red import red_families
 from ..ports.background import Background
+from ..ports.threads import aside
 from ..ports.usage import Usage, queues_of
 from ..version import __version__
 
 if TYPE_CHECKING:
     from ..kernel.telemetry.otlp_metrics import MetricExport
-from ..ports.threads import aside
 
 __all__ = ["NodeMetrics"]
 

@@ -69,7 +69,7 @@ class MountedNode:
 
     A server that runs it by itself starts and drains the node by the lifespan protocol. Frameworks do
     not pass that on to what is mounted in them: give `lifespan` to theirs, or let the first request
-    start the node, and its lease end it. What is asked for after the lifespan is refused. With
+    start the node, and its lease end it. Requests that come after the lifespan are refused. With
     `middleware`, handles work in the framework's own endpoints as well, and an error that an endpoint lets
     through gets the status and the body that the gateway would give it:
 

@@ -6,12 +6,13 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from ..errors import Conflict, Fenced, Outcome, Unavailable
-from ..kernel.versions import move_key, rebased
+from ..kernel.versions import move_key
 from ..ports.codec import record_decoder
 from ..ports.participant import Branch, is_host
-from ..ports.store import Batch, Commit, Entry, Page, Put, Store, StoreGuarantees, Watch
+from ..ports.store import ABSENT, Batch, Check, Commit, Entry, Page, Put, Store, StoreGuarantees, Watch
 
 __all__ = ["Ends", "Move", "MovedStore", "read_move", "serve_moved", "stays_behind", "write_move"]
 
@@ -70,6 +71,18 @@ async def serve_moved(store: Store, app: str) -> Store:
 _BEFORE = "is from before the data was imported"
 
 
+def _rebased(commit: Commit, base: int) -> Commit:
+    """Return `commit` with the engine's own versions. Raises `Conflict` for one from before the import."""
+    if not base or not (commit.checks or commit.ranges):
+        return commit
+    for check in commit.checks:
+        if ABSENT != check.version <= base:
+            raise Conflict(f"{check.key!r} has another version: {check.version} {_BEFORE}")
+    checks = (Check(each.key, max(each.version - base, ABSENT)) for each in commit.checks)
+    ranges = (replace(each, revision=max(each.revision - base, 0)) for each in commit.ranges)
+    return replace(commit, checks=tuple(checks), ranges=tuple(ranges))
+
+
 class MovedStore:
     """A `Store` that adds `base` to the versions of another one.
 
@@ -106,7 +119,7 @@ class MovedStore:
         for fence in commit.fences:
             if fence.token <= base:
                 raise Fenced(f"the token {fence.token} of the fence {fence.name!r} {_BEFORE}")
-        commit = rebased(commit, base, _BEFORE)
+        commit = _rebased(commit, base)
         try:
             return await self._inner.commit(commit) + base
         except Conflict as error:
@@ -128,9 +141,7 @@ class _MovedWatch(Watch):
 
     async def __anext__(self) -> Batch:
         batch = await self._inner.__anext__()
-        changes = (
-            msgspec.structs.replace(change, version=change.version + self._base) for change in batch.changes
-        )
+        changes = (replace(change, version=change.version + self._base) for change in batch.changes)
         return Batch(batch.revision + self._base, tuple(changes), batch.snapshot)
 
     async def aclose(self) -> None:

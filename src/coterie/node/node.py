@@ -46,9 +46,9 @@ _SHUTDOWN_DELAY_S = 8.0
 class Node:
     """One member: it hosts the app's services, and answers other nodes on the wire and people over HTTP.
 
-    `start`, then `drain` when it shall go, then `close`. With `close` alone it leaves at once, and
+    Call `start`, then `drain` when it is to stop, then `close`. With `close` alone it leaves at once, and
     calls under way are cut off. `ports` are opened from `config` when they are not given; given ones
-    stay open when the node closes. `observers` and `blocks` are added to those of the app. If it is no
+    stay open when the node closes. `observers` and `blocks` are added to those of the app. If it is not a
     `member`, it only answers HTTP; see `App.asgi`.
     """
 
@@ -190,7 +190,8 @@ class Node:
     async def wait_failed(self) -> NoReturn:
         """Wait until the node has shut itself down, and raise the reason.
 
-        That is `AlreadyExists`: another node took its name while it was cut off from the Store.
+        That is `AlreadyExists` if another node took its name while it was cut off from the Store, or
+        `InvalidConfiguration` if it started without its engine and cannot work with what it finds there.
         """
         await self._failed.wait()
         assert self._failure is not None  # noqa: S101 - it is set before the event

@@ -168,9 +168,6 @@ class _LateStore(_Late):
                     return [entry for key, entry in sorted(entries.items()) if key.startswith(prefix)]
         return None
 
-    async def get(self, key: str) -> Any:
-        return await self._call("get", key)
-
     async def scan(self, prefix: str, **options: Any) -> Any:
         saved = self.saved(prefix)
         return (

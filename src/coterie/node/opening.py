@@ -47,7 +47,7 @@ async def open_runtime(
 ) -> AsyncGenerator[Runtime, None]:
     """Make the handles of `app` work, and close at the end what was opened.
 
-    A process that `serves` answers HTTP, even if it is no `node`. `ports` that are given stay open. Raises
+    A process that `serves` answers HTTP, even if it is not a `node`. Given `ports` stay open. Raises
     `InvalidConfiguration`, `Unsupported`, `CorruptData` or `Unavailable`, each of which says what to do.
     """
     if Presence.barred is not None:

@@ -63,7 +63,7 @@ def check_region(found: bytes, region: str, place: str) -> None:
 
 
 async def check_store(store: Store, app: str, region: str) -> bool:
-    """Raise `InvalidConfiguration` if the Store belongs to another region. Return whether it has any."""
+    """Raise `InvalidConfiguration` if the Store belongs to another region. Return whether it has a region."""
     if (entry := await store.get(region_key(app))) is not None:
         check_region(entry.value, region, "the engine")
     return entry is not None
@@ -88,7 +88,7 @@ async def claim_store(store: Store, app: str, region: str, *, serves: bool) -> N
 
 def check_directory(app: str, config: NodeConfig) -> None:
     """Raise `InvalidConfiguration` if the data directory belongs to another region."""
-    with suppress(FileNotFoundError, NotADirectoryError, PermissionError):  # Those who use it say so.
+    with suppress(FileNotFoundError, NotADirectoryError, PermissionError):  # Its users report these.
         check_region(_file(app, config).read_bytes(), config.region, f"the directory {config.data}")
 
 

@@ -108,8 +108,8 @@ class TrialDeclarations(Declarations):
 
         In each universe the function, `async` or not, runs on hosts of its own, `clients` of them, again and
         again with a pause of about `pause_s` seconds, for as long as faults happen. It may take the client's
-        number. An error of Coterie, of a fault, or one that the app declares, ends a run of it and no more;
-        any other exception is a broken promise, a failed `assert` above all.
+        number. An error of Coterie, of a fault, or one that the app declares, only ends that run of it. Any
+        other exception, such as a failed `assert`, is a broken promise.
         """
 
         def declare(function: W) -> W:

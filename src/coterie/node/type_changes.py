@@ -13,13 +13,6 @@ __all__ = ["unreadable"]
 
 _TEXT = (inspect.StrType, inspect.DateTimeType, inspect.DateType, inspect.TimeType, inspect.UUIDType)
 _LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern")
-_LISTS = (
-    inspect.ListType,
-    inspect.SetType,
-    inspect.FrozenSetType,
-    inspect.VarTupleType,
-    inspect.CollectionType,
-)
 
 
 def unreadable(reader: Any, writer: Any, above: frozenset[tuple[int, int]] = frozenset()) -> Iterator[str]:
@@ -58,7 +51,7 @@ def _unreadable_choices(reader: Any, writer: Any, above: frozenset[tuple[int, in
 
 def _inside(reader: Any, writer: Any) -> list[tuple[Any, Any]] | None:
     """Return the types of what is in two containers, in pairs; None unless both are of the same kind."""
-    if isinstance(reader, _LISTS) and isinstance(writer, _LISTS):
+    if isinstance(reader, inspect.CollectionType) and isinstance(writer, inspect.CollectionType):
         return [(reader.item_type, writer.item_type)]
     if isinstance(reader, inspect.DictType) and isinstance(writer, inspect.DictType):
         return [(reader.key_type, writer.key_type), (reader.value_type, writer.value_type)]

@@ -111,7 +111,7 @@ class Background:
 
 def backoff_s(failures: int, *, first_s: float, longest_s: float) -> float:
     """Return the pause after `failures` in a row: it doubles with each one, up to `longest_s`."""
-    # An outage may last for thousands of failures, and 2.0 ** 1024 is no float.
+    # An outage may last for thousands of failures, and 2.0 ** 1024 overflows.
     return min(longest_s, first_s * 2.0 ** min(failures, 60))
 
 

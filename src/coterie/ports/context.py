@@ -1,4 +1,4 @@
-"""Where a handle finds the node it runs on: the one ContextVar of Coterie.
+"""Where a handle finds the node it runs on: the context variable `CURRENT`.
 
 Module-level handles (`stock`, `payments`) are declarations without state. At each use they ask `bound` what
 the node of the running call has made of them. So several nodes can live in one process, in tests and in
@@ -142,7 +142,7 @@ class Call(msgspec.Struct, eq=False):
     """Whether the running code has changed something through a handle, or may have: then an error that it
     lets through does not say that the whole call had no effect."""
     execution: Scope | None = None
-    """That of the running code, if its effects are to happen once, or not at all."""
+    """The scope of the running code, if its effects are to happen once, or not at all."""
     span: Any = None
     """The `Span` that the running code belongs to; None if it is not traced."""
     session: Any = None

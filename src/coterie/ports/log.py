@@ -77,7 +77,7 @@ class LogGuarantees(msgspec.Struct, frozen=True, kw_only=True):
     durability: Durability
     scope: Scope
     sparse_offsets: bool = False
-    """Whether many offsets are unused, so that the distance between two is no count of records."""
+    """Whether many offsets are unused, so that the distance between two is not a count of records."""
     max_record_bytes: int = 1024 * 1024
     """The limit for the value, key and headers of one record together."""
     max_append_records: int = 1000
@@ -175,7 +175,7 @@ def validate_topic(topic: str, partitions: int, guarantees: LogGuarantees) -> No
 
 
 def validate_limit(limit: int) -> None:
-    """Raise `InvalidArgument` unless `limit` is one of `Log.read`."""
+    """Raise `InvalidArgument` unless `limit` is valid for `Log.read`."""
     if type(limit) is not int or not 1 <= limit <= 10_000:
         raise InvalidArgument(f"limit must be between 1 and 10,000, not {limit!r}")
 

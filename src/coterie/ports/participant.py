@@ -51,7 +51,7 @@ class Branch(Protocol):
     def connection(self) -> SqlConnection: ...
 
     async def number(self) -> str:
-        """Finish the program's part, and return what the database calls the transaction forever.
+        """Finish the program's part, and return the database's permanent id of the transaction.
 
         That is empty if it has written nothing.
         """

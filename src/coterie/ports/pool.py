@@ -1,7 +1,7 @@
 """The `Pool` port: another system's processes, on which a node runs the tasks with `process=True`.
 
-A pool only carries bytes to `coterie.work.processes.remote.answer` and back. It repeats no call that it
-need not: retries and timeouts are the node's. `tests/integration/pools/test_pools.py` checks the contract.
+A pool only carries bytes to `coterie.work.processes.remote.answer` and back. It avoids repeating calls:
+retries and timeouts are left to the node. `tests/integration/pools/test_pools.py` checks the contract.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ __all__ = ["Pool", "PoolGuarantees"]
 
 
 class PoolGuarantees(msgspec.Struct, frozen=True, kw_only=True):
-    """Which of the things that a node's own workers do a pool does as well. None limits a call's memory."""
+    """Which guarantees of a node's own workers a pool gives as well. No pool limits a call's memory."""
 
     stops_calls: bool
     """Whether a call that is cancelled ends."""
     isolates_calls: bool
     """Whether a call that crashes its process harms no other."""
     max_bytes: int = 16 * 1024 * 1024
-    """Of the arguments of a call, and of its result."""
+    """The limit for the arguments of a call, and for its result."""
 
 
 class Pool(Protocol):
-    """It is made with its URL and the most calls at a time, and connects when it is first used."""
+    """A pool is made from its URL and a limit of concurrent calls, and connects when it is first used."""
 
     @property
     def guarantees(self) -> PoolGuarantees: ...

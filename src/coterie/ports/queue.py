@@ -36,7 +36,7 @@ class Queue(Protocol):
     """
 
     async def check(self) -> None:
-        """Return if the queue exists."""
+        """Raise `InvalidConfiguration` unless the queue exists."""
         ...
 
     async def send(self, messages: Sequence[Message]) -> None:

@@ -49,8 +49,8 @@ _SWITCHES = {"on": True, "off": False, "yes": True, "no": False}
 class Range:
     """The numbers from `least` to `most`, or those strictly `above` and `below` a bound.
 
-    In a field, a bound may be the name of another field whose own bounds are numbers. Bools and NaN are no
-    numbers, and infinity is one only if `most` is infinite.
+    In a field, a bound may be the name of another field whose own bounds are numbers. Bools and NaN are
+    refused, and so is infinity unless `most` is infinite.
     """
 
     least: float | str | None = None
@@ -185,7 +185,7 @@ class Field:
             raise InvalidConfiguration(f"{name} must be {rule.words}, not {value!r:.80}")
 
     def parse(self, name: str, text: str) -> object:
-        """Return the value that `text` stands for. If it is no number, `check` will say so."""
+        """Return the value that `text` stands for. If it is not a number, `check` will say so."""
         if self.kind is bool:
             check_choice(name, text, tuple(_SWITCHES))
             return _SWITCHES[text]

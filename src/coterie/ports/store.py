@@ -325,7 +325,7 @@ def validate_prefix(prefix: str) -> None:
 
 
 def validate_scan(prefix: str, after: str, limit: int) -> None:
-    """Raise `InvalidArgument` unless these are arguments of `Store.scan`."""
+    """Raise `InvalidArgument` unless these are valid arguments of `Store.scan`."""
     validate_prefix(prefix)
     validate_prefix(after)
     if type(limit) is not int or not 1 <= limit <= 10_000:

@@ -143,7 +143,7 @@ class ProgramThreads(Threads):
         self.attempts: set[Future[Any]] = set()
         """The functions that have not ended, and that belong to work which would be repeated."""
         self.on_room: Callable[[], None] = lambda: None
-        """Called when a thread has given up its place."""
+        """Called when a thread has lent its place to another; see `lending`."""
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         return self.noted(super().submit(carrying(partial(fn, *args, **kwargs))))

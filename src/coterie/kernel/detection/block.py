@@ -39,7 +39,7 @@ class DetectionStatus(msgspec.Struct, frozen=True, kw_only=True):
     health: int
     """How much this node distrusts itself: 0 is healthy."""
     strangers: dict[str, str]
-    """Name and address of nodes that live but are no members by the Store, which may be cut off from them."""
+    """Name and address of live nodes that the Store does not list. They may be cut off from it."""
 
 
 class DetectionBlock(Block):

@@ -45,7 +45,7 @@ class DetectionConfig(msgspec.Struct, frozen=True, kw_only=True):
     max_health: Annotated[int, Range(0, 64)] = 8
     """The greatest health score, where 0 is healthy. Timeouts are `1 + score` times as long."""
     forget_s: Seconds = 60.0
-    """How long a dead node that is no member any more is remembered, so that no late rumor revives it."""
+    """How long a dead node that is no longer a member is remembered, so that no late rumor revives it."""
     max_members: Annotated[int, Range(1, 1_000_000)] = 20_000
 
     def __post_init__(self) -> None:

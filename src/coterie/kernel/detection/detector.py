@@ -27,7 +27,7 @@ _MAX_CONNECTIONS = 64
 class Detector:
     """Finds out which nodes have died, by messages to and from other nodes.
 
-    `sync` tells it the members by the Store, `datagram` the messages of other nodes. The result is
+    `sync` tells it the members that the Store lists, `datagram` the messages of other nodes. The result is
     `suspected`, a hint which nodes to call last; `on_change` is called when it has changed. `load` returns
     how many calls this node is answering. `on_lost` gets the address of a node whose connection is lost.
     """
@@ -42,9 +42,8 @@ class Detector:
         load: Callable[[], int],
         on_change: Callable[[], None],
         on_lost: Callable[[str], None] = lambda _address: None,
-        config: DetectionConfig | None = None,
+        config: DetectionConfig,
     ) -> None:
-        config = config or DetectionConfig()
         self._loop = asyncio.get_running_loop()
         self.gossip: Gossip = Gossip(me, config, now=self._loop.time(), chance=entropy.randbelow)
         self.suspected: frozenset[str] = frozenset()

@@ -58,7 +58,7 @@ class Failover:
             async with asyncio.timeout(_PING_S):
                 return await PING.ask_at(self._wire, member.address, None, timeout_s=2 * _PING_S) != member.id
         except Unavailable as error:
-            # Who refuses a key or a certificate is alive, and the fault may well be this node's.
+            # A node that refuses a key or a certificate is alive, and the fault may well be this one's.
             return not isinstance(error.__cause__, PermissionDenied)
         except TimeoutError:
             return False

@@ -7,8 +7,7 @@ Membership Protocol", DSN 2002) with the local health of Lifeguard (Dadgar et al
   probe it as well. If they cannot reach it either, it is *suspected*, and all nodes are told.
 - A live node that is suspected learns of it from the next node that sends it a message, and refutes it with a
   higher incarnation. Otherwise it is *dead* after a time that is shorter the more nodes suspect it.
-- A node that gets no messages at all takes itself for the cause first, and waits longer before it suspects
-  others.
+- A node that gets no messages at all first blames itself, and waits longer before it suspects others.
 
 Besides, each node sends heartbeats to a few others, its successors on a ring. They probe it out of turn when
 the silence becomes unlikely (φ accrual). The number and the size of messages do not depend on the size of the
@@ -107,7 +106,7 @@ class Gossip:
         self._rumors.add(me.rumor())
         self._members = self.table.members
         self._registered: set[str] = set()
-        """The members by the Store."""
+        """The members that the Store lists."""
         self._phis: dict[str, PhiAccrual] = {}
         self._suspicions: dict[str, Suspicion] = {}
         self._silent: dict[str, int] = {}
@@ -249,7 +248,7 @@ class Gossip:
                 self._probe(id_, now, out)
 
     def _contact_dead(self, now: float, out: list[Send]) -> None:
-        """Forget dead nodes that are no members any more; now and then send another one a message.
+        """Forget dead nodes that are no longer members. Now and then, send one of the others a message.
 
         So the two halves of a cluster that took each other for dead find each other again.
         """

@@ -31,7 +31,7 @@ class LoadTable:
         self.mine = LoadReport(self.mine.id, self.mine.count + 1, self.load)
 
     def update(self, report: LoadReport) -> None:
-        """Take over the report of another node, unless a newer one is known."""
+        """Keep the report of another node, unless a newer one is known."""
         if report.id == self.mine.id:
             return
         before = self._reports.get(report.id)

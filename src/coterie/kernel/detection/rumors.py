@@ -34,9 +34,6 @@ class Rumors:
         self._most = most
         self._pending: dict[str, _Pending] = {}
 
-    def __len__(self) -> int:
-        return len(self._pending)
-
     def add(self, rumor: Rumor) -> None:
         """Pass on `rumor` from now on, in place of an older one about the same node."""
         self._pending[rumor.id] = _Pending(rumor)

@@ -12,7 +12,7 @@ __all__ = ["LocalHealth", "Suspicion"]
 
 
 class Suspicion:
-    """The suspicion of one node. It ends the sooner the more other nodes confirm it."""
+    """The suspicion of one node. The more other nodes confirm it, the sooner it ends."""
 
     __slots__ = ("_by", "_enough", "_least_s", "_most_s", "_since", "until")
 
@@ -59,8 +59,8 @@ class LocalHealth:
         """How many times longer than usual timeouts are."""
         return 1 + self.score
 
-    def worse(self, points: int = 1) -> None:
-        self.score = min(self.score + points, self._worst)
+    def worse(self) -> None:
+        self.score = min(self.score + 1, self._worst)
 
     def better(self) -> None:
         self.score = max(self.score - 1, 0)

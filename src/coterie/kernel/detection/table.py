@@ -37,7 +37,7 @@ class Known(msgspec.Struct, frozen=True, gc=False):
         Nodes that get the same rumors in any order end with the same state.
         """
         if self.state is State.LEFT or rumor.state is State.LEFT:
-            return self.state is not rumor.state and rumor.state is State.LEFT
+            return self.state is not State.LEFT
         return (self.incarnation, self.state) < (rumor.incarnation, rumor.state)
 
 

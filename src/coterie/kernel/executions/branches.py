@@ -24,7 +24,7 @@ __all__ = ["Branch", "Branches", "follow_branches"]
 
 
 _FRAMES = 8
-"""How far up the stack the code is that creates a task."""
+"""How many frames up the stack to look for the `TaskGroup` that creates a task."""
 
 
 class Branch:
@@ -43,7 +43,7 @@ class Branch:
         self.children: int = 0
         """How many of them are still running."""
         self.in_step: bool = False
-        """Whether Coterie is working for it. The tasks that it creates meanwhile are no branches."""
+        """Whether Coterie is working for it. The tasks that it creates meanwhile are not branches."""
 
     @property
     def joins(self) -> bool:
@@ -174,7 +174,7 @@ class _TaskFactory:
             task = self._create(loop, _without_exit(coroutine), **options)
             task.add_done_callback(lambda _: coroutine.close())  # It may be cancelled before it has begun.
             here.execution.forked(task)
-        # Also within `once` or a transaction, where a task is no branch.
+        # Also within `once` or a transaction, where a task is not a branch.
         if sys.version_info < (3, 13) and here is not None and (group := _creating_group()) is not None:
             task.add_done_callback(partial(_take_cancel_back, group))
         return task

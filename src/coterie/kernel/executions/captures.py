@@ -35,7 +35,7 @@ _GLANCE = 32
 _CONSTANTS = {"LOAD_CONST", "LOAD_SMALL_INT", "RETURN_CONST"}
 _MAX_HANDLERS = 200
 _RECENT = 4
-"""So many objects are remembered although no function has changed them, since a digest takes time."""
+"""This many objects are remembered although no function has changed them, since a digest takes time."""
 
 
 @dataclass(slots=True, eq=False)
@@ -98,7 +98,7 @@ class Captures:
                 del self._objects[id(oldest.value)]
 
     def of_step(self, function: object) -> bytes:
-        """Return the same for a step of a workflow, which may run at any later time."""
+        """Return a digest as `running` does, for a step of a workflow, which may run at any later time."""
         self._note_frames(None)
         owner = function.__self__ if isinstance(function, MethodType) else None
         if not (is_fixed(owner) or id(owner) in self._lasting or id(owner) in self._objects):
@@ -200,13 +200,13 @@ def _closures_in(values: list[Any]) -> list[FunctionType]:
 
 
 def _is_singleton(value: Any) -> TypeGuard[Callable[[], object]]:
-    if type(value) is not type(_assigned_by):  # It has no `functools.cache`.
+    if type(value) is not type(_assigned_by):  # It is not wrapped in `functools.cache`, as that function is.
         return False
     return value.cache_info().currsize == 1 and not inspect.signature(value).parameters
 
 
 def _of_the_program(frames: Iterable[FrameType]) -> list[FrameType]:
-    """Return the coroutines that lie between Coterie's code and Coterie's code. The innermost comes first."""
+    """Return the program's coroutines that lie between two frames of Coterie. The innermost comes first."""
 
     def is_ours(frame: FrameType) -> bool:
         return str(frame.f_globals.get("__name__")).startswith("coterie.")

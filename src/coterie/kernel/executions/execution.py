@@ -60,7 +60,7 @@ _GRACE_S = 5.0
 _THREADS_S = 600.0
 """How long a failed attempt waits for its threads. Then the work needs a person."""
 _REFUSAL_S = 0.01
-"""How long each of its steps takes meanwhile, so that a loop without a pause does not block the node."""
+"""How long a stopped attempt takes to refuse a step, so that a loop without a pause cannot block the node."""
 _UNSTORED_S = 0.1
 """How long the reply to a call waits for the next effect, before it gets a commit of its own."""
 _RECORD_BYTES = 100
@@ -68,7 +68,7 @@ _RECORD_BYTES = 100
 
 
 def never(_error: BaseException) -> bool:
-    """Say of any error that it is not final."""
+    """Return False: the default of `is_final`."""
     return False
 
 
@@ -108,13 +108,13 @@ class Execution:
         self.has_written: bool = False
         """Whether this attempt has sent a commit; or, if it is repeatable, a call."""
         self.has_called: bool = False
-        """Whether it has come to an intent, or to a reply."""
+        """Whether it has reached an intent or a reply, so that callees may have left pages."""
         self.in_doubt: bool = False
         """Whether the Store may have pages that it does not know of."""
         self.is_loaded: bool = new
         """Whether it knows what earlier attempts have left."""
         self.threads: Started = Started()
-        """Those that its code has started."""
+        """The threads that its code has started."""
         self._before_effect = before_effect
         self.branches: Branches = Branches()
         self._replay: Replay | None = None
@@ -277,7 +277,7 @@ class Execution:
 
     @property
     def may_have_acted(self) -> bool:
-        """The same, but it includes what repeatable code has done in this attempt."""
+        """Like `has_effects`, but it includes what repeatable code has done in this attempt."""
         return self.has_effects or (self.repeatable and self.has_written)
 
     # For steps.
@@ -347,7 +347,7 @@ class Execution:
     def _store_replies_soon(self) -> None:
         if not self.has_left and self._stopped is None:
             context = copy_context()
-            context.run(CURRENT.set, replace(current(), execution=None))  # The task is no branch.
+            context.run(CURRENT.set, replace(current(), execution=None))  # The task is not a branch.
             self._storing = asyncio.create_task(self._store_replies(), context=context)
 
     async def _store_replies(self) -> None:

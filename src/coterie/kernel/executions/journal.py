@@ -35,7 +35,7 @@ class Owner(Protocol):
 
 
 class Payloads(Protocol):
-    """How the results of steps are kept, if not as they are."""
+    """Transforms the results of steps on their way to and from the Store, for instance to encrypt them."""
 
     async def keep(self, value: bytes) -> bytes:
         """Return what to write in place of `value`."""

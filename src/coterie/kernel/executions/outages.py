@@ -16,7 +16,7 @@ T = TypeVar("T")
 OUTAGES = (DeadlineExceeded, Overloaded, Unavailable)
 """The errors that mean "no answer for now"."""
 MANY_OUTAGES = 20
-"""So many in a row take about a minute. Then the doctor reports work that has had an effect."""
+"""This many in a row take about a minute. Then the doctor reports work that has had an effect."""
 
 
 def is_outage(error: BaseException) -> bool:
@@ -33,12 +33,12 @@ def is_cancelled() -> bool:
 
 
 def is_panic(error: BaseException) -> bool:
-    """Return whether `error` is no `Exception`, although nobody has asked for it: `SystemExit`, for one."""
+    """Return whether `error` is neither an `Exception` nor a request to stop: `SystemExit`, for one."""
     return not isinstance(error, Exception | asyncio.CancelledError | GeneratorExit | KeyboardInterrupt)
 
 
 def outage_pause_s(outages: int) -> float:
-    """Return the longest pause after so many outages in a row."""
+    """Return the longest pause after this many outages in a row."""
     return backoff_s(outages, first_s=0.025, longest_s=5.0)
 
 

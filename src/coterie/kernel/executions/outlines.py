@@ -26,7 +26,7 @@ OPAQUE: Final = "an object that shows nothing"
 _MAX_DEPTH = 12
 _MAX_ITEMS = 100_000
 _LEVELS = 2
-"""An object is known by its own attributes and by theirs. Further away are the likes of a shared registry."""
+"""An object is known by its own attributes and by theirs. What is further away is often shared."""
 _ADDRESS = re.compile(r"(at|@) 0x[0-9a-fA-F]{6}")
 _CONTENT = (str, bytes, list, dict)
 _OF_RESOURCES = ("close", "aclose", "__enter__", "__aenter__")

@@ -47,7 +47,7 @@ class Tries(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc
     due: float = 0.0
     """When the next attempt may begin, in seconds since 1970."""
     address: str = ""
-    """Of the node that has begun an attempt after the last death."""
+    """The address of the node that has begun an attempt after the last death."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -72,7 +72,7 @@ class Pages:
         self.records: list[Record] = []
         self.tries: Tries = Tries()
         self.keys: set[str] = set()
-        """Those of all entries that the Store may have. `survey` adds those of callees."""
+        """The keys of all entries that the Store may have. `survey` adds those of callees."""
         self._stored = 0  # How many of the records are in the Store.
         self._number = 0
         self.changed: set[str] = set()

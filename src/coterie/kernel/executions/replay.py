@@ -54,7 +54,7 @@ class Replay:
             for name, reply in replies.items()
             if (key := name.removeprefix(REPLY_TO)) not in changed
         }
-        """Those of the calls that have changed nothing, by key."""
+        """The replies of the calls that have changed nothing, by key."""
         self._latest: dict[str, _Waiter] = {}
         """By the name of a branch, what it has asked for last."""
         self._branches = branches
@@ -63,7 +63,7 @@ class Replay:
         self._waiters: dict[asyncio.Future[Record | None], _Waiter] = {}
 
     def lacks(self, ask: Ask, branch: Branch) -> bool:
-        """Return whether a branch has to get to the record of an effect, before any record like `ask`."""
+        """Return whether the branch's records have an effect before any record with the name of `ask`."""
         for record in self.unmatched:
             own = self._branches.responsible_for(record.branch)
             if own is None or f"{branch.name}.".startswith(f"{own.name}."):

@@ -162,7 +162,7 @@ class RecordedStep(Step):
         self.record = await self.execution.recall(self.ask)
         if self.record is not None and self.record.failed:
             code, message, hint, outcome, retry_after_s = _read_error(self.answer)
-            # It is final, so it is no outage any more: to wait would not change it.
+            # It is final, so it is no longer an outage: waiting would not change it.
             kind = TimedOut if code == DeadlineExceeded.code else error_of_code(code)
             error = kind(message, hint=hint, outcome=outcome)
             error.retry_after_s = retry_after_s
@@ -289,7 +289,7 @@ class FinalStep(Step):
 class NoEffects(Step):
     """The scope of code that may only read, such as a transaction's function (rule 9).
 
-    `why` explains that.
+    `why` and `hint` make up the error that refuses an effect.
     """
 
     def __init__(self, why: str, hint: str, after: Scope | None = None) -> None:

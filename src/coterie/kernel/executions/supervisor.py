@@ -1,6 +1,6 @@
 """`Supervisor`: one policy for failure, whichever block runs the code.
 
-    it meets an outage        again, without limit: that is no attempt
+    it meets an outage        again, without limit: that does not count as an attempt
     it raises anything else   again, until its attempts are used up
     it diverges               no further attempt
     its node dies             again; after two deaths alone, and after five no more
@@ -32,7 +32,7 @@ __all__ = ["SUSPECT", "Again", "Done", "Failed", "RetryPolicy", "Supervisor"]
 T = TypeVar("T")
 
 SUSPECT = 2
-"""After so many deaths, an execution runs apart from the other suspects."""
+"""After this many deaths, an execution runs apart from the other suspects."""
 _KILLS_ITS_NODE = (
     "code that crashes, blocks the event loop or holds the GIL belongs in a task with process=True"
 )
@@ -53,7 +53,7 @@ class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
     longest_s: float = 20.0
 
     def pause_s(self, failures: int) -> float:
-        """Return the longest pause after so many failures. The shortest is half as long."""
+        """Return the longest pause after this many failures. The shortest is half as long."""
         return backoff_s(failures - 1, first_s=self.base_s, longest_s=self.longest_s)
 
 
@@ -171,7 +171,7 @@ class Supervisor:
                     yield None
 
     async def _why_not(self, execution: Execution, deaths: int) -> str:
-        """Return why code in which so many nodes have died must not run again, if it must not."""
+        """Return why code in which this many nodes have died must not run again; empty if it may."""
         address, prefix = execution.pages.tries.address, execution.pages.prefix
         if address and self.witness is not None and await self.witness.has_stalled(address, prefix):
             return "it has held the GIL for longer than a lease, which blocks its node"

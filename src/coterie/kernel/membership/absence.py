@@ -14,7 +14,7 @@ from ..telemetry.failures import RECENT_S
 __all__ = ["Absence", "Absences"]
 
 _AWAY_S = 2.0
-"""A shorter absence is not worth a word."""
+"""A shorter absence is not reported."""
 
 
 class Absence(msgspec.Struct, frozen=True):
@@ -30,7 +30,7 @@ class Absences:
 
     def __init__(self) -> None:
         self._since: float | None = None
-        """When the first of the requests began that have failed in a row."""
+        """If requests have failed in a row, when the first of them began."""
         self._error = ""
         self._latest: tuple[float, float, str] | None = None
 

@@ -73,7 +73,7 @@ class MembershipBlock(Block):
                 await self._succeed(member)
 
     async def _succeed(self, member: Member) -> None:
-        """Return when `member` is gone. Silence does not prove that: it may be behind a firewall."""
+        """Wait to take the place of `member`. Silence does not prove it gone: it may be behind a firewall."""
         runtime, answer = self.runtime, None
         with suppress(CoterieError):
             answer = await PING.ask(runtime.channels[member.address], None, timeout_s=1.0)

@@ -60,7 +60,7 @@ class MemberDirectory:
                     notify(id_)
 
     def refresh(self) -> None:
-        """Take over the view of the cluster at the next use: many changes may come before that."""
+        """Read the view of the cluster again at the next use: many changes may come before that."""
         self._serving = None
 
     def endpoints(self, service: str) -> Sequence[Endpoint]:

@@ -187,7 +187,7 @@ class Membership:
         await self._changed.wait()
 
     async def wait_gone(self, id_: str) -> None:
-        """Return once a node is no member."""
+        """Return once a node is not a member."""
         while True:
             changed = self._changed
             if not await self.is_member(id_):

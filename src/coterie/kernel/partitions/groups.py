@@ -3,7 +3,7 @@
 A group's plan assigns each partition to a member. The member with the lowest id writes it when members come
 and go; if it does not, the next one does. Rebalancing is cooperative: only the partitions that move are
 stopped. A member takes a partition by writing its owner entry, once the last owner has deleted that entry,
-or is no member any more. The version of the entry is the generation. Every commit of the owner checks it, so
+or is no longer a member. The version of the entry is the generation. Every commit of the owner checks it, so
 a node that was replaced cannot write.
 """
 
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -172,7 +172,7 @@ class Groups:
         return any(each.address == address for each in self._membership.members)
 
     def _members(self, unit: str) -> list[Member]:
-        """Return the members that can work on a unit, by their ids."""
+        """Return the members that can work on a unit, sorted by id."""
         return sorted(self._able(unit), key=lambda each: each.id)
 
     def _able(self, unit: str) -> Iterator[Member]:
@@ -311,18 +311,15 @@ class Groups:
         ownership = self.owned[key] = Ownership(self, unit, partition, version, lease)
         self._to_take.set()  # The plan may have changed meanwhile.
         task = self._tasks[key] = self._background.run(
-            f"partition {partition} of {unit.name}", self._until_replaced(ownership)
+            f"partition {partition} of {unit.name}", partial(self._work, ownership)
         )
         task.add_done_callback(lambda _task: self._forget(ownership))
 
-    def _until_replaced(self, ownership: Ownership) -> Callable[[], Awaitable[None]]:
-        async def work() -> None:
-            try:
-                await ownership.worker.run()
-            except Lost:
-                _log.info("partition %d of %s has another owner", ownership.partition, ownership.unit)
-
-        return work
+    async def _work(self, ownership: Ownership) -> None:
+        try:
+            await ownership.worker.run()
+        except Lost:
+            _log.info("partition %d of %s has another owner", ownership.partition, ownership.unit)
 
     def _forget(self, ownership: Ownership) -> None:
         ownership.ended = True

@@ -40,7 +40,7 @@ class Synchronous:
     """A handle that synchronous code can use."""
 
     presence: Presence = Presence()
-    """That of the app which has declared it."""
+    """The `Presence` of the app that has declared it."""
 
     def __init_subclass__(cls, **options: Any) -> None:
         """Let the methods that have to be awaited refuse synchronous code, which has forgotten `.sync`."""

@@ -1,4 +1,4 @@
-"""Two mistakes of synchronous code that would lose or repeat an effect in silence."""
+"""Two mistakes of synchronous code that would silently lose or repeat an effect."""
 
 from __future__ import annotations
 

@@ -64,7 +64,7 @@ class Portal:
     """The way from one thread to `loop`. `threads` are those of the node that runs there, if any."""
 
     waiting: ClassVar[Callable[[], AbstractContextManager[None]]] = nullcontext
-    """What a thread is within while it waits for an answer. In Django's tests, others then have a turn."""
+    """The context in which a thread waits for an answer. In Django's tests, it lets other threads run."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, threads: ProgramThreads | None = None) -> None:
         self.loop = loop

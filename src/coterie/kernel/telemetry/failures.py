@@ -19,7 +19,7 @@ __all__ = ["RECENT_S", "Failing", "Failures"]
 RECENT_S = 300.0
 """For how long failures, errors, events of policies and dropped log lines count as a present problem."""
 _ENDS_A_STREAK = 100
-"""So many successes in a row. Work that fails more rarely never has a long streak."""
+"""This many successes in a row. Work that fails more rarely never has a long streak."""
 _FEWEST_TO_RECOVER = 10
 
 
@@ -54,7 +54,7 @@ class _Streak:
 
     @property
     def has_recovered(self) -> bool:
-        """Whether there have been so many successes since that five failures were to be expected."""
+        """Whether the successes since then would have included five failures at the streak's rate."""
         return self.successes >= min(_ENDS_A_STREAK, max(_FEWEST_TO_RECOVER, 5 * self.count / self.failed))
 
 
@@ -66,7 +66,7 @@ class Failures:
         self._streaks: dict[tuple[str, str], _Streak] = {}
 
     def add(self, kind: str, name: str, meter: Meter, error: str, *, outage: bool) -> None:
-        """Note a failure that is no correct answer. Call it before `meter` times that work."""
+        """Note a failure that is not a correct answer. Call it before `meter` times that work."""
         streak, now = self._streaks.get((kind, name)), self._time()
         if streak is None or streak.successes >= _ENDS_A_STREAK or now - streak.at >= RECENT_S:
             streak = self._streaks[kind, name] = _Streak(meter, ended=sum(meter.counts))

@@ -142,7 +142,7 @@ class _Instrument:
         self._overflow = 0
 
     def _admit(self, labels: Labels, series: int) -> Labels:
-        """Return the labels under which a new series is kept, if there are so many `series` already."""
+        """Return the labels under which a new series is kept, given how many `series` there are already."""
         if series < MAX_SERIES and sum(map(len, labels)) <= _MAX_LABEL_CHARACTERS:
             return labels
         self._overflow += 1

@@ -34,7 +34,7 @@ def process_families() -> Iterator[Family]:
     """Yield processor time, memory, files, threads and garbage collections."""
     yield counter("process_cpu_seconds_total", "Processor time, user and system.", cpu_s())
     yield gauge("process_resident_memory_bytes", "Resident memory.", memory_bytes())
-    with suppress(OSError):  # Listing them takes one, and there may be none left.
+    with suppress(OSError):  # Listing the descriptors needs one, and there may be none left.
         yield gauge("process_open_fds", "Open file descriptors.", len(os.listdir("/dev/fd")))  # noqa: PTH208
     yield gauge(
         "process_max_fds", "The limit of file descriptors.", resource.getrlimit(resource.RLIMIT_NOFILE)[0]

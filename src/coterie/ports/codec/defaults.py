@@ -66,9 +66,10 @@ def _each(values: Any, may_be_plain: bool) -> tuple[Any, ...]:
 
 @lru_cache(maxsize=1024)
 def _twin(cls: type) -> tuple[type[msgspec.Struct], set[str], list[int], list[int]] | None:
-    """Return a Struct without defaults that is encoded as `cls` is, and its fields.
+    """Return a Struct without defaults that is encoded as `cls` is; None if `cls` has no such fields.
 
-    Then come the places of those that may omit any, and of those whose default None is not of their type.
+    With it come the names of the fields, the indexes of those whose values may omit defaults, and the indexes
+    of those whose default None is not of their type.
     """
     form: dict[str, Any] = {}
     if issubclass(cls, msgspec.Struct):

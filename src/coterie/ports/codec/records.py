@@ -17,7 +17,7 @@ T = TypeVar("T")
 def record_decoder(kind: type[T], what: str) -> Callable[[bytes], T]:
     """Return the decoder of records of type `kind`, in MessagePack.
 
-    It raises `CorruptData`, naming `what` the record is of, for bytes that are none.
+    It raises `CorruptData` for other bytes. The message calls them "the record of `what`".
     """
     decode = msgspec.msgpack.Decoder(kind).decode
 

@@ -1,4 +1,4 @@
-"""JSON schemas of types, with what has a name in one place."""
+"""JSON schemas of types. Named types are defined once, and referred to elsewhere."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ REF = "#/components/schemas/{name}"
 
 
 class Schemas:
-    """The JSON schemas of `types`, with what has a name under `components`."""
+    """The JSON schemas of `types`. Those of named types are in `components`."""
 
     def __init__(self, types: Iterable[Any]) -> None:
         each = {id(tp): tp for tp in types}

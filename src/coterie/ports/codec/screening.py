@@ -1,4 +1,4 @@
-"""Refuses data that is of its type, and would still do harm.
+"""Refuses data that is valid for its type, but would still do harm.
 
 A value that is nested deeply can be read where the stack is shallow, and not where it is deep. And the hashes
 of numbers, UUIDs and tuples are no secret: a set of n members with one hash takes n * n steps to build

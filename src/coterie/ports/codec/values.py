@@ -47,7 +47,7 @@ UNENCODABLE = (TypeError, ValueError, OverflowError, RecursionError)
 """What `Codec.encode` raises for a value that is of the type and cannot be encoded, such as 2**70."""
 
 UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
-"""What `Codec.read` raises for bytes that are no value of the type."""
+"""What `Codec.read` raises for bytes that are not a value of the type."""
 
 Buffer = bytes | bytearray | memoryview | msgspec.Raw
 
@@ -116,7 +116,7 @@ def type_name(tp: object) -> str:
 
 
 class Codec(Generic[T]):
-    """Encodes and decodes one type. Made once a declaration by `codec_for`, used for every value."""
+    """Encodes and decodes one type. `codec_for` makes one for each declaration."""
 
     __slots__ = (
         "_from_json",

@@ -76,7 +76,7 @@ class UnknownFields:
             return written  # This version cannot read the former value, so it replaces it.
 
     def _merge(self, old: Any, known: Any, new: Any) -> Any:
-        """Return `new` with what `old` has and `known`, which is `old` as this version writes it, has not."""
+        """Return `new` with what `old` has and `known` lacks. `known` is `old` as this version writes it."""
         if isinstance(old, dict) and isinstance(known, dict) and isinstance(new, dict):
             if any(
                 new.get(name) != value for name, value in known.items() if _is(self._constants, name, value)
