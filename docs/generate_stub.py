@@ -31,14 +31,14 @@ LEFT_OUT = {
     "Batch": "submit",
     "Cluster": "__aenter__ __aexit__",
     "Handle": "staged",
-    "Job": "label run starts_runs is_repeatable is_final prefix first_record",
+    "Schedule": "label run starts_runs is_repeatable is_final prefix first_record",
     "Ledger": "tile signer policy",
     "Query": "set",
     "Schedules": "definition_of records failing key_ids rekey prefix_for",
     "Settings": "feed read",
     "SqlStep": "attempt settle",
     "Starter": "staged check_staged",
-    "StoredJob": "label run prefix first_record",
+    "StoredSchedule": "label run prefix first_record",
     "StrongCounter": "draft_add",
     "StrongMap": "index multi_index cache",
     "Task": "check_awaited delay of as_step call inputs",
@@ -55,8 +55,8 @@ ATTRIBUTES = {
     "Cluster": {"nodes": "list[Node]"},
     "Handle": {"id": "str"},
     "ReadWriteLock": {"read": "Lockable", "write": "Lockable"},
-    "StoredJob": {"id": "str"},
-    **{name: {"name": "str"} for name in ("Job", "MergedMap", "StrongMap", "Topic", "Workflow")},
+    "StoredSchedule": {"id": "str"},
+    **{name: {"name": "str"} for name in ("Schedule", "MergedMap", "StrongMap", "Topic", "Workflow")},
 }
 SPECIAL = {"__call__": "__call__", "__aenter__": "__enter__", "__aexit__": "__exit__"}
 PLAIN = {

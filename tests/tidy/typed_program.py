@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from coterie import Actor, App, Event, Handle, Lease, Retry, Tick, Transaction, step
 from coterie.crdt import PNCounter
-from coterie.kernel.synchronous.forms import BlockingCluster, BlockingHandle, BlockingStoredJob
+from coterie.kernel.synchronous.forms import BlockingCluster, BlockingHandle, BlockingStoredSchedule
 from coterie.testing import Cluster
 from coterie.types import Item
 
@@ -170,7 +170,7 @@ def runs() -> None:
     assert_type(run.fork("charge").result(), int)
     assert_type(run.follow(progress), Iterator[float])
     assert_type(checkout.handle("x").sync.result(), int)
-    assert_type(app.schedules(checkout).sync.add("x", 1, every_s=5), BlockingStoredJob)
+    assert_type(app.schedules(checkout).sync.add("x", 1, every_s=5), BlockingStoredSchedule)
     sweep.sync.pause()
     plain.sync.start("one")  # wrong
     run.signal(approved, "yes")  # wrong

@@ -28,8 +28,8 @@ from ..state.strong.binding import MapBinding
 from ..state.strong.catalog import Catalog
 from ..state.strong.transactions import Transactional, TransactionBinding
 from ..work.actors.spec import ActorSpec
-from ..work.schedules import Job, Tick
-from ..work.schedules.runner import JobRunner
+from ..work.schedules import Schedule, Tick
+from ..work.schedules.runner import ScheduleRunner
 from ..work.workflows.runs import Runs
 from .bindings import CentreRoute, CentreStore, EdgeAccess, centre_only
 from .client import Edge
@@ -50,7 +50,7 @@ class EdgeBlock(Block):
         self.edge: Edge
         self.disk: Disk = Disk(runtime)
         self._opened = False
-        self._jobs = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
+        self._ticking = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
         self._schedules = coordination_of(runtime)
 
@@ -114,26 +114,26 @@ class EdgeBlock(Block):
                 self.runtime.block(ServiceBlock).receive_with(method, Receiver(refuse, refuse))
 
     async def run(self) -> None:
-        for job in self.runtime.app.declared(Job).values():
-            function: object = job.function
+        for schedule in self.runtime.app.declared(Schedule).values():
+            function: object = schedule.function
             if not isinstance(function, Startable | Transactional):  # Those run in the centre only.
-                self._jobs.run(
-                    f"the schedule of {job.name!r}",
-                    JobRunner(_at_most_once(job), self._schedules, self.runtime.bindings[ClusterClock]).run,
+                self._ticking.run(
+                    f"the schedule of {schedule.name!r}",
+                    ScheduleRunner(_at_most_once(schedule), self._schedules, self.runtime.bindings[ClusterClock]).run,
                 )
 
     async def retire(self) -> None:
-        await self._jobs.stop()
+        await self._ticking.stop()
 
     async def leave(self) -> None:
-        await self._jobs.stop()
+        await self._ticking.stop()
         await self._schedules.release()
         if self._opened:
             await self.edge.stop()
 
     async def close(self) -> None:
         await self._schedules.close()
-        await self._jobs.stop()
+        await self._ticking.stop()
         await self._background.stop()
         if self._opened:
             await self.edge.sleep()
@@ -156,14 +156,14 @@ class EdgeBlock(Block):
         )
 
 
-def _at_most_once(job: Job) -> Job:
-    """Return the job without a journal, which cannot span the edge and the centre, and so without retries."""
+def _at_most_once(schedule: Schedule) -> Schedule:
+    """Return the schedule without a journal, which cannot span the edge and the centre, and so without retries."""
 
     async def run(tick: Tick) -> object:
         current().execution = None
         try:
-            return await job.run(tick)
+            return await schedule.run(tick)
         except OUTAGES as error:
             raise RuntimeError(f"an edge node does not repeat a tick: {error}") from error
 
-    return Job(job.name, run, job.schedule, msgspec.structs.replace(job.policy, tries=1, crashed="leave"))
+    return Schedule(schedule.name, run, schedule.timing, msgspec.structs.replace(schedule.policy, tries=1, crashed="leave"))

@@ -39,7 +39,7 @@ Kind: TypeAlias = Literal[
     "acquire",  # waiting for a lock, an election or a semaphore; subject: the `QueueSpec`; result: the lease
     "reserve",  # a block of numbers of a sequence; subject: the `Sequence` and how many
     "take",  # units of a shared rate limit; subject: limit, key, units; result: false if the Store was away
-    "run",  # a scheduled function runs for one tick; subject: the `Job` and the `Tick`
+    "run",  # a scheduled function runs for one tick; subject: the `Schedule` and the `Tick`
     "lead",  # the function of a leader runs; subject: the lease
     "play",  # the body of a workflow or a task runs, until it ends or rests; result: what it has raised
     "step",  # one attempt at a step of a workflow, or at a task; subject: the function

@@ -17,6 +17,7 @@ from ..state.crdt.shapes import mismatch, shape_of
 from ..state.large.maps import LargeMap
 from ..state.merged.maps import MergedMap
 from ..work.workflows import Query, Queue, Workflow
+from ..work.schedules import Schedule
 from .app import App
 from .type_changes import unreadable
 
@@ -223,9 +224,10 @@ def _functions(old: App, new: App) -> Iterator[Change]:
             version, state = ("old", "gone") if name in before else ("new", "new")
             reason = f"it is {state}: until the end of the upgrade, the {version} nodes run it"
             yield Change(Verdict.COMPATIBLE, f"the function {name!r}", reason)
-    for name in old.jobs.keys() & new.jobs.keys():
-        one, other, what = old.jobs[name], new.jobs[name], f"the function {name!r}"
-        if str(one.schedule) != str(other.schedule):
+    before, after = old.declared(Schedule), new.declared(Schedule)
+    for name in before.keys() & after.keys():
+        one, other, what = before[name], after[name], f"the function {name!r}"
+        if str(one.timing) != str(other.timing):
             reason = "its schedule has changed: until the end of the upgrade, it runs at the times of both"
             yield Change(Verdict.COMPATIBLE, what, reason)
         if one.policy != other.policy:

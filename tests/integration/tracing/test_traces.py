@@ -153,9 +153,9 @@ async def test_a_job_starts_a_trace_and_each_attempt_of_a_handler_links_to_it() 
     async with Cluster(app, nodes=1, lease_s=60) as cluster:
         await until(lambda: seen)
         rows = (await finished(cluster.nodes[0], seen[0], "attempt 2")).rows
-        assert [row.span.name for row in rows[:3]] == ["job tick", "prepare", "send ticks"]
+        assert [row.span.name for row in rows[:3]] == ["schedule tick", "prepare", "send ticks"]
         assert [bool(row.span.error) for row in rows if row.linked] == [True, False]
-        listed = (await traces(cluster.nodes[0].runtime, text="job tick", limit=1000)).traces
+        listed = (await traces(cluster.nodes[0].runtime, text="schedule tick", limit=1000)).traces
         (failed,) = (each for each in listed if each.error)
         assert failed.trace_id == seen[0]
         assert failed.error.startswith("a handler failed: AssertionError")

@@ -22,9 +22,9 @@ from coterie.ports.store import Commit
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.state.coordination import Coordination
 from coterie.testing.simulation import Violation, World
-from coterie.work.schedules import Cron, Job, SchedulePolicy, Tick, runner
+from coterie.work.schedules import Cron, Schedule, SchedulePolicy, Tick, runner
 from coterie.work.schedules import machine as schedule_machine
-from coterie.work.schedules.runner import JobRunner
+from coterie.work.schedules.runner import ScheduleRunner
 
 DAY_S = 86400.0
 
@@ -44,7 +44,7 @@ class Site:
         self.started: Counter[float] = Counter()
         self.attempts: Counter[tuple[float, int]] = Counter()
         self.effects: Counter[float] = Counter()
-        self.job = Job("daily", self.work, Cron("0 3 * * *", "Europe/Berlin"), policy)
+        self.job = Schedule("daily", self.work, Cron("0 3 * * *", "Europe/Berlin"), policy)
         self.nodes: dict[str, tuple[asyncio.Task[None], Coordination]] = {}
         self.crashes = 0
 
@@ -69,7 +69,7 @@ class Site:
         async def live() -> None:
             supervisor = Supervisor(self.store, here.clock, here.entropy)
             CURRENT.set(Call(name, Bindings({Coordination: here, Supervisor: supervisor})))
-            await JobRunner(self.job, here, RightClock(), longest_sleep_s=DAY_S).run()
+            await ScheduleRunner(self.job, here, RightClock(), longest_sleep_s=DAY_S).run()
 
         self.nodes[name] = (asyncio.create_task(live()), here)
 
@@ -92,7 +92,7 @@ async def days(world: World, count: int, policy: SchedulePolicy) -> dict[str, An
         # To some moment around a tick, mostly.
         await asyncio.sleep(random.uniform(0, 20) * DAY_S)
         now = SystemClock().time()
-        to_tick_s = site.job.schedule.next_after(now) - now
+        to_tick_s = site.job.timing.next_after(now) - now
         await asyncio.sleep(to_tick_s + random.choice((-1.0, 0.0, 0.05, 0.15, 0.5, 10.0)))
         for name in random.sample(names, random.choice((1, 1, 2, 3))):
             if name in site.nodes:
@@ -118,7 +118,7 @@ def judge(site: Site, lived_days: int) -> dict[str, Any]:
     expected, moment = [], ticks[0]
     while moment <= ticks[-1]:
         expected.append(moment)
-        moment = site.job.schedule.next_after(moment)
+        moment = site.job.timing.next_after(moment)
     _demand(
         ticks == expected,
         f"{len(set(expected) - set(ticks))} of {len(expected)} ticks never had their effect",
@@ -186,10 +186,10 @@ def unfenced() -> None:
 
 def missed_are_forgotten() -> None:
     """Only ticks in time are run."""
-    globals()["SchedulePolicy"] = lambda **options: _JobPolicy(**{**options, "missed": "skip"})
+    globals()["SchedulePolicy"] = lambda **options: _SchedulePolicy(**{**options, "missed": "skip"})
 
 
-_JobPolicy = SchedulePolicy
+_SchedulePolicy = SchedulePolicy
 
 MUTANTS: dict[str, Callable[[], None]] = {
     mutant.__name__: mutant

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from coterie.work.schedules import Schedule
+
 import abc
 import sys
 from pathlib import Path
@@ -100,7 +102,7 @@ def test_what_runs_by_itself_must_be_async_and_take_what_it_gets() -> None:
     @app.transactional
     async def sweep(txn: Transaction) -> None: ...
 
-    assert list(app.jobs) == ["sweep"]
+    assert list(app.declared(Schedule)) == ["sweep"]
 
 
 def test_values_that_cannot_be_stored_are_refused_at_once() -> None:

@@ -26,7 +26,7 @@ from ...security.ledger import LedgerStatus
 from ...state.coordination.inspection import Queue, deadlocks
 from ...state.strong.two_phase import GlobalTransaction
 from ...work.actors.records import UNFINISHED
-from ...work.schedules.inspection import JobState
+from ...work.schedules.inspection import ScheduleState
 from ...work.schedules.machine import MAX_PARKED
 from ...work.tables.binding import StuckRow
 from ...work.workflows.queues import DEFAULT
@@ -110,7 +110,7 @@ class Facts:
     """By how many seconds each node's clock is ahead, at least and at most; the bounds of NTP (RFC 5905)."""
     errors: list[ErrorGroup] = field(default_factory=list)
     locks: list[Queue] = field(default_factory=list)
-    schedules: list[JobState] = field(default_factory=list)
+    schedules: list[ScheduleState] = field(default_factory=list)
     parked: list[Head] = field(default_factory=list)
     unserved: list[Head] = field(default_factory=list)
     """Runs that are due, in a queue that no node serves."""
@@ -420,13 +420,13 @@ def _schedules(facts: Facts) -> Iterator[Finding]:
     for state in facts.schedules:
         if parked := state.parked:
             full = ", and begins no further one" if len(parked) >= MAX_PARKED else ""
-            summary = f"The schedule {state.job.name} has {counted(len(parked), 'parked tick')}{full}"
+            summary = f"The schedule {state.schedule.name} has {counted(len(parked), 'parked tick')}{full}"
             yield finding(
-                "parked_ticks", f"{summary}: {parked[0].error}", state.job.name, tick=parked[0].tick
+                "parked_ticks", f"{summary}: {parked[0].error}", state.schedule.name, tick=parked[0].tick
             )
         if state.record and (last := state.record.failed):
-            summary = f"The last run of the schedule {state.job.name} failed: {last.error or 'its node died'}"
-            yield finding("schedule_failed", summary, state.job.name)
+            summary = f"The last run of the schedule {state.schedule.name} failed: {last.error or 'its node died'}"
+            yield finding("schedule_failed", summary, state.schedule.name)
 
 
 def _workflows(facts: Facts) -> Iterator[Finding]:

@@ -24,8 +24,8 @@ from ...security.ledger import Ledger
 from ...state.coordination import Coordination
 from ...state.coordination.inspection import scan_queues
 from ...state.strong.two_phase import Coordinator
-from ...work.schedules import Job, Schedules
-from ...work.schedules.inspection import job_states
+from ...work.schedules import Schedule, Schedules
+from ...work.schedules.inspection import schedule_states
 from ...work.tables import BaseTables
 from ...work.tables.binding import TablesBinding
 from ...work.workflows import Runs, Status
@@ -170,9 +170,9 @@ async def _health(runtime: Runtime, facts: Facts, member: Member) -> None:
 async def _coordination(runtime: Runtime, facts: Facts) -> None:
     here = runtime.bindings[Coordination]
     facts.locks = await scan_queues(here.store, here.app)
-    facts.schedules = await job_states(here, runtime.app.declared(Job).values())
+    facts.schedules = await schedule_states(here, runtime.app.declared(Schedule).values())
     for stored in runtime.app.declared(Schedules).values():
-        facts.schedules += await job_states(here, await stored.failing(MAX_COUNTED))
+        facts.schedules += await schedule_states(here, await stored.failing(MAX_COUNTED))
 
 
 async def _workflows(runtime: Runtime, facts: Facts) -> None:

@@ -9,9 +9,9 @@ import msgspec
 from ...errors import NotFound, most_similar
 from ...kernel import Runtime
 from ...state.coordination import Coordination
-from ...work.schedules import Job, Run, RunStatus, Schedules, StoredJob
+from ...work.schedules import Schedule, Run, RunStatus, Schedules, StoredSchedule
 from ...work.schedules.cron import Cron, Every
-from ...work.schedules.inspection import JobState, job_states
+from ...work.schedules.inspection import ScheduleState, schedule_states
 from ...work.schedules.machine import SchedulePolicy, Unparking
 from ...work.schedules.words import in_words
 from .registry import action, query
@@ -69,15 +69,15 @@ class ScheduleList(msgspec.Struct, frozen=True):
     schedules: list[ScheduleSummary]
 
 
-async def find_schedule(runtime: Runtime, name: str) -> Job:
+async def find_schedule(runtime: Runtime, name: str) -> Schedule:
     """Return the schedule called `name`, or raise `NotFound`. A stored schedule is called `WORKFLOW:ID`."""
-    known = runtime.app.declared(Job)
+    known = runtime.app.declared(Schedule)
     if name in known:
         return known[name]
     workflow, _, path = name.partition(":")
     if (stored := runtime.app.declared(Schedules).get(workflow)) is not None:
         if definition := await stored.definition_of(path):
-            return StoredJob(stored.workflow, path, definition)
+            return StoredSchedule(stored.workflow, path, definition)
         raise NotFound(f"the workflow {workflow} has no schedule {path!r}")
     near = most_similar(name, known)
     hint = "it declares none: @app.every(seconds) or @app.cron('0 3 * * *')"
@@ -92,31 +92,31 @@ async def find_schedule(runtime: Runtime, name: str) -> Job:
 async def schedules(runtime: Runtime, name: str | None = None) -> ScheduleList:
     """Return all schedules, or the one called `name`."""
     chosen = await _listed(runtime) if name is None else [await find_schedule(runtime, name)]
-    states = await job_states(runtime.bindings[Coordination], chosen)
+    states = await schedule_states(runtime.bindings[Coordination], chosen)
     return ScheduleList(round(runtime.ports.clock.time(), 3), list(map(_summary, states)))
 
 
-async def _listed(runtime: Runtime) -> list[Job]:
-    found = list(runtime.app.declared(Job).values())
+async def _listed(runtime: Runtime) -> list[Schedule]:
+    found = list(runtime.app.declared(Schedule).values())
     for stored in runtime.app.declared(Schedules).values():
         most = len(found) + _MAX_STORED
         async with aclosing(stored.records()) as records:
             while len(found) < most and (each := await anext(records, None)) is not None:
-                found.append(StoredJob(stored.workflow, each[0], each[1].definition))
+                found.append(StoredSchedule(stored.workflow, each[0], each[1].definition))
     return found
 
 
-def _summary(state: JobState) -> ScheduleSummary:
-    declared = state.job.schedule
+def _summary(state: ScheduleState) -> ScheduleSummary:
+    declared = state.schedule.timing
     when = When(in_words(declared))
     if isinstance(declared, Every):
         when.every_s = declared.seconds
     elif isinstance(declared, Cron):
         when.cron, when.tz = declared.expression, declared.zone
     return ScheduleSummary(
-        name=state.job.name,
+        name=state.schedule.name,
         when=when,
-        policy=state.job.policy,
+        policy=state.schedule.policy,
         next=None if state.paused else state.next_tick,
         paused=state.paused,
         scheduled=state.record is not None,
@@ -126,7 +126,7 @@ def _summary(state: JobState) -> ScheduleSummary:
     )
 
 
-def _tick(state: JobState, run: Run) -> TickSummary:
+def _tick(state: ScheduleState, run: Run) -> TickSummary:
     return TickSummary(
         tick=run.tick,
         outcome=run.status,

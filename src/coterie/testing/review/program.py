@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from ...work.schedules import Schedule
+
 import ast
 import asyncio
 import inspect
@@ -198,8 +200,8 @@ class Program:
         for name, group in app.subscriptions.items():
             given = (None, Transaction) if group.transaction else ()
             yield Part("handler", name, group.timeout_s, group.repeatable), group.handler, given
-        for name, job in app.jobs.items():
-            yield Part("schedule", name, None, job.policy.repeatable), job.function, ()
+        for name, schedule in app.declared(Schedule).items():
+            yield Part("schedule", name, None, schedule.policy.repeatable), schedule.function, ()
         for name, leader in app.leaders.items():
             yield Part("leader", name), leader.function, ()
 

@@ -2,19 +2,19 @@
 
 from .block import ScheduleBlock
 from .cron import Cron, Every
-from .job import Job, Tick
+from .schedule import Schedule, Tick
 from .machine import Run, RunStatus, SchedulePolicy
-from .stored import Schedules, StoredJob
+from .stored import Schedules, StoredSchedule
 
 __all__ = [
     "Cron",
     "Every",
-    "Job",
+    "Schedule",
     "Run",
     "RunStatus",
     "ScheduleBlock",
     "SchedulePolicy",
     "Schedules",
-    "StoredJob",
+    "StoredSchedule",
     "Tick",
 ]

@@ -8,8 +8,8 @@ from ...kernel import Block, Declarations, Requirement, Runtime
 from ...kernel.clock import ClusterClock
 from ...ports.background import Background
 from ...state.coordination.coordination import NEEDS, Coordination
-from .job import Job
-from .runner import JobRunner
+from .schedule import Schedule
+from .runner import ScheduleRunner
 from .stored import Schedules, StoredRunners
 
 __all__ = ["ScheduleBlock"]
@@ -23,18 +23,18 @@ class ScheduleBlock(Block):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
-        self._runners: list[JobRunner] = []
+        self._runners: list[ScheduleRunner] = []
 
     @classmethod
     def requires(cls, app: Declarations) -> Iterable[Requirement]:
-        if any(app.declared(kind) for kind in (Job, Schedules)):
+        if any(app.declared(kind) for kind in (Schedule, Schedules)):
             yield NEEDS
 
     async def run(self) -> None:
         here, clock = self.runtime.bindings[Coordination], self.runtime.bindings[ClusterClock]
-        for job in self.runtime.app.declared(Job).values():
-            self._runners.append(runner := JobRunner(job, here, clock))
-            self._background.run(f"the schedule of {job.name!r}", runner.run)
+        for schedule in self.runtime.app.declared(Schedule).values():
+            self._runners.append(runner := ScheduleRunner(schedule, here, clock))
+            self._background.run(f"the schedule of {schedule.name!r}", runner.run)
         for stored in self.runtime.app.declared(Schedules).values():
             self._background.run(repr(stored), StoredRunners(stored.workflow, here, clock).run)
 

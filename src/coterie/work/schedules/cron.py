@@ -28,7 +28,7 @@ import msgspec
 from ...errors import InvalidConfiguration
 from ...ports.ranges import DAY_S, Range, check_fields
 
-__all__ = ["LAST", "Cron", "Every", "Schedule", "due"]
+__all__ = ["LAST", "Cron", "Every", "Timing", "due"]
 
 _MACROS = {
     "@hourly": "0 * * * *",
@@ -48,7 +48,7 @@ _MAX_DAYS = 366 * 9
 """The longest time between two ticks: from one 29th of February to the next, across a year like 2100."""
 
 
-class Schedule(Protocol):
+class Timing(Protocol):
     """A series of moments, in seconds since 1970."""
 
     def next_after(self, at: float) -> float:
@@ -234,11 +234,11 @@ def _parse_field(text: str, what: str, low: int, high: int, expression: str) -> 
     return frozenset(found)
 
 
-def due(schedule: Schedule, after: float, now: float, *, most: int) -> tuple[list[float], bool]:
+def due(timing: Timing, after: float, now: float, *, most: int) -> tuple[list[float], bool]:
     """Return the last `most` moments in (`after`, `now`], and whether there may be earlier ones."""
     found: list[float] = []
     cut = False
-    moment = schedule.next_after(after)
+    moment = timing.next_after(after)
     while moment <= now:
         found.append(moment)
         if len(found) > most:
@@ -248,5 +248,5 @@ def due(schedule: Schedule, after: float, now: float, *, most: int) -> tuple[lis
             cut = True
             found = found[1:] if nearer <= moment else []
             moment = max(moment, nearer)
-        moment = schedule.next_after(moment)
+        moment = timing.next_after(moment)
     return found, cut

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from typing import TypeVarTuple
 
 from ...errors import InvalidConfiguration
 from ...kernel.declarations import Declarations, checked_function
 from ...kernel.synchronous import as_async
 from ..workflows import Workflow
-from .cron import Cron, Every, Schedule
-from .job import Job
+from .cron import Cron, Every, Timing
+from .schedule import Schedule
 from .machine import SchedulePolicy, default_policy
 from .stored import Schedules
 
@@ -22,14 +22,9 @@ Ts = TypeVarTuple("Ts")
 class ScheduleDeclarations(Declarations):
     """The methods of an app for functions that run at set times."""
 
-    @property
-    def jobs(self) -> Mapping[str, Job]:
-        """The scheduled functions, by name."""
-        return self.declared(Job)
-
     def every(
         self, seconds: float, *, name: str | None = None, policy: SchedulePolicy | None = None
-    ) -> Callable[[Callable[..., object]], Job]:
+    ) -> Callable[[Callable[..., object]], Schedule]:
         """Run `f()` or `f(tick)`, `async` or plain, every `seconds`, once in the whole cluster.
 
         The ticks are the multiples of `seconds` since 1970, so that all nodes mean the same moments.
@@ -45,7 +40,7 @@ class ScheduleDeclarations(Declarations):
         tz: str = "UTC",
         name: str | None = None,
         policy: SchedulePolicy | None = None,
-    ) -> Callable[[Callable[..., object]], Job]:
+    ) -> Callable[[Callable[..., object]], Schedule]:
         """Run `f()` or `f(tick)`, `async` or plain, at the times of a cron expression in the time zone `tz`.
 
         Otherwise as `every`. `Cron` has the syntax, and what happens when clocks change.
@@ -74,13 +69,13 @@ class ScheduleDeclarations(Declarations):
         return self.declare("set of schedules", Schedules[*Ts](workflow, limit))
 
     def _scheduled(
-        self, schedule: Schedule, name: str | None, policy: SchedulePolicy | None
-    ) -> Callable[[Callable[..., object]], Job]:
-        def declare(function: Callable[..., object]) -> Job:
+        self, timing: Timing, name: str | None, policy: SchedulePolicy | None
+    ) -> Callable[[Callable[..., object]], Schedule]:
+        def declare(function: Callable[..., object]) -> Schedule:
             function = as_async(function)
             checked_function("what runs on a schedule", function)
             called = name or str(getattr(function, "__name__", ""))
-            job = Job(called, function, schedule, policy or default_policy(schedule))
-            return self.declare("scheduled function", job)
+            schedule = Schedule(called, function, timing, policy or default_policy(timing))
+            return self.declare("scheduled function", schedule)
 
         return declare

@@ -8,16 +8,16 @@ import msgspec
 
 from ...kernel import read_all
 from ...state.coordination.coordination import Coordination
-from .job import Job
+from .schedule import Schedule
 from .machine import Run, RunStatus, ScheduleRecord, read_record
 
-__all__ = ["JobState", "job_states"]
+__all__ = ["ScheduleState", "schedule_states"]
 
 
-class JobState(msgspec.Struct, frozen=True):
+class ScheduleState(msgspec.Struct, frozen=True):
     """One schedule as it was found. Times are in seconds since 1970."""
 
-    job: Job
+    schedule: Schedule
     record: ScheduleRecord | None
     """None if no node of the app has run yet."""
     alive: frozenset[float]
@@ -58,16 +58,16 @@ class JobState(msgspec.Struct, frozen=True):
         return run.status is RunStatus.RUNNING and run.tick not in self.alive
 
 
-async def job_states(here: Coordination, jobs: Iterable[Job]) -> list[JobState]:
-    """Read the state of each of `jobs`. Raises `Unavailable` when the Store cannot be read."""
+async def schedule_states(here: Coordination, schedules: Iterable[Schedule]) -> list[ScheduleState]:
+    """Read the state of each of `schedules`. Raises `Unavailable` when the Store cannot be read."""
     now = here.clock.time()
-    return [await _state(here, job, now) for job in jobs]
+    return [await _state(here, schedule, now) for schedule in schedules]
 
 
-async def _state(here: Coordination, job: Job, now: float) -> JobState:
+async def _state(here: Coordination, schedule: Schedule, now: float) -> ScheduleState:
     record: ScheduleRecord | None = None
     alive: set[float] = set()
-    prefix = job.prefix(here)
+    prefix = schedule.prefix(here)
     for entry in await read_all(here.store, prefix):
         kind, _, text = entry.key[len(prefix) :].partition("/")
         if kind == "record":
@@ -75,4 +75,4 @@ async def _state(here: Coordination, job: Job, now: float) -> JobState:
         elif kind == "alive":
             alive.add(float(text))
     decided = now if record is None or record.paused else record.tick
-    return JobState(job, record, frozenset(alive), job.schedule.next_after(decided))
+    return ScheduleState(schedule, record, frozenset(alive), schedule.timing.next_after(decided))

@@ -30,7 +30,7 @@ from ...errors import NotFound
 from ...ports.codec import record_decoder
 from ...ports.ranges import DAY_S, Range, check_fields
 from ...ports.store import ABSENT, Batch
-from .cron import Every, Schedule, due
+from .cron import Every, Timing, due
 
 __all__ = [
     "MAX_PARKED",
@@ -189,11 +189,11 @@ class SchedulePolicy(msgspec.Struct, frozen=True, kw_only=True):
         check_fields(self)
 
 
-def default_policy(schedule: Schedule) -> SchedulePolicy:
+def default_policy(timing: Timing) -> SchedulePolicy:
     """Return the policy of a schedule that has none of its own."""
     return (
         SchedulePolicy(grace_s=min(60.0, schedule.seconds))
-        if isinstance(schedule, Every)
+        if isinstance(timing, Every)
         else SchedulePolicy()
     )
 
@@ -216,7 +216,7 @@ class Decided(msgspec.Struct, frozen=True):
 
 
 def decide(
-    schedule: Schedule,
+    timing: Timing,
     policy: SchedulePolicy,
     record: ScheduleRecord | None,
     alive: Set[float],
@@ -241,26 +241,26 @@ def decide(
         return Decided(_advanced(record, record.tick, [*record.runs, run]), run)
     if record.paused:
         return Wait(math.inf)
-    clocks = _compare_clocks(schedule, record, now=now, node=node, known_s=known_s, followed=followed)
+    clocks = _compare_clocks(timing, record, now=now, node=node, known_s=known_s, followed=followed)
     if clocks is not None:
         return clocks
-    ticks, cut = due(schedule, record.tick, now, most=_MAX_DUE)
+    ticks, cut = due(timing, record.tick, now, most=_MAX_DUE)
     over = {run.tick for run in record.runs if run.status is not RunStatus.MISSED}
     ticks = [tick for tick in ticks if tick not in over]  # Decided before a clock was set back.
     if not ticks:
-        return Wait(schedule.next_after(max(record.tick, now)))
+        return Wait(timing.next_after(max(record.tick, now)))
     decided = _decide_due(policy, record, ticks, cut, alive=alive, now=now, node=node)
-    return decided or Wait(schedule.next_after(now))
+    return decided or Wait(timing.next_after(now))
 
 
 def _compare_clocks(
-    schedule: Schedule, record: ScheduleRecord, *, now: float, node: str, known_s: float, followed: bool
+    timing: Timing, record: ScheduleRecord, *, now: float, node: str, known_s: float, followed: bool
 ) -> Wait | Decided | None:
     """Return what to do if this node's clock differs from that of the node that decided last."""
     theirs = record.at + known_s  # What their clock shows now, or more if all nodes were down meanwhile.
     if not record.at or (theirs - _SKEW_S <= now and not (followed and now > theirs + _SKEW_S)):
         return None
-    silent_from = schedule.next_after(record.tick) + _SKEW_S
+    silent_from = timing.next_after(record.tick) + _SKEW_S
     if node != record.node and theirs < silent_from:
         return Wait(now + silent_from - theirs)  # One clock is wrong: the others continue while they can.
     if now > theirs:

@@ -1,4 +1,4 @@
-"""`JobRunner`: reads and writes the record of a schedule, and runs its function. `decide` says when."""
+"""`ScheduleRunner`: reads and writes the record of a schedule, and runs its function. `decide` says when."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from ...ports.background import Background, cancel_and_wait, wait_at_most
 from ...ports.context import CURRENT, Call, current
 from ...ports.store import ABSENT, Batch, Change, Check, Commit, Put
 from ...state.coordination.coordination import Coordination
-from .job import Job, Tick
+from .schedule import Schedule, Tick
 from .machine import (
     Decided,
     Run,
@@ -35,7 +35,7 @@ from .machine import (
     replaced,
 )
 
-__all__ = ["JobRunner"]
+__all__ = ["ScheduleRunner"]
 
 _log = logging.getLogger("coterie.coordination")
 _encode = msgspec.msgpack.Encoder().encode
@@ -49,7 +49,7 @@ _HAND_OVER_S = 1.0
 _MAX_ERROR = 500
 
 
-class JobRunner:
+class ScheduleRunner:
     """Competes with the other nodes for each tick of one schedule, and runs those that it wins.
 
     It decides a tick only within `turn`, which many runners may share.
@@ -57,17 +57,17 @@ class JobRunner:
 
     def __init__(
         self,
-        job: Job,
+        schedule: Schedule,
         here: Coordination,
         clock: ClusterClock,
         *,
         longest_sleep_s: float = _MAX_SLEEP_S,
         turn: AbstractAsyncContextManager[None] | None = None,
     ) -> None:
-        self._job = job
+        self._schedule = schedule
         self._here = here
         self._clock = clock
-        self._prefix = job.prefix(here)
+        self._prefix = schedule.prefix(here)
         self._longest_sleep_s = longest_sleep_s
         self._turn = turn or nullcontext()
         self._view = ScheduleView()
@@ -82,7 +82,7 @@ class JobRunner:
         """Watch the schedule's keys, and `compete`."""
         background = Background(self._here.entropy.random)
         watch = partial(follow, self._here.store, self._prefix, self.apply)
-        background.run(f"the view of the schedule {self._job.name!r}", watch)
+        background.run(f"the view of the schedule {self._schedule.name!r}", watch)
         try:
             await self.compete()
         finally:
@@ -101,7 +101,7 @@ class JobRunner:
                         await wait_at_most(self._changed, 1.0)
                         await self._read_again()
                 except CoterieError as error:
-                    _log.warning("the schedule of %r waits for the store: %s", self._job.name, error)
+                    _log.warning("the schedule of %r waits for the store: %s", self._schedule.name, error)
                     await wait_at_most(self._changed, 1.0)
         finally:
             self._changed.set()
@@ -126,7 +126,7 @@ class JobRunner:
 
     def retire(self) -> None:
         """Let the runs that are cancelled from now on pass to other nodes, without counting as a death."""
-        self._hands_over = self._job.policy.crashed == "again"
+        self._hands_over = self._schedule.policy.crashed == "again"
 
     def _note_decision(self, *, followed: bool) -> None:
         """Remember since when this node knows the last decision, by a clock that never jumps."""
@@ -169,15 +169,15 @@ class JobRunner:
 
     async def _begin(self, run: Run, record: Put, unchanged: Check) -> int:
         """Write the record together with a key for `run`, and start the function; return the version."""
-        job, leases, deciding = self._job, self._here.queues.node_leases, Commit((record,), (), (unchanged,))
+        schedule, leases, deciding = self._schedule, self._here.queues.node_leases, Commit((record,), (), (unchanged,))
         claim = await LeasedClaim.take(leases, self._key(run), b"%d" % run.attempt, deciding)
         version = claim.version
         if version > self._view.version:  # Otherwise the watch has seen the key, and perhaps its end.
             self._view.alive[run.tick] = version
         # Runs that may overlap do not end each other's right to write. A workflow never sees its tick.
-        fence = None if job.policy.overlap == "allow" or job.starts_runs else f"{self._prefix}run"
-        tick = Tick(job.name, claim, fence=fence, run=run)
-        running = asyncio.create_task(self._run(run, tick, claim), name=f"coterie-schedule-{job.name}")
+        fence = None if schedule.policy.overlap == "allow" or schedule.starts_runs else f"{self._prefix}run"
+        tick = Tick(schedule.name, claim, fence=fence, run=run)
+        running = asyncio.create_task(self._run(run, tick, claim), name=f"coterie-schedule-{schedule.name}")
         self._runs.append(running)
         running.add_done_callback(self._runs.remove)
         tick.when_lost(lambda: _cancel(running))
@@ -185,10 +185,10 @@ class JobRunner:
         return version
 
     def _decide(self, now: float) -> Wait | Decided:
-        view, job = self._view, self._job
+        view, schedule = self._view, self._schedule
         return decide(
-            job.schedule,
-            job.policy,
+            schedule.timing,
+            schedule.policy,
             view.record,
             view.alive.keys(),
             now=now,
@@ -202,7 +202,7 @@ class JobRunner:
         return f"{self._prefix}alive/{run.tick:.6f}"
 
     def _journal_of(self, run: Run) -> str:
-        return f"{self._here.app}/journal/schedule/{quoted(self._job.name)}/{run.tick:.6f}/"
+        return f"{self._here.app}/journal/schedule/{quoted(self._schedule.name)}/{run.tick:.6f}/"
 
     def _ran_last(self) -> bool:
         record = self._view.record
@@ -210,7 +210,7 @@ class JobRunner:
 
     def _span(self, attempt: int) -> Span | None:
         """Start a trace for one attempt, if it is sampled."""
-        tracer, name = self._here.operations.tracer, f"job {self._job.label}"
+        tracer, name = self._here.operations.tracer, f"schedule {self._schedule.label}"
         return (
             tracer.start(name, "internal", {"coterie.attempt": attempt})
             if tracer and tracer.samples(name)
@@ -242,22 +242,22 @@ class JobRunner:
 
     async def _attempts(self, run: Run, tick: Tick, journal: Journal) -> tuple[Run, tuple[str, ...]]:
         """Return how the run has ended, and the keys to delete in the commit that says so."""
-        job, supervisor = self._job, current().bindings[Supervisor]
-        policy, tries = RetryPolicy(attempts=job.policy.tries), 0
+        schedule, supervisor = self._schedule, current().bindings[Supervisor]
+        policy, tries = RetryPolicy(attempts=schedule.policy.tries), 0
         after: Again | None = None
-        deaths = 0 if job.starts_runs else run.deaths  # Waiting for a run kills no node.
+        deaths = 0 if schedule.starts_runs else run.deaths  # Waiting for a run kills no node.
         while True:
             tries += 1
-            execution = Execution(journal, journal.prefix, repeatable=job.is_repeatable)
+            execution = Execution(journal, journal.prefix, repeatable=schedule.is_repeatable)
             work = partial(self._call, execution, tick, tries)
             verdict = await supervisor.attempt(
-                execution, work, policy, after=after, deaths=deaths, is_final=job.is_final
+                execution, work, policy, after=after, deaths=deaths, is_final=schedule.is_final
             )
             if not isinstance(verdict, Again):
                 return self._ending(msgspec.structs.replace(run, tries=tries), verdict, execution)
             if (error := verdict.error) is not None:
                 text = "%r failed; retrying in %.2g s: %s"
-                _log.warning(text, job.name, verdict.pause_s, _text(error), exc_info=unexpected(error))
+                _log.warning(text, schedule.name, verdict.pause_s, _text(error), exc_info=unexpected(error))
             CURRENT.get().span, after = None, verdict
             await asyncio.sleep(verdict.pause_s)
 
@@ -266,18 +266,18 @@ class JobRunner:
         CURRENT.set(msgspec.structs.replace(CURRENT.get(), execution=execution, span=span))
         with (
             entered(span),
-            self._here.operations.begin("run", self._job.name, (self._job, tick)) as operation,
+            self._here.operations.begin("run", self._schedule.name, (self._schedule, tick)) as operation,
         ):
-            operation.result = await self._job.run(tick)
+            operation.result = await self._schedule.run(tick)
 
     def _ending(
         self, run: Run, verdict: Done[None] | Failed, execution: Execution
     ) -> tuple[Run, tuple[str, ...]]:
         run = msgspec.structs.replace(run, status=RunStatus.DONE, ended=self._clock.time())
         if isinstance(verdict, Failed):
-            is_parked = execution.has_effects and self._job.policy.crashed == "again"
+            is_parked = execution.has_effects and self._schedule.policy.crashed == "again"
             text = "%r failed, and its tick is parked: %s" if is_parked else "%r failed: %s"
-            _log.error(text, self._job.name, _text(verdict.error), exc_info=unexpected(verdict.error))
+            _log.error(text, self._schedule.name, _text(verdict.error), exc_info=unexpected(verdict.error))
             status = RunStatus.PARKED if is_parked else RunStatus.FAILED
             run = msgspec.structs.replace(run, status=status, error=_text(verdict.error)[:_MAX_ERROR])
             if is_parked:

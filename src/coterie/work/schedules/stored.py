@@ -1,6 +1,6 @@
 """`app.schedules`: schedules that code adds and removes at run time. Each starts runs of a workflow.
 
-Such a schedule is a `Job` whose definition is a part of its record. So the commit that removes it also ends
+The definition of such a `Schedule` is a part of its own stored record. So the commit that removes it also ends
 its ticks, and a node follows all schedules of a workflow with one watch.
 """
 
@@ -46,11 +46,11 @@ from ...state.coordination.coordination import Coordination, bound
 from ..workflows import Handle, Workflow
 from ..workflows.options import Options
 from .cron import Cron, Every
-from .job import Job, Tick, send_with
+from .schedule import Schedule, Tick, send_with
 from .machine import SchedulePolicy, ScheduleRecord, default_policy, read_record
-from .runner import JobRunner
+from .runner import ScheduleRunner
 
-__all__ = ["Schedules", "StoredJob", "StoredRunners"]
+__all__ = ["Schedules", "StoredSchedule", "StoredRunners"]
 
 _log = logging.getLogger("coterie.coordination")
 
@@ -79,8 +79,8 @@ class _Definition(msgspec.Struct, frozen=True):
 _read_definition = record_decoder(_Definition, "a stored schedule")
 
 
-class StoredJob(Job):
-    """A schedule that code has added. It is a `Job` called `WORKFLOW:ID`, with the same methods."""
+class StoredSchedule(Schedule):
+    """A `Schedule` that code has added. It is called `WORKFLOW:ID`."""
 
     def __init__(self, workflow: Workflow[..., Any], path: str, definition: bytes) -> None:
         stored = _read_definition(definition)
@@ -148,7 +148,7 @@ class Schedules(Synchronous, Generic[*Ts]):
         tz: str = "UTC",
         every_s: float | None = None,
         policy: SchedulePolicy | None = None,
-    ) -> StoredJob:
+    ) -> StoredSchedule:
         """Start the workflow with `args` at the times of `cron` in the time zone `tz`, or `every_s` seconds.
 
         `id` has 1 to 100 bytes. The runs have the ids `ID@TIME`, and act for the caller. Adding the same
@@ -167,22 +167,22 @@ class Schedules(Synchronous, Generic[*Ts]):
         when = schedule.seconds if isinstance(schedule, Every) else (schedule.expression, schedule.zone)
         policy, arguments = policy or default_policy(schedule), sealed(start.arguments, workflow.encrypt)
         definition = ENCODER.encode(_Definition(when, policy, arguments, current().principal))
-        job = StoredJob(workflow, path, definition)
-        async with begin_step(f"add {job.name}", when, policy, start.digest, keys=workflow.encrypt) as step:
+        schedule = StoredSchedule(workflow, path, definition)
+        async with begin_step(f"add {schedule.name}", when, policy, start.digest, keys=workflow.encrypt) as step:
             if step.record is None:
                 now = await current().bindings[ClusterClock].after(0)
-                await self._insert(job, path, ScheduleRecord(tick=now, definition=definition), step)
-        return job
+                await self._insert(schedule, path, ScheduleRecord(tick=now, definition=definition), step)
+        return schedule
 
-    async def get(self, id: str) -> StoredJob:  # noqa: A002
+    async def get(self, id: str) -> StoredSchedule:  # noqa: A002
         """Return a schedule, to pause it or to see its history. Raises `NotFound` if there is none."""
         path = self._path(id)
         definition = await recorded(f"get {self.name}:{path}", partial(self.definition_of, path), bytes)
-        if not definition or not self._may_access(job := StoredJob(self.workflow, path, definition)):
+        if not definition or not self._may_access(schedule := StoredSchedule(self.workflow, path, definition)):
             raise NotFound(f"the workflow {self.name} has no schedule {id!r}")
-        return job
+        return schedule
 
-    async def list(self) -> Sequence[StoredJob]:
+    async def list(self) -> Sequence[StoredSchedule]:
         """Return all schedules that the caller may see."""
         prefix = self.workflow.id_prefix()
 
@@ -190,7 +190,7 @@ class Schedules(Synchronous, Generic[*Ts]):
             return {path: record.definition async for path, record in self.records(prefix)}
 
         found = await recorded(f"list {self.name}:{prefix}", read, dict[str, bytes])
-        return [*filter(self._may_access, (StoredJob(self.workflow, *each) for each in found.items()))]
+        return [*filter(self._may_access, (StoredSchedule(self.workflow, *each) for each in found.items()))]
 
     async def remove(self, id: str) -> None:  # noqa: A002
         """Remove a schedule, if there is one. The runs that it has started continue."""
@@ -201,13 +201,13 @@ class Schedules(Synchronous, Generic[*Ts]):
             async for _ in Attempts(bound().entropy):
                 row = await table.get(_record_key(path))
                 if row is None or not self._may_access(
-                    job := StoredJob(self.workflow, path, row.value.definition)
+                    schedule := StoredSchedule(self.workflow, path, row.value.definition)
                 ):
                     await step.saw(b"")
                     return
                 with suppress(Conflict):
                     await send_with(
-                        step, joined(table.delete(row.key, expect=row.version), await self._count(job, -1))
+                        step, joined(table.delete(row.key, expect=row.version), await self._count(schedule, -1))
                     )
                     return
             raise Conflict(f"the schedule {id!r} changed during each attempt to remove it", hint="try again")
@@ -215,7 +215,7 @@ class Schedules(Synchronous, Generic[*Ts]):
     # For operators. A path is an id, with the prefix of its tenant.
 
     async def definition_of(self, path: str) -> bytes:
-        """Return what a `StoredJob` is made of; empty if there is no such schedule."""
+        """Return what a `StoredSchedule` is made of; empty if there is no such schedule."""
         row = await self._table().get(_record_key(path))
         return b"" if row is None else row.value.definition
 
@@ -226,11 +226,11 @@ class Schedules(Synchronous, Generic[*Ts]):
             for row in (table.row(entry) for entry in page if entry.key.endswith("/record")):
                 yield unquoted(row.key.removesuffix("/record")), row.value
 
-    async def failing(self, limit: int) -> Sequence[StoredJob]:
+    async def failing(self, limit: int) -> Sequence[StoredSchedule]:
         """Return up to `limit` schedules: those with a parked tick, then those whose last run has failed."""
         found = [(path, record) async for path, record in self.records() if record.parked or record.failed]
         found.sort(key=lambda each: not each[1].parked)
-        return [StoredJob(self.workflow, path, record.definition) for path, record in found[:limit]]
+        return [StoredSchedule(self.workflow, path, record.definition) for path, record in found[:limit]]
 
     async def key_ids(self) -> dict[str, bytes]:
         """Return, by path, the id of the key that has encrypted the arguments; empty if none has."""
@@ -250,14 +250,14 @@ class Schedules(Synchronous, Generic[*Ts]):
 
         await self._table().update(_record_key(path), change, bound().entropy)
 
-    async def _insert(self, job: StoredJob, path: str, record: ScheduleRecord, step: Step) -> None:
+    async def _insert(self, schedule: StoredSchedule, path: str, record: ScheduleRecord, step: Step) -> None:
         put = self._table().put(_record_key(path), record, expect=ABSENT)
         async for _ in Attempts(bound().entropy):
-            is_full = sum((await self._counts(job).all()).values()) >= self._limit
+            is_full = sum((await self._counts(schedule).all()).values()) >= self._limit
             if definition := await self.definition_of(path):
-                if _essence(StoredJob(self.workflow, path, definition)) != _essence(job):
+                if _essence(StoredSchedule(self.workflow, path, definition)) != _essence(schedule):
                     raise AlreadyExists(
-                        f"the workflow {self.name} has another schedule {job.id!r}",
+                        f"the workflow {self.name} has another schedule {schedule.id!r}",
                         hint="remove that one first",
                     )
                 await step.saw(b"")
@@ -271,26 +271,26 @@ class Schedules(Synchronous, Generic[*Ts]):
             if self.workflow.per_tenant and (budgets := current().bindings.get(Budgets)) is not None:
                 budgets.charge(tenant_of(path), len(put.puts[0].key) + len(put.puts[0].value))
             with suppress(Conflict):
-                await send_with(step, joined(put, await self._count(job, 1)))
+                await send_with(step, joined(put, await self._count(schedule, 1)))
                 return
-        raise Conflict(f"other schedules changed during each attempt to add {job.id!r}", hint="try again")
+        raise Conflict(f"other schedules changed during each attempt to add {schedule.id!r}", hint="try again")
 
-    async def _count(self, job: StoredJob, change: int) -> Commit:
+    async def _count(self, schedule: StoredSchedule, change: int) -> Commit:
         """Return the commit that changes the number of schedules."""
-        counts, key = self._counts(job), str(crc32(job.id.encode()) % _COUNTS)
+        counts, key = self._counts(schedule), str(crc32(schedule.id.encode()) % _COUNTS)
         _, count, version = await counts.get(key) or (key, 0, ABSENT)
         if count + change > 0:
             return counts.put(key, count + change, expect=version)
         return counts.delete(key, expect=version)
 
-    def _counts(self, job: StoredJob) -> Table[int]:
-        """Return the numbers of schedules of the tenant that has added `job`."""
-        tenant = "" if job.owner is None else job.owner.tenant
+    def _counts(self, schedule: StoredSchedule) -> Table[int]:
+        """Return the numbers of schedules of the tenant that has added `schedule`."""
+        tenant = "" if schedule.owner is None else schedule.owner.tenant
         prefix = f"{bound().app}/schedule-counts/{quoted(self.name)}/{quoted(tenant)}/"
         return Table(bound().store, prefix, int, "a number of schedules")
 
-    def _may_access(self, job: StoredJob) -> bool:
-        return self.workflow.runs().may_access(self.workflow.name, job.id, job.owner)
+    def _may_access(self, schedule: StoredSchedule) -> bool:
+        return self.workflow.runs().may_access(self.workflow.name, schedule.id, schedule.owner)
 
     def _path(self, id_: str) -> str:
         if type(id_) is not str or not id_.isprintable() or not 0 < len(id_.encode()) <= _MAX_ID:
@@ -310,19 +310,19 @@ class Schedules(Synchronous, Generic[*Ts]):
 class _Running(NamedTuple):
     definition: _Definition
     """Decrypted, so that a new key does not replace the runner."""
-    runner: JobRunner
+    runner: ScheduleRunner
     task: asyncio.Task[None]
 
 
 class StoredRunners:
-    """Keeps a `JobRunner` for each stored schedule of a workflow, and feeds all of them from one watch."""
+    """Keeps a `ScheduleRunner` for each stored schedule of a workflow, and feeds all of them from one watch."""
 
     def __init__(self, workflow: Workflow[..., Any], here: Coordination, clock: ClusterClock) -> None:
         self._workflow = workflow
         self._here = here
         self._prefix = _prefix_of(workflow, here.app)
         turn = asyncio.Semaphore(_AT_ONCE)
-        self._runner = partial(JobRunner, here=here, clock=clock, longest_sleep_s=_MAX_SLEEP_S, turn=turn)
+        self._runner = partial(ScheduleRunner, here=here, clock=clock, longest_sleep_s=_MAX_SLEEP_S, turn=turn)
         self._running: dict[str, _Running] = {}
         self._background = Background(here.entropy.random, longest_pause_s=10.0)
 
@@ -358,10 +358,10 @@ class StoredRunners:
             ):
                 self._running[path], running = running, None
             elif definition:
-                job = StoredJob(self._workflow, path, definition)
-                job.arguments  # noqa: B018 - it raises if they are for another version of the program
-                runner = self._runner(job)
-                task = self._background.run(f"the schedule of {job.name!r}", runner.compete)
+                schedule = StoredSchedule(self._workflow, path, definition)
+                schedule.arguments  # noqa: B018 - it raises if they are for another version of the program
+                runner = self._runner(schedule)
+                task = self._background.run(f"the schedule of {schedule.name!r}", runner.compete)
                 self._running[path] = _Running(_opened(self._workflow, definition), runner, task)
         except CoterieError as error:
             _log.error("this node cannot run the schedule %r of %s: %s", path, self._workflow.base, error)
@@ -385,8 +385,8 @@ def _opened(workflow: Workflow[..., Any], definition: bytes) -> _Definition:
     return replace(stored, arguments=unsealed(stored.arguments, workflow.encrypt))
 
 
-def _essence(job: StoredJob) -> tuple[object, ...]:
-    return job.schedule, job.policy, job.arguments, job.owner and job.owner.identity
+def _essence(schedule: StoredSchedule) -> tuple[object, ...]:
+    return schedule.timing, schedule.policy, schedule.arguments, schedule.owner and schedule.owner.identity
 
 
 def _prefix_of(workflow: Workflow[..., Any], app: str) -> str:

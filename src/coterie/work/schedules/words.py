@@ -5,7 +5,7 @@ from __future__ import annotations
 import calendar
 from collections.abc import Callable, Iterable
 
-from .cron import LAST, Cron, Every, Schedule
+from .cron import LAST, Cron, Every, Timing
 
 __all__ = ["in_words"]
 
@@ -15,13 +15,13 @@ _EVERY_DAY = frozenset(range(1, 32))
 _UNITS = ((86400, "day"), (3600, "hour"), (60, "minute"), (1, "second"))
 
 
-def in_words(schedule: Schedule) -> str:
+def in_words(timing: Timing) -> str:
     """Return a schedule in words. Schedules with different ticks have different words."""
-    if isinstance(schedule, Every):
-        return _every(schedule.seconds)
-    if isinstance(schedule, Cron):
-        return _cron(schedule)
-    return str(schedule)
+    if isinstance(timing, Every):
+        return _every(timing.seconds)
+    if isinstance(timing, Cron):
+        return _cron(timing)
+    return str(timing)
 
 
 def _every(seconds: float) -> str:

@@ -14,7 +14,7 @@ from types import ModuleType
 from ....kernel import Kind, Observer, Operation
 from ....node import App
 from ....state.coordination.leaders import LeaderFunction
-from ....work.schedules import Job
+from ....work.schedules import Schedule
 from ....work.workflows import Workflow, step
 
 __all__ = ["PARTS", "Coverage", "parts_of"]
@@ -54,7 +54,7 @@ def parts_of(app: App) -> list[str]:
     workflows = app.workflows.values()
     modules = dict.fromkeys(sys.modules.get(each.__module__) for each in workflows)
     return [
-        *(f"schedule {name}" for name in app.declared(Job)),
+        *(f"schedule {name}" for name in app.declared(Schedule)),
         *(f"task {each.base}" if each.kind == "task" else f"workflow {each.name}" for each in workflows),
         *(part for module in modules if module is not None for part in _steps_in(module)),
         *(f"handler {name}" for name in app.subscriptions),

@@ -13,9 +13,9 @@ from ....ports.ranges import DAY_S
 from ....ports.store import Commit, Put
 from ....work.actors.records import read_reminder
 from ....work.schedules.cron import Cron, Every
-from ....work.schedules.job import Job
+from ....work.schedules.schedule import Schedule
 from ....work.schedules.machine import ScheduleRecord, read_record
-from ....work.schedules.stored import Schedules, StoredJob
+from ....work.schedules.stored import Schedules, StoredSchedule
 from ..loop.scope import TimerHandle
 from .stage import Stage
 
@@ -50,7 +50,7 @@ class Dues:
         app, timers = self._stage.app.name, self._timers()
         self._long = {each for each, in_s in timers.items() if in_s > HOUR_S or each in self._long}
         times = [
-            job.schedule.next_after(self._now) for _, job, _ in self._jobs() if not self._is_frequent(job)
+            schedule.timing.next_after(self._now) for _, schedule, _ in self._schedules() if not self._is_frequent(schedule)
         ]
         times += [at for key, at in self._keys() if "/expiry/" not in key]  # Readers delete what has expired.
         for change in self._store.snapshot(f"{app}/actor/reminder/").changes:
@@ -65,9 +65,9 @@ class Dues:
         found = [*self.stops(), *(in_s for in_s in self._timers().values() if in_s > _POLLS_S)]
         found += [at - self._now for _, at in self._keys()]
         found += [
-            job.schedule.next_after(self._now + 60) - self._now
-            for _, job, _ in self._jobs()
-            if _gap_s(job) > 60
+            schedule.timing.next_after(self._now + 60) - self._now
+            for _, schedule, _ in self._schedules()
+            if _gap_s(schedule) > 60
         ]
         return [in_s for in_s in found if 60 < in_s < _HORIZON_S]
 
@@ -75,18 +75,18 @@ class Dues:
         """Return when the engine has just forgotten replies, runs or ids."""
         return [end_s + 60 - self._loop.time() for end_s in self._stage.engine.long_leases.values()]
 
-    def frequent(self) -> list[Job]:
+    def frequent(self) -> list[Schedule]:
         """Return the schedules that have too many ticks to stop at each."""
-        return [job for _, job, _ in self._jobs() if self._is_frequent(job)]
+        return [schedule for _, schedule, _ in self._schedules() if self._is_frequent(schedule)]
 
     async def skip_ticks(self) -> None:
         """Leave only the latest tick to each frequent schedule, as if it had been paused until then."""
-        for key, job, record in list(self._jobs()):
-            if self._is_frequent(job) and record.tick < (tick := self._now - _gap_s(job)):
+        for key, schedule, record in list(self._schedules()):
+            if self._is_frequent(schedule) and record.tick < (tick := self._now - _gap_s(schedule)):
                 await self._store.commit(Commit((Put(key, msgpack.encode(replace(record, tick=tick))),)))
 
-    def _is_frequent(self, job: Job) -> bool:
-        return self._is_skipped(_gap_s(job), is_each_wanted=job.policy.missed == "all")
+    def _is_frequent(self, schedule: Schedule) -> bool:
+        return self._is_skipped(_gap_s(schedule), is_each_wanted=schedule.policy.missed == "all")
 
     def _is_skipped(self, gap_s: float, *, is_each_wanted: bool = False) -> bool:
         return gap_s < (6 * HOUR_S if self.is_far and not is_each_wanted else HOUR_S / 2)
@@ -102,21 +102,21 @@ class Dues:
             if found := _TIME_IN_KEY.search(change.key):
                 yield change.key, int(found[1]) + 1
 
-    def _jobs(self) -> Iterator[tuple[str, Job, ScheduleRecord]]:
+    def _schedules(self) -> Iterator[tuple[str, Schedule, ScheduleRecord]]:
         """Yield the schedules that are not paused, each with the key of its record and the record."""
         app = self._stage.app
         for change in self._store.snapshot(f"{app.name}/schedule").changes:
             if change.key.endswith("/record") and not (record := read_record(change.value or b"")).paused:
                 name = unquoted(change.key.split("/")[2])
                 if record.definition and (stored := app.declared(Schedules).get(name)):
-                    yield change.key, StoredJob(stored.workflow, "id", record.definition), record
-                elif name in app.jobs:
-                    yield change.key, app.jobs[name], record
+                    yield change.key, StoredSchedule(stored.workflow, "id", record.definition), record
+                elif name in app.declared(Schedule):
+                    yield change.key, app.declared(Schedule)[name], record
 
 
-def _gap_s(job: Job) -> float:
+def _gap_s(schedule: Schedule) -> float:
     """Return the mean time between the ticks of a day."""
-    schedule = job.schedule
-    if isinstance(schedule, Cron):
-        return DAY_S / len(schedule.sets[0]) / len(schedule.sets[1])
-    return schedule.seconds if isinstance(schedule, Every) else DAY_S
+    timing = schedule.timing
+    if isinstance(timing, Cron):
+        return DAY_S / len(timing.sets[0]) / len(timing.sets[1])
+    return timing.seconds if isinstance(timing, Every) else DAY_S

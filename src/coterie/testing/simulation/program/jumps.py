@@ -7,6 +7,8 @@ out, and the leases that they would have renewed are moved along. Decision 68 sa
 
 from __future__ import annotations
 
+from ....work.schedules import Schedule
+
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import closing, contextmanager, nullcontext
@@ -70,8 +72,8 @@ class Jumps:
             yield
             return
         if (stream := self._world.tape.stream("date")).chance(0.9):
-            schedules = (job.schedule for job in self._stage.app.jobs.values())
-            zones = sorted({each.zone for each in schedules if isinstance(each, Cron)} - {"UTC"})
+            timings = (schedule.timing for schedule in self._stage.app.declared(Schedule).values())
+            zones = sorted({each.zone for each in timings if isinstance(each, Cron)} - {"UTC"})
             self._world.loop.epoch_s = _draw_date(stream, zones)
             self._storm.note("date", TIME, f"it is {self._date()}", 0.0)
 
@@ -123,7 +125,7 @@ class Jumps:
         end_s = began_s + span_s * stream.choose((1.0, 1.2, 2.1))
         self._dues.is_far = end_s > began_s + 10 * DAY_S
         share = stream.choose((0.0, 0.1, 0.5))
-        skipped = ", ".join(sorted({job.label for job in self._dues.frequent()}))
+        skipped = ", ".join(sorted({schedule.label for schedule in self._dues.frequent()}))
         self._storm.note(label, TIME, "time passes", 0.0)
         while world.time < end_s and await rest():
             left_s, most_s = end_s - world.time, _GROWTH * (world.time - worked_s) + _LEAST_HOP_S

@@ -1,4 +1,4 @@
-"""`Job`: a function that runs once for each tick in the whole cluster, and how code and people control it."""
+"""`Schedule`: a function that runs once for each tick in the cluster, and how code and people control it."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ from ...ports.store import Commit
 from ...state.coordination.coordination import Coordination, bound
 from ...state.coordination.lease import Lease
 from ...state.coordination.names import checked_name
-from .cron import Schedule, due
+from .cron import Timing, due
 from .machine import Run, RunStatus, SchedulePolicy, ScheduleRecord, Unparking, unparked
 
-__all__ = ["Job", "Tick", "send_with"]
+__all__ = ["Schedule", "Tick", "send_with"]
 
 _MAX_BACKFILLED = 10_000
 _AT_ONCE = 100
@@ -46,7 +46,7 @@ class Tick(Lease):
         """Greater than 1 if a node has died or stopped while it ran this tick, or if it was parked."""
 
 
-class Job(Synchronous):
+class Schedule(Synchronous):
     """A function or a workflow with a schedule, from `app.every` or `app.cron`. Calling it runs the function.
 
     Of a workflow, each tick starts a run whose id is the time of the tick, and waits for its result. So there
@@ -57,14 +57,14 @@ class Job(Synchronous):
         self,
         name: str,
         function: Callable[..., Awaitable[object]],
-        schedule: Schedule,
+        timing: Timing,
         policy: SchedulePolicy,
         *,
         start: Callable[[float], Awaitable[Started]] | None = None,
     ) -> None:
         self.name: str = checked_name("a scheduled function", name)
         self.function: Callable[..., Awaitable[object]] = function
-        self.schedule: Schedule = schedule
+        self.timing: Timing = timing
         self.policy: SchedulePolicy = policy
         parameters = len(signature_of(function).parameters) if start is None else 0
         if parameters > 1:
@@ -76,7 +76,7 @@ class Job(Synchronous):
         self._start = start or (workflow.on_schedule(name) if isinstance(workflow, Startable) else None)
 
     def __repr__(self) -> str:
-        return f"Job({self.name!r}, {self.schedule})"
+        return f"Schedule({self.name!r}, {self.timing})"
 
     async def __call__(self, *args: Any) -> object:
         return await self.function(*args)
@@ -190,7 +190,7 @@ class Job(Synchronous):
         if since.tzinfo is None or until.tzinfo is None or until.timestamp() > now:
             raise InvalidArgument(f"from {since} to {until} is not a past time with a time zone")
         first, last = since.timestamp() - 1e-6, until.timestamp() - 1e-6
-        ticks, cut = due(self.schedule, first, last, most=_MAX_BACKFILLED)
+        ticks, cut = due(self.timing, first, last, most=_MAX_BACKFILLED)
         if cut:
             raise InvalidArgument(
                 f"{self.name!r} has more than {_MAX_BACKFILLED:,} ticks from {since} to {until}",
