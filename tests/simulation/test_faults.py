@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
+from coterie.errors import InvalidArgument
 from coterie.testing.simulation import Conditions, World, run
 from coterie.testing.simulation.loop.loop import EPOCH_S
 from coterie.testing.simulation.tape import Edits, Tape
@@ -57,6 +58,19 @@ def test_what_is_set_by_hand_during_a_fault_stays_and_the_fault_does_not() -> No
         assert world.conditions_between("a", "b") == Conditions(latency_s=(0.1, 0.2))
 
     run(main)
+
+
+def test_a_storm_has_only_the_classes_that_it_is_given() -> None:
+    async def main(world: World) -> None:
+        await start(world, "a", "b")
+        with pytest.raises(InvalidArgument, match="no class of faults called 'kil'"):
+            async with world.storm(30.0, classes=["kil"], use_swarm=False):
+                pass
+        async with world.storm(30.0, classes=(), use_swarm=False, most=40) as storm:
+            assert not storm.plan.faults
+
+    for seed in range(5):
+        run(main, seed=seed)
 
 
 def test_after_a_storm_everything_is_as_before() -> None:

@@ -391,6 +391,7 @@ def test_calls_on_sockets(run: Run) -> None:
         await loop.sock_sendall(server, b"abcdef")
         assert await loop.sock_recv_into(client, buffer) == 3
         assert buffer == b"abc"
+        assert client.recv(2, socket.MSG_PEEK) == b"de"
         assert await loop.sock_recv(client, 100) == b"def"
         big = asyncio.create_task(loop.sock_sendall(client, bytes(2_000_000)))
         received = 0

@@ -90,6 +90,10 @@ _AUDITED_PARAMETERS = (
     "lifetime_s",
     "file",
     "replace",
+    "path",
+    "index",
+    "tick",
+    "reminder",
 )
 """What the audit log shows of a command. Values and URLs are left out, since they may hold secrets."""
 

@@ -33,8 +33,6 @@ from .supervisor import Child, Supervisor, node_arguments
 
 __all__ = ["command"]
 
-_NAMING = ("engine", "store", "events")
-"""The options that may name an engine in place of a URL."""
 _OWN = ("advertise", "grpc", "zone")
 """What each node gets by its environment."""
 
@@ -83,7 +81,7 @@ def command(
         coterie up examples/shop.py --chaos --zones a,b,c         # kill and partition them in the console
         coterie up shop:app --json | jq -c 'select(.event == "ready")'
     """
-    clusters = _clusters(options, members)
+    clusters = find_clusters(options, members)
     sources = Sources(target) if reload else None
     with nullcontext() if sources is None else sources.waiting_out_errors(terminal):
         app, config, settings = load(target, {**options, **dict.fromkeys(clusters)})
@@ -131,12 +129,6 @@ def command(
 def _looks_deployed(app: App, config: NodeConfig) -> bool:
     has_peers = not config.listen.startswith(("unix:", "memory:")) and not is_loopback(config.listen)
     return has_peers or bool(app.rules) or "trusted_hosts" in config.gateway
-
-
-def _clusters(options: dict[str, Any], members: int | None) -> dict[str, Cluster]:
-    if members is None and all(":" in (options[name] or ":") for name in _NAMING):
-        return {}
-    return find_clusters(options, members)
 
 
 def node_config(app: str, config: NodeConfig, index: int) -> NodeConfig:

@@ -119,7 +119,9 @@ class EdgeBlock(Block):
             if not isinstance(function, Startable | Transactional):  # Those run in the centre only.
                 self._ticking.run(
                     f"the schedule of {schedule.name!r}",
-                    ScheduleRunner(_at_most_once(schedule), self._schedules, self.runtime.bindings[ClusterClock]).run,
+                    ScheduleRunner(
+                        _at_most_once(schedule), self._schedules, self.runtime.bindings[ClusterClock]
+                    ).run,
                 )
 
     async def retire(self) -> None:
@@ -157,7 +159,7 @@ class EdgeBlock(Block):
 
 
 def _at_most_once(schedule: Schedule) -> Schedule:
-    """Return the schedule without a journal, which cannot span the edge and the centre, and so without retries."""
+    """Return the schedule without retries: they need a journal, which cannot span edge and centre."""
 
     async def run(tick: Tick) -> object:
         current().execution = None
@@ -166,4 +168,9 @@ def _at_most_once(schedule: Schedule) -> Schedule:
         except OUTAGES as error:
             raise RuntimeError(f"an edge node does not repeat a tick: {error}") from error
 
-    return Schedule(schedule.name, run, schedule.timing, msgspec.structs.replace(schedule.policy, tries=1, crashed="leave"))
+    return Schedule(
+        schedule.name,
+        run,
+        schedule.timing,
+        msgspec.structs.replace(schedule.policy, tries=1, crashed="leave"),
+    )

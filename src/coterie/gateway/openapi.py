@@ -150,13 +150,14 @@ def _phrase(status: int) -> str:
 
 
 def _parameters(config: GatewayConfig) -> dict[str, Any]:
+    longest_s = max(config.max_timeout_s, config.stream_timeout_s)
     return {
         "Timeout": {
             "name": "Coterie-Timeout",
             "in": "header",
             "description": f"Seconds that the call may take; {config.timeout_s:g} by default, "
             f"{config.stream_timeout_s:g} for a stream.",
-            "schema": {"type": "number", "exclusiveMinimum": 0, "maximum": config.max_timeout_s},
+            "schema": {"type": "number", "exclusiveMinimum": 0, "maximum": longest_s},
         },
         "IdempotencyKey": {
             "name": "Idempotency-Key",

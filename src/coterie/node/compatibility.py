@@ -16,8 +16,8 @@ from ..ports.codec import EncryptionKeys, codec_for, fields_of, parts
 from ..state.crdt.shapes import mismatch, shape_of
 from ..state.large.maps import LargeMap
 from ..state.merged.maps import MergedMap
-from ..work.workflows import Query, Queue, Workflow
 from ..work.schedules import Schedule
+from ..work.workflows import Query, Queue, Workflow
 from .app import App
 from .type_changes import unreadable
 

@@ -37,7 +37,9 @@ class TracingBlock(Block):
             slow_s=config.trace_slow_s,
             incoming_per_s=config.trace_incoming_per_s,
         )
-        self.tracer.database = {"db.system.name": getattr(store, "db_system", store.guarantees.engine)}
+        self.tracer.database = {
+            "db.system.name": getattr(store, "db_system", None) or store.guarantees.engine
+        }
         self.export: otlp.SpanExport | None = None
         runtime.operations.tracer, runtime.call.span = self.tracer, self.tracer.root
         runtime.bindings[Tracer] = self.tracer

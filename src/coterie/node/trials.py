@@ -203,11 +203,9 @@ class TrialDeclarations(Declarations):
 def _workload(function: Any, *, clients: int, pause_s: float) -> Workload:
     """Return `function` as a workload; raise `InvalidConfiguration` if it cannot be one."""
     name = _name(function)
-    if (
-        not callable(function)
-        or inspect.isgeneratorfunction(function)
-        or inspect.isasyncgenfunction(function)
-    ):
+    if not callable(function):
+        raise InvalidConfiguration(f"a workload is a function, not {name}", hint="@app.workload(clients=3)")
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise InvalidConfiguration(f"the workload {name!r} is a generator", hint="leave out its `yield`")
     Range(1, 100).whole(f"clients of the workload {name!r}", clients)
     Range(0, 3600).number(f"pause_s of the workload {name!r}", pause_s)

@@ -14,8 +14,10 @@ import pytest
 from nats.js.api import ConsumerConfig
 
 from coterie import App, Transaction
+from coterie.engines.nats.config import NatsConfig
 from coterie.engines.nats.external import open_topic
-from coterie.errors import InvalidConfiguration, NotFound
+from coterie.engines.nats.external_subject import NatsSubject
+from coterie.errors import InvalidConfiguration, NotFound, Unavailable
 from coterie.events import CloudEvents, Raw
 from coterie.ports.log import Record
 from coterie.ports.queue import Message
@@ -209,3 +211,20 @@ async def test_a_huge_id_of_a_queued_message_is_hashed(server: str) -> None:
         async for event in numbers.read(start="earliest"):
             assert len(event.id) == 64
             break
+
+
+async def test_a_subject_is_found_again_in_another_stream(server: str) -> None:
+    async with AsyncExitStack() as stack:
+        client = await nats.connect(server)
+        stack.push_async_callback(client.close)
+        jetstream = client.jetstream()
+        await jetstream.add_stream(name="old", subjects=["site.*"])
+        topic = NatsSubject(NatsConfig.from_url(server), "site.clicks", SystemEntropy())
+        stack.push_async_callback(topic.close)
+        await topic.bounds(0)
+        await jetstream.delete_stream("old")
+        with pytest.raises(Unavailable):
+            await topic.bounds(0)
+        await jetstream.add_stream(name="new", subjects=["site.*"])
+        await jetstream.publish("site.clicks", b"1")
+        assert [each.record.value for each in (await topic.read(0, 0, limit=5)).records] == [b"1"]

@@ -65,7 +65,10 @@ async def test_a_parked_tick_stays_until_a_person_settles_it(how: Any, status: s
         runtime = c.nodes[0].runtime
         assert (await schedules(runtime)).schedules[0].ticks["parked"] == 1
         facts = Facts(
-            now=0, members=[], engines={}, schedules=await schedule_states(runtime.bindings[Coordination], [c.job])
+            now=0,
+            members=[],
+            engines={},
+            schedules=await schedule_states(runtime.bindings[Coordination], [c.job]),
         )
         [command] = [each.command for each in diagnose(facts) if each.area == "schedules"]
         assert command == f"coterie schedules unpark TARGET close {parked.tick}"

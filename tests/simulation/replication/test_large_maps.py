@@ -31,9 +31,14 @@ class Post(Record):
     title: Register[str]
 
 
+class Tally(PNCounter):
+    """A counter by another name."""
+
+
 app = App("shop")
 posts = app.map("posts", Post, consistency="eventual", copied=False)
 counts = app.map("counts", PNCounter, consistency="eventual", copied=False)
+tallies = app.map("tallies", Tally, consistency="eventual", copied=False)
 sets = app.map("sets", AddWinsSet[str], consistency="eventual", copied=False)
 
 
@@ -149,6 +154,15 @@ async def test_a_plain_read_may_lag_but_a_durable_write_sticks(site: Site) -> No
         await site.on("b", sets.delete(key, durable=True))
         assert not await site.on("a", sets.get(key, fresh=True))
     assert lagged
+
+
+@simulated
+async def test_a_subclass_of_the_counter_loses_no_addition(site: Site) -> None:
+    await site.start("a", app)
+    for _ in range(40):
+        await site.on("a", tallies.update("n", Tally.add))
+    await asyncio.sleep(10)
+    assert (await site.on("a", tallies.get("n", fresh=True))).value == 40
 
 
 @simulated

@@ -26,6 +26,7 @@ from coterie.errors import (
     TooLarge,
     Unavailable,
 )
+from coterie.kernel.telemetry.tracing import Tracer
 from coterie.state.merged import journal, keeper, local, replica
 
 
@@ -44,6 +45,8 @@ async def test_a_node_alone_stays_ready_restarts_and_merges_later(site: Site) ->
     assert await site.contents("a") == {"ann": {"apple", "pear"}}
     with pytest.raises(Unavailable, match="has not reached its engine"):
         await site.on("a", stock.put("apple", 1))
+    runtime = site.nodes["a"].runtime
+    assert runtime.bindings[Tracer].database == {"db.system.name": runtime.ports.store.guarantees.engine}
     site.world.heal()
     await site.agree("abc", {"ann": {"fig", "pear"}})
     await until(lambda: site.nodes["a"].runtime.status()["membership"] == {"members": 3})

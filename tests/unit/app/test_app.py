@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from coterie.work.schedules import Schedule
-
 import abc
 import sys
 from pathlib import Path
@@ -14,6 +12,7 @@ import pytest
 from coterie import App, Transaction
 from coterie.errors import InvalidConfiguration
 from coterie.node import load_app
+from coterie.work.schedules import Schedule
 
 
 class Greeter:

@@ -61,6 +61,7 @@ def generator() -> Any:
     ("kind", "function", "options", "problem"),
     [
         ("workload", generator, {}, "is a generator"),
+        ("workload", 3, {}, "a workload is a function, not 3"),
         ("workload", two, {}, "takes 2 arguments"),
         ("workload", argument, {"clients": 0}, "clients of .* must be between 1 and 100, not 0"),
         ("workload", argument, {"pause_s": -1}, "pause_s of .* between 0 and 3600 seconds, not -1"),

@@ -34,6 +34,7 @@ def test_what_makes_no_sense_is_refused(options: dict[str, Any], said: str) -> N
     [
         (VerifyConfig(engine="oracle"), "no engine is called 'oracle'.*sqlite, memory, nats"),
         (VerifyConfig(engine="redis://h", settings={"save": ""}), "runs already"),
+        (VerifyConfig(engine="redis://:hunter2@h", settings={"save": ""}), "^(?!.*hunter2).*runs already"),
     ],
 )
 def test_what_there_is_no_system_for_is_refused(config: VerifyConfig, said: str) -> None:

@@ -21,6 +21,7 @@ from typing import Any, ParamSpec, TypeVar, cast
 from ...errors import (
     CoterieError,
     DeadlineExceeded,
+    InvalidArgument,
     Outcome,
     Overloaded,
     RemoteError,
@@ -35,7 +36,7 @@ from .breaker import Breaker, BreakerState
 from .hedging import HedgeDelay, race
 from .limiter import Limiter
 from .policy import Policy
-from .queue import Priority
+from .queue import LEVELS, Priority
 from .rate import Gcra
 from .retry import RetryBudget
 from .stepping import within
@@ -126,6 +127,8 @@ class Guard:
         idempotent: bool,
         priority: Priority,
     ) -> T:
+        if priority not in range(LEVELS):
+            raise InvalidArgument(f"priority must be from 0 to {LEVELS - 1}, not {priority!r}")
         time = self._time or self._begin()
         now = time()
         here = CURRENT.get(None)

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 
 from nats.aio.msg import Msg
 from nats.errors import Error as NatsError
@@ -20,7 +20,7 @@ from ...ports.external import as_bytes, as_text
 from ...ports.guarantees import Durability, Scope
 from ...ports.log import Bounds, LogGuarantees, Record, Segment, Stored, validate_limit, validate_records
 from .config import NatsConfig
-from .jetstream import ApiError, JetStream, StoredMessage
+from .jetstream import NO_STREAM, ApiError, JetStream, StoredMessage
 from .partition import seconds
 
 __all__ = ["NatsSubject"]
@@ -88,9 +88,17 @@ class NatsSubject:
             raise InvalidArgument(f"NATS does not allow the header name {wrong[0]!r}")
         # A stream compares the ids of all its subjects.
         id_ = f"{self.subject}/{id_}" if id_ else self._entropy.identifier()
-        try:
+        with self._refusals():
             return await self.jetstream.publish(self.subject, record.value, id_, headers)
+
+    @contextmanager
+    def _refusals(self) -> Iterator[None]:
+        """Turn the errors of JetStream into Coterie's. If the stream is gone, the next call looks for one."""
+        try:
+            yield
         except ApiError as error:
+            if error.code == NO_STREAM:
+                self._stream = ""
             raise self.jetstream.refusal(error) from error
 
     async def read(self, partition: int, offset: int, *, limit: int) -> Segment:
@@ -119,7 +127,8 @@ class NatsSubject:
         return Record(data, as_text(as_bytes(headers.get(_KEY, ""))), kept)
 
     async def _next(self, stream: str, offset: int) -> StoredMessage | None:
-        return await self.jetstream.read(stream, {"seq": max(offset, 1), "next_by_subj": self.subject})
+        with self._refusals():
+            return await self.jetstream.read(stream, {"seq": max(offset, 1), "next_by_subj": self.subject})
 
     async def wait(self, partition: int, offset: int) -> None:
         stream, arrived = await self.stream(), asyncio.Event()
@@ -138,10 +147,11 @@ class NatsSubject:
 
     async def bounds(self, partition: int) -> Bounds:
         stream = await self.stream()
-        state = await self.jetstream.state(stream)
+        with self._refusals():
+            state = await self.jetstream.state(stream)
+            # Later messages of other subjects must not count as lag.
+            last = await self.jetstream.read(stream, {"last_by_subj": self.subject})
         first = int(state["first_seq"] if state["messages"] else state["last_seq"] + 1)
-        # Later messages of other subjects must not count as lag.
-        last = await self.jetstream.read(stream, {"last_by_subj": self.subject})
         return Bounds(first, first if last is None else last.sequence + 1)
 
     async def close(self) -> None:

@@ -378,11 +378,12 @@ PROBE = Script(
     + """
 local probe = p..'probe'
 call('TIME')
-call('INCR', probe) call('GET', probe) call('UNLINK', probe)
+call('SET', probe, 1) call('INCR', probe) call('GET', probe) call('EXISTS', probe) call('UNLINK', probe)
 call('HSET', probe, 'a', '1') call('HGET', probe, 'a') call('HEXISTS', probe, 'a')
 call('HINCRBY', probe, 'a', 1) call('HGETALL', probe) call('HDEL', probe, 'a') call('UNLINK', probe)
 call('ZADD', probe, 0, 'a') call('ZSCORE', probe, 'a') call('ZRANGE', probe, 0, 0)
-call('ZRANGEBYLEX', probe, '-', '+') call('ZRANGEBYSCORE', probe, 0, 0) call('ZREM', probe, 'a')
+call('ZRANGEBYLEX', probe, '-', '+') call('ZLEXCOUNT', probe, '-', '+')
+call('ZRANGEBYSCORE', probe, 0, 0) call('ZREM', probe, 'a')
 call('XADD', probe, 'MAXLEN', '~', 10, '1-0', 'a', '') call('XRANGE', probe, '-', '+')
 call('XTRIM', probe, 'MINID', '1-0') call('UNLINK', probe)
 return 1

@@ -425,7 +425,8 @@ def _schedules(facts: Facts) -> Iterator[Finding]:
                 "parked_ticks", f"{summary}: {parked[0].error}", state.schedule.name, tick=parked[0].tick
             )
         if state.record and (last := state.record.failed):
-            summary = f"The last run of the schedule {state.schedule.name} failed: {last.error or 'its node died'}"
+            why = last.error or "its node died"
+            summary = f"The last run of the schedule {state.schedule.name} failed: {why}"
             yield finding("schedule_failed", summary, state.schedule.name)
 
 

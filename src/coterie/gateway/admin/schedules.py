@@ -9,7 +9,7 @@ import msgspec
 from ...errors import NotFound, most_similar
 from ...kernel import Runtime
 from ...state.coordination import Coordination
-from ...work.schedules import Schedule, Run, RunStatus, Schedules, StoredSchedule
+from ...work.schedules import Run, RunStatus, Schedule, Schedules, StoredSchedule
 from ...work.schedules.cron import Cron, Every
 from ...work.schedules.inspection import ScheduleState, schedule_states
 from ...work.schedules.machine import SchedulePolicy, Unparking

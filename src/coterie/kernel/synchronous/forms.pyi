@@ -44,9 +44,9 @@ from coterie.state.strong.indexes import Index
 from coterie.state.strong.maps import MapChange, StrongMap
 from coterie.state.strong.transactions import Transactional
 from coterie.state.strong.values import Item
-from coterie.work.schedules.job import Job
 from coterie.work.schedules.machine import Run, SchedulePolicy, Unparking
-from coterie.work.schedules.stored import Schedules, StoredJob
+from coterie.work.schedules.schedule import Schedule
+from coterie.work.schedules.stored import Schedules, StoredSchedule
 from coterie.work.tables.steps import SqlStep
 from coterie.work.workflows.batch import Batch, Progress
 from coterie.work.workflows.queries import Query
@@ -344,14 +344,38 @@ class BlockingSchedules(_Form, Generic[*_Ts]):
         tz: str = "UTC",
         every_s: float | None = None,
         policy: SchedulePolicy | None = None,
-    ) -> BlockingStoredJob:
+    ) -> BlockingStoredSchedule:
         """Start the workflow with `args` at the times of `cron` in the time zone `tz`, or `every_s` seconds."""
-    def get(self, id: str) -> BlockingStoredJob:
+    def get(self, id: str) -> BlockingStoredSchedule:
         """Return a schedule, to pause it or to see its history. Raises `NotFound` if there is none."""
-    def list(self) -> Sequence[BlockingStoredJob]:
+    def list(self) -> Sequence[BlockingStoredSchedule]:
         """Return all schedules that the caller may see."""
     def remove(self, id: str) -> None:
         """Remove a schedule, if there is one. The runs that it has started continue."""
+
+class BlockingSchedule(_Form):
+    @property
+    def name(self) -> str: ...
+    def __call__(self, *args: Any) -> object: ...
+    def history(self) -> list[Run]:
+        """Return how the latest ticks ended, the newest last. Those that are parked are always among them."""
+    def pause(self) -> None:
+        """Begin no further tick, on any node, until `resume`. Runs under way continue."""
+    def resume(self) -> None:
+        """Go on with the next tick. Those that were due meanwhile are over; of workflows, see `backfill`."""
+    def trigger(self) -> None:
+        """Have a node begin one extra run now, even while the schedule is paused. Does not wait for it."""
+    def unpark(self, tick: float, how: Unparking = "resume") -> None:
+        """Settle a parked tick, given by its time in seconds since 1970. Does not wait for it."""
+    def backfill(self, since: datetime, until: datetime) -> int:
+        """Start the runs of a workflow for the ticks from `since` to before `until` that have none."""
+
+class BlockingStoredSchedule(BlockingSchedule):
+    @property
+    def id(self) -> str: ...
+    @property
+    def arguments(self) -> dict[str, Any]:
+        """Those of its runs, by name. Raises `InvalidArgument` if the workflow now takes others."""
 
 class BlockingReadWriteLock(_Form):
     @property
@@ -446,30 +470,6 @@ class BlockingLedger(_Form, Generic[_E]):
     def verify(self, *kept: Checkpoint | str) -> int:
         """Read everything, compute the tree again, and return how many entries were checked."""
 
-class BlockingJob(_Form):
-    @property
-    def name(self) -> str: ...
-    def __call__(self, *args: Any) -> object: ...
-    def history(self) -> list[Run]:
-        """Return how the latest ticks ended, the newest last. Those that are parked are always among them."""
-    def pause(self) -> None:
-        """Begin no further tick, on any node, until `resume`. Runs under way continue."""
-    def resume(self) -> None:
-        """Go on with the next tick. Those that were due meanwhile are over; of workflows, see `backfill`."""
-    def trigger(self) -> None:
-        """Have a node begin one extra run now, even while the schedule is paused. Does not wait for it."""
-    def unpark(self, tick: float, how: Unparking = "resume") -> None:
-        """Settle a parked tick, given by its time in seconds since 1970. Does not wait for it."""
-    def backfill(self, since: datetime, until: datetime) -> int:
-        """Start the runs of a workflow for the ticks from `since` to before `until` that have none."""
-
-class BlockingStoredJob(BlockingJob):
-    @property
-    def id(self) -> str: ...
-    @property
-    def arguments(self) -> dict[str, Any]:
-        """Those of its runs, by name. Raises `InvalidArgument` if the workflow now takes others."""
-
 class BlockingIndex(_Form, Generic[_K, _V]):
     def get(self, term: _K) -> Item[_V] | None:
         """Return the entry that has `term`, or None. If several have it, return the first by key."""
@@ -538,10 +538,6 @@ class blocking_form:
     @overload
     def __get__(self, handle: Index[_K, _V], owner: object, /) -> BlockingIndex[_K, _V]: ...
     @overload
-    def __get__(self, handle: StoredJob, owner: object, /) -> BlockingStoredJob: ...
-    @overload
-    def __get__(self, handle: Job, owner: object, /) -> BlockingJob: ...
-    @overload
     def __get__(self, handle: Ledger[_E], owner: object, /) -> BlockingLedger[_E]: ...
     @overload
     def __get__(self, handle: Election, owner: object, /) -> BlockingElection: ...
@@ -563,6 +559,10 @@ class blocking_form:
     def __get__(self, handle: RateLimit, owner: object, /) -> BlockingRateLimit: ...
     @overload
     def __get__(self, handle: ReadWriteLock, owner: object, /) -> BlockingReadWriteLock: ...
+    @overload
+    def __get__(self, handle: StoredSchedule, owner: object, /) -> BlockingStoredSchedule: ...
+    @overload
+    def __get__(self, handle: Schedule, owner: object, /) -> BlockingSchedule: ...
     @overload
     def __get__(self, handle: Schedules[*_Ts], owner: object, /) -> BlockingSchedules[*_Ts]: ...
     @overload

@@ -237,6 +237,13 @@ class Kind(Generic[M]):
         return found
 
     @property
+    def has_counters(self) -> bool:
+        """Whether the value, or any of its fields, is a counter."""
+        if self.fields:
+            return any(field.has_counters for field in self.fields.values())
+        return self.path.endswith(paths.COUNTER)
+
+    @property
     def codecs(self) -> dict[bytes, Codec[Any]]:
         """The codec of the elements of each field, by its path."""
         inner = {path: codec for field in self.fields.values() for path, codec in field.codecs.items()}

@@ -111,7 +111,7 @@ class LargeMapBlock(Block):
         self, mapping: LargeMap[Any], key: str, mutate: Mutator, step: Step, *, durable: bool
     ) -> Entries:
         await self._check(mapping)
-        durable |= "Counter" in mapping.kind.description.values()
+        durable |= mapping.kind.has_counters
         async with self._turns.setdefault(key, asyncio.Lock()):
             return await self._backend.write(
                 self._prefix + key, partial(_bounded, key, mutate), step, durable=durable

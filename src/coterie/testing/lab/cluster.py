@@ -344,6 +344,8 @@ class Cluster:
         """Reset the TCP connections between two hosts, or all that pass a proxy, and return how many."""
         if self._kind == "direct":
             raise LabError("this cluster's network is direct, so nothing can be done to it")
+        if (a is None) != (b is None):
+            raise LabError("name both ends of the connections to reset, or neither")
         hosts = [None if host is None else self._host(host) for host in (a, b)]
         return int(await self._keeper.call("reset", a=hosts[0], b=hosts[1]))
 

@@ -55,7 +55,8 @@ async def make_certificates(folder: Path, hosts: list[str]) -> Certificates:
     made = Certificates(ca=folder / "ca.pem", certificate=folder / "member.pem", key=folder / "member.key")
     names = ",".join(["DNS:localhost", "IP:127.0.0.1", *(f"IP:{host}" for host in hosts)])
     ca_key = folder / "ca.key"
-    new = f"{openssl} req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days {_DAYS}".split()
+    new = [openssl, "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
+    new += ["-days", str(_DAYS)]
     use = ["-addext", "keyUsage=critical,keyCertSign,cRLSign"]
     await _run([*new, *use, "-subj", "/O=coterie lab", "-keyout", str(ca_key), "-out", str(made.ca)])
     use = f"-addext subjectAltName={names} -addext extendedKeyUsage=serverAuth,clientAuth".split()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from ...work.schedules import Schedule
-
 import ast
 import asyncio
 import inspect
@@ -26,6 +24,7 @@ from ...node import App
 from ...ports import StoreGuarantees
 from ...state.strong import Transaction
 from ...work.actors.spec import ActorSpec
+from ...work.schedules import Schedule
 from ...work.workflows import Task, Workflow, step
 from .source import Code, Instance, code_of, function_of, is_installed, library_of
 

@@ -326,7 +326,7 @@ class World:
         `classes` limits what may happen and `hosts` to whom (all there are now). Of the classes about
         half are on in a universe, unless `use_swarm` is false. Leaving does not wait: sleep inside.
         """
-        on = swarm(self.tape, classes) if use_swarm else tuple(classes or CLASSES)
+        on = swarm(self.tape, classes) if use_swarm else _known(classes)
         names = list(self.hosts if hosts is None else self._names(hosts))
         label = f"fault{len(self.storms) or ''}"
         plan = Plan.draw(self.tape, on, duration_s, most=most, name=label)
@@ -453,13 +453,18 @@ def swarm(tape: Tape, classes: Iterable[str] | None = None) -> tuple[str, ...]:
 
     Faults of one class often hide what those of another would show (swarm testing, Groce et al., 2012).
     """
-    wanted = list(CLASSES if classes is None else classes)
+    return tuple(name for name in _known(classes) if tape.stream(f"swarm/{name}").chance(0.5))
+
+
+def _known(classes: Iterable[str] | None) -> tuple[str, ...]:
+    """Return `classes`, or all for None. Raises `InvalidArgument` for an unknown one."""
+    wanted = tuple(CLASSES if classes is None else classes)
     for name in wanted:
         if name not in CLASSES:
             raise InvalidArgument(
                 f"there is no class of faults called {name!r}; there are {', '.join(CLASSES)}"
             )
-    return tuple(name for name in wanted if tape.stream(f"swarm/{name}").chance(0.5))
+    return wanted
 
 
 @contextlib.contextmanager

@@ -2,16 +2,16 @@
 
 from .block import ScheduleBlock
 from .cron import Cron, Every
-from .schedule import Schedule, Tick
 from .machine import Run, RunStatus, SchedulePolicy
+from .schedule import Schedule, Tick
 from .stored import Schedules, StoredSchedule
 
 __all__ = [
     "Cron",
     "Every",
-    "Schedule",
     "Run",
     "RunStatus",
+    "Schedule",
     "ScheduleBlock",
     "SchedulePolicy",
     "Schedules",

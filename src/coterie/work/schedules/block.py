@@ -8,8 +8,8 @@ from ...kernel import Block, Declarations, Requirement, Runtime
 from ...kernel.clock import ClusterClock
 from ...ports.background import Background
 from ...state.coordination.coordination import NEEDS, Coordination
-from .schedule import Schedule
 from .runner import ScheduleRunner
+from .schedule import Schedule
 from .stored import Schedules, StoredRunners
 
 __all__ = ["ScheduleBlock"]

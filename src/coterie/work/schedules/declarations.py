@@ -10,8 +10,8 @@ from ...kernel.declarations import Declarations, checked_function
 from ...kernel.synchronous import as_async
 from ..workflows import Workflow
 from .cron import Cron, Every, Timing
-from .schedule import Schedule
 from .machine import SchedulePolicy, default_policy
+from .schedule import Schedule
 from .stored import Schedules
 
 __all__ = ["ScheduleDeclarations"]

@@ -8,8 +8,8 @@ import msgspec
 
 from ...kernel import read_all
 from ...state.coordination.coordination import Coordination
-from .schedule import Schedule
 from .machine import Run, RunStatus, ScheduleRecord, read_record
+from .schedule import Schedule
 
 __all__ = ["ScheduleState", "schedule_states"]
 

@@ -192,9 +192,7 @@ class SchedulePolicy(msgspec.Struct, frozen=True, kw_only=True):
 def default_policy(timing: Timing) -> SchedulePolicy:
     """Return the policy of a schedule that has none of its own."""
     return (
-        SchedulePolicy(grace_s=min(60.0, schedule.seconds))
-        if isinstance(timing, Every)
-        else SchedulePolicy()
+        SchedulePolicy(grace_s=min(60.0, timing.seconds)) if isinstance(timing, Every) else SchedulePolicy()
     )
 
 

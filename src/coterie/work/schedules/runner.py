@@ -23,7 +23,6 @@ from ...ports.background import Background, cancel_and_wait, wait_at_most
 from ...ports.context import CURRENT, Call, current
 from ...ports.store import ABSENT, Batch, Change, Check, Commit, Put
 from ...state.coordination.coordination import Coordination
-from .schedule import Schedule, Tick
 from .machine import (
     Decided,
     Run,
@@ -34,6 +33,7 @@ from .machine import (
     read_record,
     replaced,
 )
+from .schedule import Schedule, Tick
 
 __all__ = ["ScheduleRunner"]
 
@@ -169,7 +169,11 @@ class ScheduleRunner:
 
     async def _begin(self, run: Run, record: Put, unchanged: Check) -> int:
         """Write the record together with a key for `run`, and start the function; return the version."""
-        schedule, leases, deciding = self._schedule, self._here.queues.node_leases, Commit((record,), (), (unchanged,))
+        schedule, leases, deciding = (
+            self._schedule,
+            self._here.queues.node_leases,
+            Commit((record,), (), (unchanged,)),
+        )
         claim = await LeasedClaim.take(leases, self._key(run), b"%d" % run.attempt, deciding)
         version = claim.version
         if version > self._view.version:  # Otherwise the watch has seen the key, and perhaps its end.

@@ -1,6 +1,6 @@
 """`app.schedules`: schedules that code adds and removes at run time. Each starts runs of a workflow.
 
-The definition of such a `Schedule` is a part of its own stored record. So the commit that removes it also ends
+The definition of such a `Schedule` is a part of its record. So the commit that removes it also ends
 its ticks, and a node follows all schedules of a workflow with one watch.
 """
 
@@ -46,11 +46,11 @@ from ...state.coordination.coordination import Coordination, bound
 from ..workflows import Handle, Workflow
 from ..workflows.options import Options
 from .cron import Cron, Every
-from .schedule import Schedule, Tick, send_with
 from .machine import SchedulePolicy, ScheduleRecord, default_policy, read_record
 from .runner import ScheduleRunner
+from .schedule import Schedule, Tick, send_with
 
-__all__ = ["Schedules", "StoredSchedule", "StoredRunners"]
+__all__ = ["Schedules", "StoredRunners", "StoredSchedule"]
 
 _log = logging.getLogger("coterie.coordination")
 
@@ -155,7 +155,7 @@ class Schedules(Synchronous, Generic[*Ts]):
         schedule again does nothing. Raises `AlreadyExists` if the id has another one, `InvalidArgument`, and
         `TooLarge` for arguments of more than 4 KiB, or if the caller's tenant has its `limit` of schedules.
         """
-        workflow, path, schedule = self.workflow, self._path(id), _schedule(cron, tz, every_s)
+        workflow, path, timing = self.workflow, self._path(id), _timing(cron, tz, every_s)
         start = workflow.to_start(args, {}, Options(id=id), None, id)
         if len(start.arguments) > _MAX_ARGUMENT_BYTES:
             raise TooLarge(
@@ -164,11 +164,13 @@ class Schedules(Synchronous, Generic[*Ts]):
             )
         if not isinstance(cast("object", policy), SchedulePolicy | None):
             raise InvalidArgument(f"policy must be a SchedulePolicy, not {policy!r:.60}")
-        when = schedule.seconds if isinstance(schedule, Every) else (schedule.expression, schedule.zone)
-        policy, arguments = policy or default_policy(schedule), sealed(start.arguments, workflow.encrypt)
+        when = timing.seconds if isinstance(timing, Every) else (timing.expression, timing.zone)
+        policy, arguments = policy or default_policy(timing), sealed(start.arguments, workflow.encrypt)
         definition = ENCODER.encode(_Definition(when, policy, arguments, current().principal))
         schedule = StoredSchedule(workflow, path, definition)
-        async with begin_step(f"add {schedule.name}", when, policy, start.digest, keys=workflow.encrypt) as step:
+        async with begin_step(
+            f"add {schedule.name}", when, policy, start.digest, keys=workflow.encrypt
+        ) as step:
             if step.record is None:
                 now = await current().bindings[ClusterClock].after(0)
                 await self._insert(schedule, path, ScheduleRecord(tick=now, definition=definition), step)
@@ -178,7 +180,9 @@ class Schedules(Synchronous, Generic[*Ts]):
         """Return a schedule, to pause it or to see its history. Raises `NotFound` if there is none."""
         path = self._path(id)
         definition = await recorded(f"get {self.name}:{path}", partial(self.definition_of, path), bytes)
-        if not definition or not self._may_access(schedule := StoredSchedule(self.workflow, path, definition)):
+        if not definition or not self._may_access(
+            schedule := StoredSchedule(self.workflow, path, definition)
+        ):
             raise NotFound(f"the workflow {self.name} has no schedule {id!r}")
         return schedule
 
@@ -207,7 +211,8 @@ class Schedules(Synchronous, Generic[*Ts]):
                     return
                 with suppress(Conflict):
                     await send_with(
-                        step, joined(table.delete(row.key, expect=row.version), await self._count(schedule, -1))
+                        step,
+                        joined(table.delete(row.key, expect=row.version), await self._count(schedule, -1)),
                     )
                     return
             raise Conflict(f"the schedule {id!r} changed during each attempt to remove it", hint="try again")
@@ -273,7 +278,9 @@ class Schedules(Synchronous, Generic[*Ts]):
             with suppress(Conflict):
                 await send_with(step, joined(put, await self._count(schedule, 1)))
                 return
-        raise Conflict(f"other schedules changed during each attempt to add {schedule.id!r}", hint="try again")
+        raise Conflict(
+            f"other schedules changed during each attempt to add {schedule.id!r}", hint="try again"
+        )
 
     async def _count(self, schedule: StoredSchedule, change: int) -> Commit:
         """Return the commit that changes the number of schedules."""
@@ -315,14 +322,16 @@ class _Running(NamedTuple):
 
 
 class StoredRunners:
-    """Keeps a `ScheduleRunner` for each stored schedule of a workflow, and feeds all of them from one watch."""
+    """Keeps a `ScheduleRunner` for each stored schedule of a workflow, and feeds all from one watch."""
 
     def __init__(self, workflow: Workflow[..., Any], here: Coordination, clock: ClusterClock) -> None:
         self._workflow = workflow
         self._here = here
         self._prefix = _prefix_of(workflow, here.app)
         turn = asyncio.Semaphore(_AT_ONCE)
-        self._runner = partial(ScheduleRunner, here=here, clock=clock, longest_sleep_s=_MAX_SLEEP_S, turn=turn)
+        self._runner = partial(
+            ScheduleRunner, here=here, clock=clock, longest_sleep_s=_MAX_SLEEP_S, turn=turn
+        )
         self._running: dict[str, _Running] = {}
         self._background = Background(here.entropy.random, longest_pause_s=10.0)
 
@@ -369,7 +378,7 @@ class StoredRunners:
             running.task.cancel()
 
 
-def _schedule(cron: str | None, tz: str, every_s: float | None) -> Cron | Every:
+def _timing(cron: str | None, tz: str, every_s: float | None) -> Cron | Every:
     try:
         if isinstance(cron, str) and every_s is None:
             return Cron(cron, tz)

@@ -30,7 +30,7 @@ def maps_that_only_grow(program: Program) -> Iterator[Finding]:
         if all(map(_adds_to_a_value, writes)):
             harmless = _READS
             problem = "writers of a key conflict with each other, although their order does not matter"
-            remedy = 'use app.counter, or a PNCounter or a Set in a map with consistency="eventual"'
+            remedy = 'use app.counter, or a PNCounter or an AddWinsSet in a map with consistency="eventual"'
         elif all(map(_adds_a_key, writes)):
             harmless = {"scan", "watch"}
             problem = (

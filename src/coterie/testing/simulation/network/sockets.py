@@ -301,21 +301,21 @@ class SimulatedSocket:
         sock.connected(self.listener.queue.popleft())
         return sock, sock.getpeername()
 
-    def recv(self, size: int, *_flags: int) -> bytes:
+    def recv(self, size: int, flags: int = 0) -> bytes:
         if self.type == socket.SOCK_DGRAM:
-            return self.recvfrom(size)[0]
-        while (data := self._connected_endpoint().receive(size)) is None:
+            return self.recvfrom(size, flags)[0]
+        while (data := self._connected_endpoint().receive(size, peek=bool(flags & socket.MSG_PEEK))) is None:
             self._wait("readable")
         return data
 
-    def recv_into(self, buffer: Any, size: int = 0, *_flags: int) -> int:
+    def recv_into(self, buffer: Any, size: int = 0, flags: int = 0) -> int:
         view = memoryview(buffer).cast("B")
-        data = self.recv(size or len(view))
+        data = self.recv(size or len(view), flags)
         view[: len(data)] = data
         return len(data)
 
-    def recvfrom(self, size: int, *_flags: int) -> tuple[bytes, Any]:
-        while (found := self.datagrams().receive()) is None:
+    def recvfrom(self, size: int, flags: int = 0) -> tuple[bytes, Any]:
+        while (found := self.datagrams().receive(peek=bool(flags & socket.MSG_PEEK))) is None:
             self._wait("readable")
         data, source = found
         return data[:size], source

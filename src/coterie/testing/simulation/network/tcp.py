@@ -154,12 +154,14 @@ class Endpoint:
             self._transmit(data)
         return size
 
-    def receive(self, limit: int) -> bytes | None:
+    def receive(self, limit: int, *, peek: bool = False) -> bytes | None:
         """Return up to `limit` bytes, b"" at the end of the stream, or None if nothing has arrived.
 
-        Raises the error that the connection failed with.
+        With `peek`, they stay unread. Raises the error that the connection failed with.
         """
         unread = self._unread
+        if unread and peek:
+            return b"".join(unread)[:limit]
         if unread:
             data = unread.popleft()
             if unread and len(data) < limit:

@@ -45,13 +45,15 @@ class Port:
     def readable(self) -> bool:
         return bool(self._waiting) or self.error is not None
 
-    def receive(self) -> tuple[bytes, tuple[str, int]] | None:
+    def receive(self, *, peek: bool = False) -> tuple[bytes, tuple[str, int]] | None:
         """Return the next datagram and its sender, or None. Raises the error that an earlier one caused."""
         if self.error is not None:
             error, self.error = self.error, None
             raise error
         if not self._waiting:
             return None
+        if peek:
+            return self._waiting[0]
         data, source = self._waiting.popleft()
         self._waiting_size -= len(data) + _OVERHEAD
         return data, source

@@ -13,8 +13,8 @@ from ....ports.ranges import DAY_S
 from ....ports.store import Commit, Put
 from ....work.actors.records import read_reminder
 from ....work.schedules.cron import Cron, Every
-from ....work.schedules.schedule import Schedule
 from ....work.schedules.machine import ScheduleRecord, read_record
+from ....work.schedules.schedule import Schedule
 from ....work.schedules.stored import Schedules, StoredSchedule
 from ..loop.scope import TimerHandle
 from .stage import Stage
@@ -50,7 +50,9 @@ class Dues:
         app, timers = self._stage.app.name, self._timers()
         self._long = {each for each, in_s in timers.items() if in_s > HOUR_S or each in self._long}
         times = [
-            schedule.timing.next_after(self._now) for _, schedule, _ in self._schedules() if not self._is_frequent(schedule)
+            schedule.timing.next_after(self._now)
+            for _, schedule, _ in self._schedules()
+            if not self._is_frequent(schedule)
         ]
         times += [at for key, at in self._keys() if "/expiry/" not in key]  # Readers delete what has expired.
         for change in self._store.snapshot(f"{app}/actor/reminder/").changes:

@@ -7,8 +7,6 @@ out, and the leases that they would have renewed are moved along. Decision 68 sa
 
 from __future__ import annotations
 
-from ....work.schedules import Schedule
-
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import closing, contextmanager, nullcontext
@@ -19,6 +17,7 @@ from zoneinfo import ZoneInfo
 
 from ....kernel import StoreLease
 from ....ports.ranges import DAY_S
+from ....work.schedules import Schedule
 from ....work.schedules.cron import Cron
 from ....work.workflows.keys import Keys
 from ..host.patches import Patches

@@ -49,7 +49,8 @@ class _Child:
 
     def left_s(self) -> float:
         """Return how long it may still take: see `Settings.timeout_s`."""
-        used_s = time.clock_gettime(~self.pid << 3 | 2)  # its processor time: clock_getcpuclockid(3)
+        # Only Linux tells the processor time of another process: clock_getcpuclockid(3).
+        used_s = time.clock_gettime(~self.pid << 3 | 2) if sys.platform == "linux" else 0.0
         real_s = time.monotonic() - self.began_s
         more_s = _LAST_WORDS_S if self.asked else 0.0
         return min(self.timeout_s + more_s - used_s, _PATIENCE * self.timeout_s + more_s - real_s)

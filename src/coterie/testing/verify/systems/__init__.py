@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ....engines import find_engine, find_storage, keeps_events, keeps_state, load
 from ....errors import InvalidArgument
+from ....ports import mask_url
 from ..config import VerifyConfig
 from .laboratory import LabSystem
 from .nodes import NodeSystem
@@ -48,7 +49,7 @@ def _engine_for(name: str, config: VerifyConfig) -> System:
         return system
     if ":" in name:
         if config.settings:
-            raise InvalidArgument(f"{name} runs already, so its settings are what they are")
+            raise InvalidArgument(f"{mask_url(name)} runs already, so its settings are what they are")
         return RunningSystem(name)
     return _in_the_lab(name, config)
 

@@ -1,0 +1,17 @@
+"""A missing right is found when the engine opens, and not when a script first needs it."""
+
+from __future__ import annotations
+
+import re
+
+from coterie.engines.redis import scripts
+
+
+def commands(script: scripts.Script) -> set[str]:
+    return set(re.findall(r"call\('([A-Z]+)'", script.text))
+
+
+def test_the_probe_runs_every_command_of_the_other_scripts() -> None:
+    others = [each for each in vars(scripts).values() if isinstance(each, scripts.Script)]
+    assert len(others) > 5
+    assert set().union(*map(commands, others)) == commands(scripts.PROBE)
