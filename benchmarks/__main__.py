@@ -28,7 +28,7 @@ PACKAGES = ("coterie", "msgspec", "uvloop", "uvicorn", "fastapi", "aiohttp", "gr
 
 EXAMPLES = """examples:
   python -m benchmarks                     all, about 25 minutes
-  python -m benchmarks store sharing       keys on SQLite, by one process and by three
+  python -m benchmarks shop workflows      the whole shop, and the steps of workflows
   python -m benchmarks http --quick        a first look
   python -m benchmarks --json > all.json   for machines; the tables are left out
   make bench ARGS="http --quick"           the same, and installs what is missing
