@@ -115,7 +115,5 @@ if not TYPE_CHECKING:  # A type checker would take any name for granted.
     def __getattr__(name: str) -> object:
         """Say where a name is. `from coterie import ...` would drop the message of an `AttributeError`."""
         if (new := _RENAMED.get(name, name)) != name or name in _HOMES:
-            raise ImportError(
-                f"coterie has no {name}: write `from {_HOMES.get(new, 'coterie')} import {new}`"
-            )
+            raise ImportError(f"{name} has moved: write `from {_HOMES.get(new, 'coterie')} import {new}`")
         raise AttributeError(f"module 'coterie' has no attribute {name!r}")

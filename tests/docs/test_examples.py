@@ -59,6 +59,8 @@ def run(page: Path, blocks: list[Example]) -> None:
     finally:
         sys.path.remove("")
         del sys.modules[module.__name__]
+        for saved in Path().glob("*.py"):
+            sys.modules.pop(saved.stem, None)  # Other pages may save modules of these names.
 
 
 def name(page: Path) -> str:
@@ -85,12 +87,8 @@ def test_examples_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 def test_the_examples_of_the_tutorial_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    try:
-        for page in TUTORIAL:
-            run(page, examples(page.read_text()))
-    finally:
-        for saved in tmp_path.glob("*.py"):
-            sys.modules.pop(saved.stem, None)  # Other tests may have modules of these names.
+    for page in TUTORIAL:
+        run(page, examples(page.read_text()))
     assert (tmp_path / "tickets.py").exists()
 
 

@@ -218,13 +218,12 @@ def _stored(kind: str, old: Mapping[str, Any], new: Mapping[str, Any], further: 
 
 def _functions(old: App, new: App) -> Iterator[Change]:
     """Compare the functions that run on a schedule, or on a leader."""
-    for kind in ("jobs", "leaders"):
-        before, after = getattr(old, kind), getattr(new, kind)
-        for name in before.keys() ^ after.keys():
-            version, state = ("old", "gone") if name in before else ("new", "new")
+    before, after = old.declared(Schedule), new.declared(Schedule)
+    for had, has in ((before.keys(), after.keys()), (old.leaders.keys(), new.leaders.keys())):
+        for name in had ^ has:
+            version, state = ("old", "gone") if name in had else ("new", "new")
             reason = f"it is {state}: until the end of the upgrade, the {version} nodes run it"
             yield Change(Verdict.COMPATIBLE, f"the function {name!r}", reason)
-    before, after = old.declared(Schedule), new.declared(Schedule)
     for name in before.keys() & after.keys():
         one, other, what = before[name], after[name], f"the function {name!r}"
         if str(one.timing) != str(other.timing):
