@@ -39,7 +39,11 @@ export function schedules() {
             "Last run",
             ({ history }) => (history.length ? outcome(history[history.length - 1]) : faint("none yet")),
           ],
-          ["Next", (schedule) => (schedule.paused ? badge("pause", "Paused") : moment(schedule.next)), "numeric"],
+          [
+            "Next",
+            (schedule) => (schedule.paused ? badge("pause", "Paused") : moment(schedule.next)),
+            "numeric",
+          ],
         ]),
         footer(cli("schedules")),
       ),

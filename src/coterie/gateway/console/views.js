@@ -27,7 +27,12 @@ export const views = () => [
   { name: "state", title: "State and locks", draw: state, needs: ["map", "lock", "leader"] },
   { name: "maps", title: "Maps", draw: maps, needs: ["merged map"] },
   { name: "actors", title: "Actors", draw: actors, needs: ["actor"] },
-  { name: "schedules", title: "Schedules", draw: schedules, needs: ["scheduled function", "set of schedules"] },
+  {
+    name: "schedules",
+    title: "Schedules",
+    draw: schedules,
+    needs: ["scheduled function", "set of schedules"],
+  },
   { name: "config", title: "Configuration", draw: config, needs: ["configuration"] },
   { name: "errors", title: "Errors", draw: errors },
   { name: "chaos", title: "Chaos", draw: chaos },
