@@ -25,7 +25,7 @@ PROGRAM = str(Path(__file__).with_name("admin_sample.py"))
         {"http": "0.0.0.0:8000"},
         {"listen": "10.0.0.1:0"},
         {"engine": "postgres://app:pw@db.example/shop"},
-        {"log": "nats://127.0.0.1:1,10.0.0.2:1"},
+        {"events": "nats://127.0.0.1:1,10.0.0.2:1"},
         {"cluster_key": "k" * 32},
     ],
 )

@@ -217,7 +217,7 @@ async def test_a_bad_request_is_refused_with_what_is_wrong(tmp_path: Path) -> No
             ({"pet": '{"type": "Dog", "name": "Rex"}, "size": "large"'}, "pet: "),
             ({"pet": "[" * 100_000}, "recursion"),
             (b"\x08\x01", "no field 1"),
-            (b"\xff", "no ShopWeighRequest"),
+            (b"\xff", "not a valid ShopWeighRequest"),
         ]
         for request, told in bad:
             code, outcome, details = await refusal(client.begin("Shop/Weigh", request))
