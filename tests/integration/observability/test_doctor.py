@@ -344,7 +344,7 @@ def test_a_flood_of_findings_is_cut_short() -> None:
 )
 def test_the_command_line_takes_each_command_with_a_hostile_name(check: str) -> None:
     name = "--all; rm 'x"
-    example = finding(check, "", name, "key", "reminder", kind="lock", token=1, tick=1, name=name, queue=name)
+    example = finding(check, "", name, "-key", "-later", kind="lock", token=1, tick=1, name=name, queue=name)
     words = shlex.split(example.command)[1:]
     command: click.Command = _cli
     while isinstance(command, click.Group):

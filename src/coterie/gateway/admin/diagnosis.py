@@ -148,9 +148,7 @@ def finding(check: str, summary: str, *subjects: str, **words: object) -> Findin
         area=known.area,
         summary=redact(summary, 600).rstrip(".") + ".",
         consequence=known.consequence,
-        command=known.command.format(
-            *map(_argument, subjects), **{k: quote(str(v)) for k, v in words.items()}
-        ),
+        command=known.command.format(*_arguments(subjects), **{k: quote(str(v)) for k, v in words.items()}),
         subjects=subjects,
     )
 
@@ -559,7 +557,7 @@ def _replicas(facts: Facts) -> Iterator[Finding]:
 
 def _logs(facts: Facts) -> Iterator[Finding]:
     # Steps, handlers and ticks are retried, and have findings of their own if that does not help.
-    covered = {"coterie.workflows", "coterie.topics", "coterie.coordination", OUTAGE_LOGGER}
+    covered = {"coterie.workflows", "coterie.topics", "coterie.schedules", OUTAGE_LOGGER}
     named = {each.subjects[0] for each in _outcomes(facts)}
     told = tuple(f"{f.name} failed: {f.error.partition(':')[0]}" for _, f in facts.failing if f.name in named)
     groups = [each for each in facts.errors if each.logger not in covered or not each.type]
@@ -585,6 +583,7 @@ def _at_least(count: int, noun: str) -> str:
     return f"{count} or more {noun}s" if count == MAX_COUNTED else counted(count, noun)
 
 
-def _argument(text: str) -> str:
-    """Quote the last argument of a command. A name that a stranger chose must not turn into an option."""
-    return f"-- {quote(text)}" if text.startswith("-") else quote(text)
+def _arguments(names: tuple[str, ...]) -> list[str]:
+    """Quote the last arguments of a command. A name that a stranger chose must not turn into an option."""
+    first = next((place for place, name in enumerate(names) if name.startswith("-")), None)
+    return [f"-- {quote(name)}" if place == first else quote(name) for place, name in enumerate(names)]
