@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from coterie.ports.store import Batch, Change
-from coterie.work.schedules import Every, Run, RunStatus, SchedulePolicy
+from coterie.work.schedules import Every, Run, SchedulePolicy, TickStatus
 from coterie.work.schedules.machine import Decided, ScheduleRecord, ScheduleView, Wait, decide, replaced
 
 TENS = Every(10)
@@ -39,7 +39,7 @@ def test_ticks_from_before_the_first_start_were_never_due() -> None:
 
 
 def finished(record: ScheduleRecord, run: Run) -> ScheduleRecord:
-    return replaced(record, run, msgspec.structs.replace(run, status=RunStatus.DONE))
+    return replaced(record, run, msgspec.structs.replace(run, status=TickStatus.DONE))
 
 
 def test_a_tick_is_run_when_it_is_due_and_not_again() -> None:
@@ -49,7 +49,7 @@ def test_a_tick_is_run_when_it_is_due_and_not_again() -> None:
     assert step(decided.record, 112.0, alive=(110.0,)) == Wait(120.0)
     assert decided.run
     over = finished(decided.record, decided.run)
-    assert [run.status for run in over.runs] == [RunStatus.DONE]
+    assert [run.status for run in over.runs] == [TickStatus.DONE]
     assert step(over, 114.0) == Wait(120.0)
 
 
@@ -73,14 +73,14 @@ def test_a_node_whose_clock_jumps_leaves_the_schedule_to_the_others_while_they_g
 
 
 def test_what_a_clock_that_was_ahead_has_decided_does_not_hold_up_the_schedule() -> None:
-    done = Run(tick=100.0, status=RunStatus.DONE)
+    done = Run(tick=100.0, status=TickStatus.DONE)
     record = ScheduleRecord(tick=DAY_S, at=DAY_S, node="wrong", runs=(done,))
     corrected = at(record, 121.0, node="wrong", known_s=30.0)  # Its clock was set right.
     assert isinstance(corrected, Decided)
     assert (corrected.record.tick, corrected.run) == (91.0, None)
     then = msgspec.structs.replace(corrected.record, at=121.0)  # As the node does.
     assert run_of(step(then, 121.0, grace_s=60)) == Run(
-        tick=110.0, status=RunStatus.RUNNING, node="n", started=121.0
+        tick=110.0, status=TickStatus.RUNNING, node="n", started=121.0
     ), "the tick of 100 was run before"
     assert at(record, 100.0, node="other", known_s=1.0) == Wait(114.0)
     assert isinstance(at(record, 115.0, node="other", known_s=16.0), Decided), "the other one may have died"
@@ -129,7 +129,7 @@ def test_all_missed_ticks_are_run_one_after_the_other(overlap: str) -> None:
 
 
 def test_what_becomes_of_a_tick_that_finds_another_run() -> None:
-    record = ScheduleRecord(tick=110.0, runs=(Run(tick=110.0, status=RunStatus.RUNNING, node="m"),))
+    record = ScheduleRecord(tick=110.0, runs=(Run(tick=110.0, status=TickStatus.RUNNING, node="m"),))
     busy = {"alive": (110.0,)}
     assert told(step(record, 121.0, overlap="skip", **busy))[1:] == [(120.0, "skipped", 1)]
     assert isinstance(step(record, 121.0, overlap="queue", **busy), Wait)
@@ -139,13 +139,13 @@ def test_what_becomes_of_a_tick_that_finds_another_run() -> None:
 
 
 def test_what_becomes_of_a_run_whose_node_died() -> None:
-    dead = Run(tick=110.0, status=RunStatus.RUNNING, node="m")
+    dead = Run(tick=110.0, status=TickStatus.RUNNING, node="m")
     record = ScheduleRecord(tick=110.0, runs=(dead,))
     again = run_of(step(record, 112.0))
     assert again is not None
     assert (again.tick, again.attempt, again.node) == (110.0, 2, "n")
     assert told(step(record, 112.0, crashed="leave")) == [(110.0, "crashed", 1)]
-    tenth = ScheduleRecord(tick=110.0, runs=(Run(tick=110.0, status=RunStatus.RUNNING, attempt=10),))
+    tenth = ScheduleRecord(tick=110.0, runs=(Run(tick=110.0, status=TickStatus.RUNNING, attempt=10),))
     assert told(step(tenth, 112.0)) == [(110.0, "running", 1)], "its neighbour may have killed those nodes"
     # The dead one comes back and wants to say that it is done: it is not its run any more.
     decided = step(record, 112.0)
@@ -173,7 +173,7 @@ def test_the_history_is_bounded_and_running_ones_stay_in_it() -> None:
 
 def test_a_snapshot_that_was_under_way_takes_back_nothing_that_this_node_wrote_since() -> None:
     encode = msgspec.msgpack.Encoder().encode
-    run = Run(tick=10.0, status=RunStatus.RUNNING, node="a")
+    run = Run(tick=10.0, status=TickStatus.RUNNING, node="a")
     mine = ScheduleRecord(tick=10.0, runs=(run,))
     view = ScheduleView(record=mine, version=7, alive={10.0: 7})
     for changes in ((), (Change("p/record", encode(ScheduleRecord(tick=0.0)), 5),)):

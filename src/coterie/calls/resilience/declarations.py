@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import TypeVar
 
 from ...kernel.declarations import Declarations, checked_name
@@ -18,11 +17,6 @@ L = TypeVar("L", bound="Listener")
 
 class LimitDeclarations(Declarations):
     """The methods of an app for shared rate limits and for listening to policies."""
-
-    @property
-    def rate_limits(self) -> Mapping[str, RateLimit]:
-        """The rate limits, by name."""
-        return self.declared(RateLimit)
 
     def rate_limit(
         self,

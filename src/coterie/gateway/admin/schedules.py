@@ -9,7 +9,7 @@ import msgspec
 from ...errors import NotFound, most_similar
 from ...kernel import Runtime
 from ...state.coordination import Coordination
-from ...work.schedules import Run, RunStatus, Schedule, Schedules, StoredSchedule
+from ...work.schedules import Run, Schedule, Schedules, StoredSchedule, TickStatus
 from ...work.schedules.cron import Cron, Every
 from ...work.schedules.inspection import ScheduleState, schedule_states
 from ...work.schedules.machine import SchedulePolicy, Unparking
@@ -26,7 +26,7 @@ class TickSummary(msgspec.Struct, frozen=True, kw_only=True):
     """A tick and how it ended. Times are in seconds since 1970."""
 
     tick: float
-    outcome: RunStatus
+    outcome: TickStatus
     node: str | None
     node_gone: bool
     started: float | None
@@ -132,7 +132,7 @@ def _tick(state: ScheduleState, run: Run) -> TickSummary:
         outcome=run.status,
         node=run.node or None,
         node_gone=state.orphaned(run),
-        started=None if run.status in {RunStatus.MISSED, RunStatus.SKIPPED} else run.started,
+        started=None if run.status in {TickStatus.MISSED, TickStatus.SKIPPED} else run.started,
         took_s=round(run.ended - run.started, 6) if run.ended else None,
         attempt=run.attempt,
         tries=run.tries,

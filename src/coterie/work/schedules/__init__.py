@@ -2,7 +2,7 @@
 
 from .block import ScheduleBlock
 from .cron import Cron, Every
-from .machine import Run, RunStatus, SchedulePolicy
+from .machine import Run, SchedulePolicy, TickStatus
 from .schedule import Schedule, Tick
 from .stored import Schedules, StoredSchedule
 
@@ -10,11 +10,11 @@ __all__ = [
     "Cron",
     "Every",
     "Run",
-    "RunStatus",
     "Schedule",
     "ScheduleBlock",
     "SchedulePolicy",
     "Schedules",
     "StoredSchedule",
     "Tick",
+    "TickStatus",
 ]

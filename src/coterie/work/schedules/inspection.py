@@ -8,7 +8,7 @@ import msgspec
 
 from ...kernel import read_all
 from ...state.coordination.coordination import Coordination
-from .machine import Run, RunStatus, ScheduleRecord, read_record
+from .machine import Run, ScheduleRecord, TickStatus, read_record
 from .schedule import Schedule
 
 __all__ = ["ScheduleState", "schedule_states"]
@@ -38,7 +38,7 @@ class ScheduleState(msgspec.Struct, frozen=True):
     @property
     def running(self) -> list[Run]:
         """The runs under way."""
-        return [run for run in self.history if run.status is RunStatus.RUNNING]
+        return [run for run in self.history if run.status is TickStatus.RUNNING]
 
     @property
     def parked(self) -> list[Run]:
@@ -55,7 +55,7 @@ class ScheduleState(msgspec.Struct, frozen=True):
 
     def orphaned(self, run: Run) -> bool:
         """Whether the node that was running this tick has died, so that another one will take it over."""
-        return run.status is RunStatus.RUNNING and run.tick not in self.alive
+        return run.status is TickStatus.RUNNING and run.tick not in self.alive
 
 
 async def schedule_states(here: Coordination, schedules: Iterable[Schedule]) -> list[ScheduleState]:

@@ -36,10 +36,10 @@ __all__ = [
     "MAX_PARKED",
     "Decided",
     "Run",
-    "RunStatus",
     "SchedulePolicy",
     "ScheduleRecord",
     "ScheduleView",
+    "TickStatus",
     "Unparking",
     "Wait",
     "decide",
@@ -64,7 +64,7 @@ _SKEW_S = 5.0
 """By how much the clocks of two nodes may differ before one of them counts as wrong."""
 
 
-class RunStatus(enum.StrEnum):
+class TickStatus(enum.StrEnum):
     """How a tick ended, or that it is running."""
 
     RUNNING = "running"
@@ -87,7 +87,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A tick and how it ended. Times are in seconds since 1970, by the clock of the node."""
 
     tick: float
-    status: RunStatus
+    status: TickStatus
     node: str = ""
     started: float = 0.0
     ended: float = 0.0
@@ -125,7 +125,7 @@ class ScheduleRecord(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def parked(self) -> list[Run]:
         """The ticks that wait for a person, the oldest first."""
-        return [run for run in self.runs if run.status is RunStatus.PARKED]
+        return [run for run in self.runs if run.status is TickStatus.PARKED]
 
     @property
     def failed(self) -> Run | None:
@@ -235,7 +235,7 @@ def decide(
     if len(record.parked) >= MAX_PARKED:
         return Wait(math.inf)
     if record.requested is not msgspec.UNSET:
-        run = Run(tick=record.requested, status=RunStatus.RUNNING, node=node, started=now)
+        run = Run(tick=record.requested, status=TickStatus.RUNNING, node=node, started=now)
         return Decided(_advanced(record, record.tick, [*record.runs, run]), run)
     if record.paused:
         return Wait(math.inf)
@@ -243,7 +243,7 @@ def decide(
     if clocks is not None:
         return clocks
     ticks, cut = due(timing, record.tick, now, most=_MAX_DUE)
-    over = {run.tick for run in record.runs if run.status is not RunStatus.MISSED}
+    over = {run.tick for run in record.runs if run.status is not TickStatus.MISSED}
     ticks = [tick for tick in ticks if tick not in over]  # Decided before a clock was set back.
     if not ticks:
         return Wait(timing.next_after(max(record.tick, now)))
@@ -288,7 +288,7 @@ def _decide_due(
     runs = list(record.runs)
     if missed or cut:
         runs.append(
-            Run(tick=missed[-1] if missed else ticks[0], status=RunStatus.MISSED, count=max(1, len(missed)))
+            Run(tick=missed[-1] if missed else ticks[0], status=TickStatus.MISSED, count=max(1, len(missed)))
         )
     if not wanted:
         return Decided(_advanced(record, ticks[-1], runs), None)
@@ -299,9 +299,9 @@ def _decide_due(
             if not missed:
                 return None
             return Decided(_advanced(record, missed[-1], runs), None)
-        runs.append(Run(tick=tick, status=RunStatus.SKIPPED, node=node, started=now))
+        runs.append(Run(tick=tick, status=TickStatus.SKIPPED, node=node, started=now))
         return Decided(_advanced(record, tick, runs), None)
-    run = Run(tick=tick, status=RunStatus.RUNNING, node=node, started=now)
+    run = Run(tick=tick, status=TickStatus.RUNNING, node=node, started=now)
     return Decided(_advanced(record, tick, [*runs, run]), run)
 
 
@@ -314,15 +314,15 @@ def _continue_run(
             return Decided(
                 replaced(record, run, msgspec.structs.replace(run, is_stale=False)), None, stale=run
             )
-        has_died = run.status is RunStatus.RUNNING and run.tick not in alive
+        has_died = run.status is TickStatus.RUNNING and run.tick not in alive
         if has_died and policy.crashed == "leave":
-            over = msgspec.structs.replace(run, status=RunStatus.CRASHED, ended=now, is_stale=True)
+            over = msgspec.structs.replace(run, status=TickStatus.CRASHED, ended=now, is_stale=True)
             return Decided(replaced(record, run, over), None, dead=run)
-        if has_died or (run.status is RunStatus.WAITING and _has_room(policy, record)):
+        if has_died or (run.status is TickStatus.WAITING and _has_room(policy, record)):
             # The `Supervisor` limits the deaths: only it can tell the guilty run from its neighbours.
             again = Run(
                 tick=run.tick,
-                status=RunStatus.RUNNING,
+                status=TickStatus.RUNNING,
                 node=node,
                 started=now,
                 attempt=run.attempt + 1,
@@ -333,7 +333,7 @@ def _continue_run(
 
 
 def _has_room(policy: SchedulePolicy, record: ScheduleRecord) -> bool:
-    return policy.overlap == "allow" or not any(run.status is RunStatus.RUNNING for run in record.runs)
+    return policy.overlap == "allow" or not any(run.status is TickStatus.RUNNING for run in record.runs)
 
 
 def unparked(record: ScheduleRecord, tick: float, how: Unparking) -> ScheduleRecord:
@@ -342,7 +342,7 @@ def unparked(record: ScheduleRecord, tick: float, how: Unparking) -> ScheduleRec
     if run is None:
         parked = ", ".join(str(run.tick) for run in record.parked)
         raise NotFound(f"the tick {tick} is not parked", hint=f"parked are: {parked or 'none'}")
-    status = RunStatus.FAILED if how == "end" else RunStatus.WAITING
+    status = TickStatus.FAILED if how == "end" else TickStatus.WAITING
     return replaced(record, run, msgspec.structs.replace(run, status=status, is_stale=how != "resume"))
 
 
@@ -354,7 +354,7 @@ def replaced(record: ScheduleRecord, old: Run, new: Run) -> ScheduleRecord:
 def _advanced(record: ScheduleRecord, tick: float, runs: list[Run]) -> ScheduleRecord:
     """Return the record once all up to `tick` is decided. It forgets old runs that are over."""
     keep = _KEEP_STORED if record.definition else _KEEP
-    open_ = (RunStatus.RUNNING, RunStatus.PARKED, RunStatus.WAITING)
+    open_ = (TickStatus.RUNNING, TickStatus.PARKED, TickStatus.WAITING)
     last = max(runs, key=lambda run: run.ended)  # Ticks skipped during a long run must not push it out.
     kept = [run for run in runs[:-keep] if run.status in open_ or (run is last and run.ended)]
     return msgspec.structs.replace(record, tick=tick, runs=(*kept, *runs[-keep:]), requested=msgspec.UNSET)

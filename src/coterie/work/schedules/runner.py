@@ -26,8 +26,8 @@ from ...state.coordination.coordination import Coordination
 from .machine import (
     Decided,
     Run,
-    RunStatus,
     ScheduleView,
+    TickStatus,
     Wait,
     decide,
     read_record,
@@ -37,7 +37,7 @@ from .schedule import Schedule, Tick
 
 __all__ = ["ScheduleRunner"]
 
-_log = logging.getLogger("coterie.coordination")
+_log = logging.getLogger("coterie.schedules")
 _encode = msgspec.msgpack.Encoder().encode
 
 _MAX_SLEEP_S = 60.0
@@ -235,7 +235,7 @@ class ScheduleRunner:
         except asyncio.CancelledError:
             # The lease was lost, or the node leaves. Other nodes find a run that waits, or has no key.
             if self._hands_over and not tick.reason and not tick.over:
-                waiting = msgspec.structs.replace(run, status=RunStatus.WAITING)
+                waiting = msgspec.structs.replace(run, status=TickStatus.WAITING)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_HAND_OVER_S):
                         await claim.release(partial(self._ended, run, waiting, ()))
@@ -277,12 +277,12 @@ class ScheduleRunner:
     def _ending(
         self, run: Run, verdict: Done[None] | Failed, execution: Execution
     ) -> tuple[Run, tuple[str, ...]]:
-        run = msgspec.structs.replace(run, status=RunStatus.DONE, ended=self._clock.time())
+        run = msgspec.structs.replace(run, status=TickStatus.DONE, ended=self._clock.time())
         if isinstance(verdict, Failed):
             is_parked = execution.has_effects and self._schedule.policy.crashed == "again"
             text = "%r failed, and its tick is parked: %s" if is_parked else "%r failed: %s"
             _log.error(text, self._schedule.name, _text(verdict.error), exc_info=unexpected(verdict.error))
-            status = RunStatus.PARKED if is_parked else RunStatus.FAILED
+            status = TickStatus.PARKED if is_parked else TickStatus.FAILED
             run = msgspec.structs.replace(run, status=status, error=_text(verdict.error)[:_MAX_ERROR])
             if is_parked:
                 return run, ()

@@ -26,7 +26,7 @@ from ...state.coordination.coordination import Coordination, bound
 from ...state.coordination.lease import Lease
 from ...state.coordination.names import checked_name
 from .cron import Timing, due
-from .machine import Run, RunStatus, SchedulePolicy, ScheduleRecord, Unparking, unparked
+from .machine import Run, SchedulePolicy, ScheduleRecord, TickStatus, Unparking, unparked
 
 __all__ = ["Schedule", "Tick", "send_with"]
 
@@ -130,7 +130,9 @@ class Schedule(Synchronous):
         """
 
         def request(record: ScheduleRecord, now: float) -> ScheduleRecord:
-            if self.policy.overlap != "allow" and any(run.status is RunStatus.RUNNING for run in record.runs):
+            if self.policy.overlap != "allow" and any(
+                run.status is TickStatus.RUNNING for run in record.runs
+            ):
                 raise Conflict(f"{self.name!r} is running now", hint="try again when that run has ended")
             return msgspec.structs.replace(record, requested=round(now, 6))  # As exact as the key of a run.
 

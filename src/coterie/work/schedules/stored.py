@@ -52,7 +52,7 @@ from .schedule import Schedule, Tick, send_with
 
 __all__ = ["Schedules", "StoredRunners", "StoredSchedule"]
 
-_log = logging.getLogger("coterie.coordination")
+_log = logging.getLogger("coterie.schedules")
 
 Ts = TypeVarTuple("Ts")
 

@@ -13,7 +13,7 @@ from ....kernel.executions import TRIES, recording
 from ....kernel.names import unquoted
 from ....ports.store import Batch
 from ....state.coordination.lock_machine import Mode
-from ....work.schedules import RunStatus
+from ....work.schedules import TickStatus
 from ....work.schedules.machine import read_record
 from ..loop.loop import VirtualLoop
 from ..loop.scope import Scope, drop
@@ -256,9 +256,9 @@ class Schedules(MemoryWatch):
             for run in read_record(change.value).runs:
                 # One entry for missed ticks stands for many.
                 if run.status not in {
-                    RunStatus.RUNNING,
-                    RunStatus.WAITING,
-                    RunStatus.PARKED,
-                    RunStatus.MISSED,
+                    TickStatus.RUNNING,
+                    TickStatus.WAITING,
+                    TickStatus.PARKED,
+                    TickStatus.MISSED,
                 }:
                     self._notebook.note_over(unquoted(name), run.tick, change.version)
