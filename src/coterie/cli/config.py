@@ -15,7 +15,7 @@ from .generator import Program, command, view
 from .options import SOURCE_VARIABLE, as_json, name_option, node_options
 from .output import note, pick, print_json, print_rows, print_table
 
-__all__ = ["history", "list_settings"]
+__all__ = ["history", "list_settings", "note_unknown_variables"]
 
 
 @command("config list", (name_option, node_options, as_json))
@@ -42,23 +42,23 @@ def list_settings(program: Program) -> None:
         print_table(
             columns, [(name, "" if value is None else str(value), *rest) for name, value, *rest in rows]
         )
-    for name, near in _unknown_variables(app):
-        note(f"{name} is no setting; {near}")
+    note_unknown_variables(app)
 
 
-def _unknown_variables(app: App) -> list[tuple[str, str]]:
-    """Return the environment variables that look like settings and are none, each with advice."""
+def note_unknown_variables(app: App, *, only_misspelt: bool = False) -> None:
+    """Warn about environment variables that look like settings and are none."""
     known = [SOURCE_VARIABLE, *(f"COTERIE_{key.upper()}" for key in KEYS)]
     known += [database.variable for database in app.databases.values()]
     known += [
         each.variable + end for each in app.declared(Secret).values() for end in ("", "_FILE", "_COMMAND")
     ]
-    found = []
+    endings = [name.removeprefix("COTERIE_") for name in known]  # With the prefix, all would be similar.
     for name in sorted(os.environ):
         if name.startswith("COTERIE_") and name not in known and not name.startswith("COTERIE_LAB_"):
-            near = most_similar(name, known)
-            found.append((name, f"did you mean {near}?" if near else "it has no effect"))
-    return found
+            if near := most_similar(name.removeprefix("COTERIE_"), endings):
+                note(f"{name} is no setting; did you mean COTERIE_{near}?")
+            elif not only_misspelt:
+                note(f"{name} is no setting; it has no effect")
 
 
 @view(configs)

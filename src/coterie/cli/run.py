@@ -18,6 +18,7 @@ from ..errors import InvalidConfiguration
 from ..kernel.telemetry.log_output import configure
 from ..node import App, Node, NodeConfig, Ports
 from . import generator
+from .config import note_unknown_variables
 from .generator import Program
 from .options import as_json, name_option, node_options, note_exposed, place_of, run_async
 from .output import echo, forget_reader, json_line
@@ -42,6 +43,7 @@ def command(program: Program, *, until_eof: bool = False, console: bool = False)
         coterie run plant.py --edge wss://centre.example --sync hours=hall-7/
     """
     note_exposed(program.settings)
+    note_unknown_variables(program.app, only_misspelt=True)
     config = program.config
     if console:
         config = dataclasses.replace(config, gateway={"console": True, **config.gateway})

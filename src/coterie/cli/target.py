@@ -13,6 +13,7 @@ import click
 
 from ..errors import InvalidArgument, InvalidConfiguration
 from ..kernel.settings.config import CONFIG_FILE
+from ..node.settings import resolve
 from ..ports.ranges import check_known
 
 __all__ = ["is_target", "named_program", "omitted_target"]
@@ -49,10 +50,15 @@ def _read(file: str, *tables: str) -> dict[str, Any]:
 
 def is_target(word: str) -> bool:
     """Return whether `word` could name a program. Nothing is imported."""
-    top = word.partition(":")[0].partition(".")[0]
-    if _is_surely_target(word) or (top.isidentifier() and PathFinder.find_spec(top, [str(Path.cwd())])):
+    if _is_surely_target(word):
         return True
-    return top.isidentifier() and top not in {"__main__", *sys.stdlib_module_names} and bool(find_spec(top))
+    module, _, attribute = word.partition(":")
+    top, *below = module.split(".")
+    if not all(each.isidentifier() for each in (top, *below, *(attribute or "app").split("."))):
+        return False  # Such as `redis://host`, or `shop.orders=debug`.
+    if PathFinder.find_spec(top, [str(Path.cwd())]):
+        return True
+    return top not in {"__main__", *sys.stdlib_module_names} and bool(find_spec(top))
 
 
 def _is_surely_target(word: str) -> bool:
@@ -73,6 +79,7 @@ def omitted_target(context: click.Context, arguments: list[click.Argument], word
     program = named_program()
     if not is_target(first):
         if program is None and too_few:
+            resolve({}, {})  # It explains a `program` that is misspelt or misplaced.
             raise click.MissingParameter(ctx=context, param=target)
         return program
     if too_few and ":" not in first:  # A map may have the name of a module.

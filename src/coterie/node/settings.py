@@ -27,6 +27,9 @@ __all__ = ["KEYS", "Setting", "refuse_removed", "resolve"]
 KEYS = {key: option.table for option in OPTIONS.values() for key in (option.name, *option.indirect_keys)}
 """What may be set in the file, with its table, and in capitals after `COTERIE_` in the environment."""
 
+_PLACES = {**KEYS, "program": ""}
+"""The file may also name the program, which is no setting of a node."""
+
 _TABLES = ("policy", "admission", "gateway", "regions")
 """Of the file only; what stands in them is checked when a node starts."""
 
@@ -153,11 +156,11 @@ def _read_file(path: Path) -> Mapping[str, Any]:
         raise InvalidConfiguration(f"{path} cannot be read: {error}") from error
     tables = dict.fromkeys(filter(None, (*KEYS.values(), *_TABLES)))
     for key in content:
-        _check_place(key, "", ("program", *tables), path)
+        _check_place(key, "", tuple(tables), path)
     for name in filter(None, dict.fromkeys(KEYS.values())):
         table = content[name] = dict(_table(content, name, path))
         for key in list(table):
-            if key in KEYS or name not in _TABLES:
+            if key in _PLACES or key in REMOVED or name not in _TABLES:
                 _check_place(key, name, (), path)
                 content[key] = table.pop(key)
     return content
@@ -167,7 +170,7 @@ def _check_place(key: str, table: str, others: tuple[str, ...], path: Path) -> N
     """Raise `InvalidConfiguration` unless `key` is a setting of `table`, or one of the `others`."""
     refuse_removed(key, str(path))
     where = f"under [{table}]" if table else "above all tables"
-    check_known(key, (*others, *KEYS), f"{path} has an unknown key {key!r} {where}")
-    if (home := KEYS.get(key, table)) != table:
+    check_known(key, (*others, *_PLACES), f"{path} has an unknown key {key!r} {where}")
+    if (home := _PLACES.get(key, table)) != table:
         place = f"under [{home}]" if home else "above all tables"
         raise InvalidConfiguration(f"{path} has {key} {where}", hint=f"move it {place}")

@@ -58,6 +58,9 @@ def test_commands_work_without_their_target(run: Run) -> None:
         ("workflows cancel checkout/1 checkout/2", "named.py"),
         ("maps get stock other.py", "named.py"),
         ("locks release --force -- -x", "named.py"),
+        ("data import redis://127.0.0.1:1/0", "named.py"),
+        ("logs level stock.orders=debug", "named.py"),
+        ("schedules pause stock:1", "named.py"),
         ("run absent", "absent"),
         ("maps get --json stock stock tea", "stock"),
         ("topics named", "named"),
@@ -110,3 +113,24 @@ def test_a_wrong_file_is_explained_and_hinders_only_who_needs_it(run: Run, text:
     assert error in run("maps list")
     assert "stock" in run("maps list named.py")
     assert run("maps list --help").startswith("Usage:")
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ('progam = "named.py"', "did you mean 'program'?"),
+        ('[gateway]\nprogram = "named.py"', "move it above all tables"),
+    ],
+)
+def test_a_program_that_was_named_wrongly_is_explained(run: Run, text: str, error: str) -> None:
+    Path("coterie.toml").write_text(text)
+    assert error in run("status")
+
+
+def test_a_node_warns_of_a_misspelt_variable(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COTERIE_EVENT", "memory://")
+    monkeypatch.setenv("COTERIE_MY_OWN", "1")
+    monkeypatch.setattr("coterie.cli.run.configure", lambda *_, **__: sys.exit())
+    said = run("run")
+    assert "COTERIE_EVENT is no setting; did you mean COTERIE_EVENTS?" in said
+    assert "COTERIE_MY_OWN" not in said

@@ -301,3 +301,7 @@ def test_a_set_compares_dicts_with_keys_of_any_type() -> None:
     key.update(lambda s: s.add({1: 2, 3: 4}))
     key.update(lambda s: s.add({3: 4, 1: 2}))
     assert list(key.value) == [{1: 2, 3: 4}]
+
+
+def test_a_counter_prints_under_its_public_name() -> None:
+    assert repr(Key(PNCounter).put(4).value) == "PNCounter(4)"
