@@ -74,7 +74,7 @@ CASES = [
     case("avro", "confluent-kafka[avro,protobuf] grpcio-tools", "integration/topics/test_formats.py -k avro"),
     case(
         "protobuf",
-        "confluent-kafka[avro,protobuf] grpcio-tools",
+        "confluent-kafka[avro,protobuf] grpcio-tools<1.65",  # Later ones generate code for a later protobuf.
         "integration/topics/test_formats.py -k protobuf",
     ),
     case("sqlalchemy", "aiosqlite greenlet", "integration/tables/test_sql_steps.py -k sqlite"),
