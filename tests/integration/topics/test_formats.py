@@ -241,7 +241,8 @@ def generated(tmp_path_factory: pytest.TempPathFactory) -> Any:
 async def test_protobuf_has_the_bytes_of_the_plain_client(
     registry: Registry, client: Any, generated: Any
 ) -> None:
-    order = generated.Order(**asdict(ORDER) | {"price": "9.95"})
+    placed = {"seconds": int(ORDER.placed.timestamp())}  # Before 5.28, protobuf takes no datetime here.
+    order = generated.Order(**asdict(ORDER) | {"price": "9.95", "placed": placed})
     for event, message in ((ORDER, order), (Numbered(0), generated.Invoice.Line())):
         topic = topic_of(type(event), Protobuf(registry.url, type(message)))
         theirs = written(ProtobufSerializer(type(message), client), message)
