@@ -146,7 +146,7 @@ class Call(msgspec.Struct, eq=False):
     span: Any = None
     """The `Span` that the running code belongs to; None if it is not traced."""
     session: Any = None
-    """The causal `coterie.Session` that the running code belongs to; None in apps without causal maps."""
+    """The causal `Session` that the running code belongs to; None in apps without causal maps."""
     work: object = None
     """The step of a workflow, or the turn of an actor, that the running code belongs to."""
     changing: int = 0
