@@ -89,9 +89,9 @@ CASES = [
     case("kafka", "", conformance("kafka"), ENGINES),
     case("rabbitmq", "", "integration/rabbitmq -k 'arrive or routes or reported'", ENGINES),
     case("cassandra", "cryptography", "integration/cassandra -k logins", INTEGRATIONS),
-    case("ray", "", "integration/pools/test_pools.py -k ray", INTEGRATIONS),
+    case("ray", "fsspec", "integration/pools/test_pools.py -k ray", INTEGRATIONS),
     case("lambda", "awslambdaric", "integration/pools/test_pools.py -k 'contract and lambda'", INTEGRATIONS),
-    case("spark", "", "integration/hadoop/test_spark_source.py -k columns", INTEGRATIONS),
+    case("spark", "pydantic", "integration/hadoop/test_spark_source.py -k columns", INTEGRATIONS),
 ]
 """An extra, what else its tests need, and a few of them. A mark names the target that has their servers."""
 
