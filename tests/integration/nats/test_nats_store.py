@@ -233,6 +233,25 @@ async def test_puts_with_a_lease_do_not_keep_its_renewal_out() -> None:
             await cancel_and_wait(writers)
 
 
+async def test_a_renewal_does_not_wait_for_all_who_queue_for_a_lock() -> None:
+    async with lab.start("nats") as cluster, open_nats(cluster.url) as engine:
+        store = engine.store
+        lease = await store.grant(600)
+        # Each writes the tail as well, so no two of them can go to the server together.
+        commits = [Commit((Put(f"queue/{number}", b"", lease), Put("tail", b""))) for number in range(200)]
+        entering = asyncio.gather(*map(store.commit, commits))
+
+        async def entered() -> int:
+            return len((await store.scan("queue/", limit=len(commits))).entries)
+
+        while (before := await entered()) < 2:
+            await asyncio.sleep(0)
+        await store.renew(lease)
+        assert await entered() - before < len(commits) / 2
+        await entering
+        assert await entered() == len(commits)
+
+
 async def test_three_clients_look_at_many_leases_and_others_take_over(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

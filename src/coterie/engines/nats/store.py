@@ -140,52 +140,53 @@ class NatsStore(BaseStore):
         What the client remembers may be old. Then the server refuses the write, or a commit seems to fail: in
         both cases the newest records decide.
         """
-        results: dict[int, int | Exception] = {}
+        # Most keys that must be absent are new. So assume that. The server checks it, like all of `_known`.
+        absent = (subject_of(c.key) for commit in commits for c in commit.checks if c.version == ABSENT)
+        self._remember([(subject, SubjectRecord()) for subject in absent if subject not in self._known])
         has_leases = any(put.lease for commit in commits for put in commit.puts)
+        results: dict[int, int | Exception] = {}
+        must_read = False
         try:
-            async with self._leases.turn if has_leases else nullcontext():
-                await self._apply_to(results, commits, deadline)
+            while len(results) < len(commits):
+                # Commits of one key need a write each, and a renewal cannot wait for all of them.
+                async with self._leases.turn if has_leases else nullcontext():
+                    must_read = await self._write_once(results, commits, deadline, must_read=must_read)
         except CoterieError as error:  # Some may have been applied before.
             results = dict.fromkeys(range(len(commits)), error) | results
         return [results[index] for index in range(len(commits))]
 
-    async def _apply_to(
-        self, results: dict[int, int | Exception], commits: list[Commit], deadline: float
-    ) -> None:
-        # Most keys that must be absent are new. So assume that. The server checks it, like all of `_known`.
-        absent = (subject_of(c.key) for commit in commits for c in commit.checks if c.version == ABSENT)
-        self._remember([(subject, SubjectRecord()) for subject in absent if subject not in self._known])
-        must_read = False
-        while waiting := [index for index in range(len(commits)) if index not in results]:
-            subjects = set().union(*(subjects_read(commits[index]) for index in waiting))
-            view = None
-            if must_read or not subjects <= self._known.keys():
-                view = await self.keyspace.read(subjects, deadline=deadline)
-                self._remember((subject, view.records.get(subject, SubjectRecord())) for subject in subjects)
-            plan, planned, must_read = Plan(self._known), list[int](), view is None
-            for index in waiting:
-                try:
-                    if plan.add(commits[index]):
-                        planned.append(index)
-                except CoterieError as error:
-                    if view is None:
-                        break
-                    results[index] = error
-            else:
-                if messages := plan.messages():
-                    last = await self.keyspace.write(messages, plan.checks, deadline)
-                    must_read = last is None
-                    if last is None:
-                        await asyncio.sleep(_RETRY_S)
-                        continue
-                    results |= zip(planned, plan.revisions(last), strict=True)
-                    first = last - len(messages) + 1
-                    self._remember(
-                        (message.subject, decode(sequence, message.data))
-                        for sequence, message in enumerate(messages, first)
-                    )
-                elif view is not None:
-                    results |= dict.fromkeys(planned, view.revision)
+    async def _write_once(
+        self, results: dict[int, int | Exception], commits: list[Commit], deadline: float, *, must_read: bool
+    ) -> bool:
+        """Add the results of the commits that can go together. Return whether the others must read first."""
+        waiting = [index for index in range(len(commits)) if index not in results]
+        subjects = set().union(*(subjects_read(commits[index]) for index in waiting))
+        view = None
+        if must_read or not subjects <= self._known.keys():
+            view = await self.keyspace.read(subjects, deadline=deadline)
+            self._remember((subject, view.records.get(subject, SubjectRecord())) for subject in subjects)
+        plan, planned = Plan(self._known), list[int]()
+        for index in waiting:
+            try:
+                if plan.add(commits[index]):
+                    planned.append(index)
+            except CoterieError as error:
+                if view is None:
+                    return True
+                results[index] = error
+        if not (messages := plan.messages()):
+            if view is not None:
+                results |= dict.fromkeys(planned, view.revision)
+            return view is None
+        if (last := await self.keyspace.write(messages, plan.checks, deadline)) is None:
+            await asyncio.sleep(_RETRY_S)
+            return True
+        results |= zip(planned, plan.revisions(last), strict=True)
+        self._remember(
+            (message.subject, decode(sequence, message.data))
+            for sequence, message in enumerate(messages, last - len(messages) + 1)
+        )
+        return False
 
     def _remember(self, records: Iterable[tuple[str, SubjectRecord]]) -> None:
         """Remember records, without the values of programs. A server may come back with an older state."""
