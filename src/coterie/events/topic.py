@@ -33,14 +33,14 @@ from ..kernel.tenancy import tenant_prefix
 from ..ports.annotations import signature_of
 from ..ports.codec import UNENCODABLE
 from ..ports.context import CURRENT, bound, current
-from ..ports.external import TOMBSTONE, GivenHeaders, as_text
+from ..ports.external import ESCAPE, TOMBSTONE, GivenHeaders, as_text
 from ..ports.log import Record
 from ..ports.ranges import Range
 from ..ports.store import Put, validate_key
 from ..state.strong import Transaction, Transactional
 from ..state.strong.transactions import Staged
 from .definition import TopicDefinition
-from .events import SEEN, Event, escaped, with_header
+from .events import ID, SEEN, Event, escaped, with_header
 from .formats import Format, MessagePack, Pending, when_ready
 from .positions import Start, checked_start
 from .progress import Order
@@ -190,7 +190,8 @@ class Topic(TopicDefinition[E], Synchronous):
         if self.encrypt is not None:
             random = self.binding().entropy.secret
             value = self.encrypt.encrypt(value, self._scope(key), key, random, self.tenant_of(key))
-        return self._stamped(Record(value, key, _merged(own, headers) if headers else (*own.items(),)))
+        merged = _merged(own, headers, is_external=bool(self.at)) if headers else (*own.items(),)
+        return self._stamped(Record(value, key, merged))
 
     def key_for(self, event: E, key: str | bytes | None, size: int) -> str:
         """Return the stored key of an event of `size` bytes; raise `InvalidArgument` if either is unfit."""
@@ -286,13 +287,18 @@ class Topic(TopicDefinition[E], Synchronous):
         return bound(Publisher, self)
 
 
-def _merged(own: Mapping[str, str], given: GivenHeaders) -> tuple[tuple[str, str], ...]:
-    """Return the headers of the format and those of the publisher, which take precedence."""
+def _merged(own: Mapping[str, str], given: GivenHeaders, *, is_external: bool) -> tuple[tuple[str, str], ...]:
+    """Return the headers of the format and those of the publisher, which take precedence.
+
+    Other programs name an event by the header `id`. In Coterie's own topics only `publish(id=...)` does so,
+    since it sees to it that the id is new, and the tenant's own.
+    """
     pairs = []
     for name, value in given.items() if isinstance(given, Mapping) else given:
         if type(name) is not str or not isinstance(value, str | bytes):
             raise InvalidArgument(f"a header must be a name with text or bytes, not {(name, value)!r:.80}")
-        pairs.append((escaped(name), as_text(value) if isinstance(value, bytes) else value))
+        stored = ESCAPE + name if name == ID and not is_external else escaped(name)
+        pairs.append((stored, as_text(value) if isinstance(value, bytes) else value))
     if (size := sum(len(f"{name}{text}".encode()) for name, text in pairs)) > _MAX_HEADER_BYTES:
         raise InvalidArgument(f"the headers of an event have {size} bytes; the limit is {_MAX_HEADER_BYTES}")
     names = {name for name, _ in pairs}

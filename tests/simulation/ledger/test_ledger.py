@@ -35,6 +35,7 @@ from coterie.ports.log import Record as LogRecord
 from coterie.ports.store import Commit, Put
 from coterie.security.ledger.receipts import Proof
 from coterie.security.ledger.records import id_key
+from coterie.security.rekey import rekey
 
 by_id = attrgetter("id")
 
@@ -320,6 +321,43 @@ async def test_tenants_have_their_own_ids_and_readers_cannot_erase(tmp_path: Pat
             await it.ledger.erase(0, reason="mine")
         with acting_as(Principal("user", "cy", roles=("clerk",))), pytest.raises(PermissionDenied):
             await it.ledger.prove(0)
+
+
+@virtual
+async def test_a_header_is_no_id(tmp_path: Path) -> None:
+    it = shop(tmp_path)
+
+    @it.app.transactional
+    async def sell_again(txn: Transaction) -> None:
+        txn.publish(it.sales, Sale("same"), headers={"id": "a"})
+
+    async with Cluster(it.app):
+        for _ in range(2):
+            await it.sales.publish(Sale("same"), headers={"id": "a"})
+        await sell_again()
+        await it.ledger.prove(2)
+        await it.sales.publish(Sale("named"), id="a")
+        assert verify_receipt(await it.ledger.prove("a"), it.policy).position == 3
+        assert await values(it) == [*[Sale("same")] * 3, Sale("named")]
+
+
+@virtual
+async def test_the_records_outlive_their_first_key(tmp_path: Path) -> None:
+    old, new = "o" * 32, "n" * 32
+    it = shop(tmp_path, topic={"encrypt": EncryptionKeys(old), "retention_s": 60}, id=by_id)
+    async with Cluster(it.app, nodes=1) as cluster:
+        await sell(it, 0, 3)
+        it = shop(tmp_path, topic={"encrypt": EncryptionKeys(new, old), "retention_s": 60}, id=by_id)
+        await deploy(cluster, it.app)
+        await asyncio.sleep(600)  # The topic has no old event any more.
+        found = await rekey(cluster.nodes[0].runtime)
+        assert [(each.place, each.state) for each in found] == [("map sales.records", "rewritten")]
+        assert await rekey(cluster.nodes[0].runtime) == []
+        it = shop(tmp_path, topic={"encrypt": EncryptionKeys(new), "retention_s": 60}, id=by_id)
+        await deploy(cluster, it.app)
+        assert await values(it) == [Sale("0"), Sale("1"), Sale("2")]
+        assert verify_receipt(await it.ledger.prove("1"), it.policy).position == 1
+        assert await it.ledger.verify() == 3
 
 
 def wider_shop() -> tuple[App, Topic[Sale]]:
