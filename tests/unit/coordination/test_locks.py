@@ -501,7 +501,7 @@ async def test_a_semaphore_lets_so_many_in(place: Place, places: int) -> None:
             inside -= 1
             served += 1
 
-    nodes = [await place.node(name) for name in "abc"]
+    nodes = [await place.node(name, lease_s=60.0) for name in "abc"]
     await asyncio.gather(*(start(node, work) for node in nodes for _ in range(8)))
     assert (most, served) == (places, 24)
     assert await place.left_behind() == []
