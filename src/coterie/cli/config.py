@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import os
 from types import SimpleNamespace
 
-from ..errors import most_similar
 from ..gateway.admin.config import Config, configs, masked
-from ..kernel.secrets import Secret
 from ..kernel.settings.config import CONFIG_FILE
-from ..node import App
-from ..node.settings import KEYS
 from .generator import Program, command, view
-from .options import SOURCE_VARIABLE, as_json, name_option, node_options
-from .output import note, pick, print_json, print_rows, print_table
+from .options import as_json, name_option, node_options, note_unknown_variables
+from .output import pick, print_json, print_rows, print_table
 
-__all__ = ["history", "list_settings", "note_unknown_variables"]
+__all__ = ["history", "list_settings"]
 
 
 @command("config list", (name_option, node_options, as_json))
@@ -43,22 +38,6 @@ def list_settings(program: Program) -> None:
             columns, [(name, "" if value is None else str(value), *rest) for name, value, *rest in rows]
         )
     note_unknown_variables(app)
-
-
-def note_unknown_variables(app: App, *, only_misspelt: bool = False) -> None:
-    """Warn about environment variables that look like settings and are none."""
-    known = [SOURCE_VARIABLE, *(f"COTERIE_{key.upper()}" for key in KEYS)]
-    known += [database.variable for database in app.databases.values()]
-    known += [
-        each.variable + end for each in app.declared(Secret).values() for end in ("", "_FILE", "_COMMAND")
-    ]
-    endings = [name.removeprefix("COTERIE_") for name in known]  # With the prefix, all would be similar.
-    for name in sorted(os.environ):
-        if name.startswith("COTERIE_") and name not in known and not name.startswith("COTERIE_LAB_"):
-            if near := most_similar(name.removeprefix("COTERIE_"), endings):
-                note(f"{name} is no setting; did you mean COTERIE_{near}?")
-            elif not only_misspelt:
-                note(f"{name} is no setting; it has no effect")
 
 
 @view(configs)

@@ -18,11 +18,12 @@ from click.shell_completion import CompletionItem
 from ..errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable, most_similar
 from ..kernel import Runtime
 from ..kernel.executions import OUTAGES
+from ..kernel.secrets import Secret
 from ..kernel.settings.config import OPTIONS, Option
 from ..kernel.tenancy import as_tenant
 from ..node import App, Connection, NodeConfig, connect, load_app
 from ..node.connection import connect_without_engine
-from ..node.settings import Setting, resolve
+from ..node.settings import KEYS, Setting, resolve
 from ..ports import Store, mask_url
 from ..ports.ranges import unit_of
 from ..ports.system import SystemClock, SystemEntropy
@@ -49,6 +50,7 @@ __all__ = [
     "no_node",
     "node_options",
     "note_exposed",
+    "note_unknown_variables",
     "place_of",
     "read_json",
     "run_async",
@@ -284,6 +286,22 @@ def note_exposed(settings: list[Setting]) -> None:
         option, text = setting.option, str(setting.value)
         if setting.source.startswith("command line") and (option.secret or mask_url(text) != text):
             note(f"other users of this machine can read {option.flag}; prefer {option.environment}_FILE")
+
+
+def note_unknown_variables(app: App, *, only_misspelt: bool = False) -> None:
+    """Warn about environment variables that look like settings and are none."""
+    known = [SOURCE_VARIABLE, *(f"COTERIE_{key.upper()}" for key in KEYS)]
+    known += [database.variable for database in app.databases.values()]
+    known += [
+        each.variable + end for each in app.declared(Secret).values() for end in ("", "_FILE", "_COMMAND")
+    ]
+    endings = [name.removeprefix("COTERIE_") for name in known]  # With the prefix, all would be similar.
+    for name in sorted(os.environ):
+        if name.startswith("COTERIE_") and name not in known and not name.startswith("COTERIE_LAB_"):
+            if near := most_similar(name.removeprefix("COTERIE_"), endings):
+                note(f"{name} is no setting; did you mean COTERIE_{near}?")
+            elif not only_misspelt:
+                note(f"{name} is no setting; it has no effect")
 
 
 def place_of(app: App, config: NodeConfig) -> str:

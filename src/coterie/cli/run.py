@@ -18,9 +18,16 @@ from ..errors import InvalidConfiguration
 from ..kernel.telemetry.log_output import configure
 from ..node import App, Node, NodeConfig, Ports
 from . import generator
-from .config import note_unknown_variables
 from .generator import Program
-from .options import as_json, name_option, node_options, note_exposed, place_of, run_async
+from .options import (
+    as_json,
+    name_option,
+    node_options,
+    note_exposed,
+    note_unknown_variables,
+    place_of,
+    run_async,
+)
 from .output import echo, forget_reader, json_line
 
 __all__ = ["command", "serve"]

@@ -13,7 +13,7 @@ import click
 
 from ..errors import InvalidArgument, InvalidConfiguration
 from ..kernel.settings.config import CONFIG_FILE
-from ..node.settings import resolve
+from ..node.settings import read_file
 from ..ports.ranges import check_known
 
 __all__ = ["is_target", "named_program", "omitted_target"]
@@ -79,7 +79,7 @@ def omitted_target(context: click.Context, arguments: list[click.Argument], word
     program = named_program()
     if not is_target(first):
         if program is None and too_few:
-            resolve({}, {})  # It explains a `program` that is misspelt or misplaced.
+            read_file(Path(CONFIG_FILE))  # It explains a `program` that is misspelt or misplaced.
             raise click.MissingParameter(ctx=context, param=target)
         return program
     if too_few and ":" not in first:  # A map may have the name of a module.

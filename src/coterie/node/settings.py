@@ -22,7 +22,7 @@ from ..kernel.settings.config import CONFIG_FILE, OPTIONS, REMOVED, NodeConfig, 
 from ..ports.engine import RotatingUrl
 from ..ports.ranges import check_known
 
-__all__ = ["KEYS", "Setting", "refuse_removed", "resolve"]
+__all__ = ["KEYS", "Setting", "read_file", "refuse_removed", "resolve"]
 
 KEYS = {key: option.table for option in OPTIONS.values() for key in (option.name, *option.indirect_keys)}
 """What may be set in the file, with its table, and in capitals after `COTERIE_` in the environment."""
@@ -51,7 +51,7 @@ def resolve(
     `InvalidConfiguration` for unknown keys and for values that cannot be right, naming the source.
     """
     path = (directory or Path()) / CONFIG_FILE
-    file = _read_file(path)
+    file = read_file(path)
     for variable, text in environ.items():
         if variable.startswith("COTERIE_") and text:
             refuse_removed(variable.removeprefix("COTERIE_").lower(), f"environment ({variable})")
@@ -146,7 +146,7 @@ def _table(file: Mapping[str, Any], name: str, path: Path) -> Mapping[str, Any]:
     return table
 
 
-def _read_file(path: Path) -> Mapping[str, Any]:
+def read_file(path: Path) -> Mapping[str, Any]:
     """Return the settings by their keys, taken out of their tables, beside what remains of `_TABLES`."""
     try:
         content: dict[str, Any] = msgspec.toml.decode(path.read_bytes().removeprefix(codecs.BOM_UTF8))

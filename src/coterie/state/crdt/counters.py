@@ -98,9 +98,6 @@ class PNCounter(Mergeable):
     def __int__(self) -> int:
         return self.value
 
-    def __repr__(self) -> str:
-        return f"{type(self).__name__}({self.value})"
-
 
 def totals(entries: Entries, path: bytes) -> tuple[Entry, ...]:
     """Return the totals of the counter at `path`, including the folded ones."""

@@ -152,7 +152,7 @@ class Mergeable(Portable):  # noqa: PLW1641 - drafts change, so values are not h
         return bool(self._plain())
 
     def __repr__(self) -> str:
-        return f"{self._name()}({self._plain()!r})"
+        return f"{type(self).__name__.partition('[')[0]}({self._plain()!r})"
 
 
 class Record(Mergeable):
