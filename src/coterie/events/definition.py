@@ -71,6 +71,8 @@ class TopicDefinition(Generic[E]):
         self.retention_s: float = retention_s
         self.at: str = at
         """The URL of the topic, if it belongs to other programs."""
+        self.is_external: bool = bool(at)
+        """Whether it is declared with such a URL. The simulator takes the URL away, and leaves this."""
         url, unbound = urlsplit(at), format or (Json() if at else MessagePack())
         self.format: Format = unbound.bind(self.codec, url.path.strip("/") or name)
         self.has_keys: bool = key is not None or bool(at) or per_tenant

@@ -8,6 +8,8 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from ..errors import InvalidArgument
+from ..kernel.names import quoted
 from ..ports.codec import record_decoder
 from ..ports.external import ESCAPE, TOMBSTONE, as_bytes
 from ..ports.log import Record, Stored
@@ -29,6 +31,8 @@ __all__ = [
 E = TypeVar("E")
 
 ID = "id"
+PROGRAMS_ID = ESCAPE + ID
+"""The name under which a program's header `id` is stored, unless the topic is external."""
 NUMBER = "number"
 """The header with the place of an event among those that came through the outbox. It may be written twice."""
 ONLY = "only"
@@ -43,11 +47,13 @@ SEEN = "coterie-seen"
 """The header with the causal context of the publisher."""
 TIME = "coterie-time"
 """The header that says when an event was published, if that was long before it reached the Log."""
+TENANT = "coterie-tenant"
+"""The header with the tenant of the publisher, in a topic that tenants share."""
 RESERVED = frozenset({JOURNAL, NUMBER, ONLY})
 """The headers that steer consumers. A program's own headers with these names are `escaped`."""
 PARTITION = "coterie-partition"
 """The header of a replayed dead letter that has to return to the partition of its journal."""
-_HIDDEN = RESERVED | {TOMBSTONE[0], PARTITION, SEEN, TIME}
+_HIDDEN = RESERVED | {TOMBSTONE[0], PARTITION, SEEN, TENANT, TIME}
 _LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 """Kafka's producers can set any timestamp, even one that `datetime` cannot hold."""
 
@@ -130,6 +136,20 @@ def number_of(record: Record) -> int:
     return int(number) if number.isdecimal() else 0
 
 
+def checked_id(id_: object) -> str:
+    """Return the id that a program gives to an event; raise `InvalidArgument` unless it is valid text."""
+    if not isinstance(id_, str):
+        raise InvalidArgument(f"the id of an event must be text, not {id_!r:.60}", hint="pass str(...)")
+    if id_.encode(errors="replace").decode() != id_:
+        raise InvalidArgument(f"the id {id_!a:.60} is not valid Unicode")
+    return id_
+
+
+def tenants_id(tenant: str, id_: str) -> str:
+    """Return an id as it is stored. A tenant cannot name the event of another, or one of the app itself."""
+    return f"tenant:{quoted(tenant)}/{id_}" if tenant and id_ else id_
+
+
 def default_id(topic: str, partition: int, offset: int, event: Stored) -> str:
     """Return the id of an event that has none. It includes the time, since a restored Log reuses offsets."""
     return f"{topic}/{partition}/{offset}/{round(time_of(event) * 1e6) // 1_000_000}"
@@ -138,9 +158,11 @@ def default_id(topic: str, partition: int, offset: int, event: Stored) -> str:
 def event_of(value: E, topic: str, partition: int, stored: Stored, attempt: int = 1) -> Event[E]:
     """Return an event for its handler."""
     record = stored.record
-    headers = [(unescaped(name), text) for name, text in record.headers if name not in _HIDDEN]
-    if (id_ := header(record, ID)).startswith(f"{topic}/") and header(record, ONLY):
-        headers.remove((ID, id_))  # It had none before it was replayed.
+    id_, shown = header(record, ID), [each for each in record.headers if each[0] not in _HIDDEN]
+    had_none = id_.startswith(f"{topic}/") and header(record, ONLY)  # Before it was replayed.
+    if id_ and (had_none or PROGRAMS_ID in dict(shown)):
+        shown.remove((ID, id_))
+    headers = [(unescaped(name), text) for name, text in shown]
     return Event(
         value=value,
         key=record.key,

@@ -33,14 +33,14 @@ from ..kernel.tenancy import tenant_prefix
 from ..ports.annotations import signature_of
 from ..ports.codec import UNENCODABLE
 from ..ports.context import CURRENT, bound, current
-from ..ports.external import ESCAPE, TOMBSTONE, GivenHeaders, as_text
+from ..ports.external import TOMBSTONE, GivenHeaders, as_text
 from ..ports.log import Record
 from ..ports.ranges import Range
 from ..ports.store import Put, validate_key
 from ..state.strong import Transaction, Transactional
 from ..state.strong.transactions import Staged
 from .definition import TopicDefinition
-from .events import ID, SEEN, Event, escaped, with_header
+from .events import ID, PROGRAMS_ID, SEEN, TENANT, Event, checked_id, escaped, tenants_id, with_header
 from .formats import Format, MessagePack, Pending, when_ready
 from .positions import Start, checked_start
 from .progress import Order
@@ -137,8 +137,7 @@ class Topic(TopicDefinition[E], Synchronous):
         `key` replaces the key that the topic would compute. `headers` are a mapping or pairs. In an external
         topic, the event `None` is a tombstone.
         """
-        if not isinstance(id, str):
-            raise InvalidArgument(f"the id of an event must be text, not {id!r:.60}", hint="pass str(...)")
+        id_ = "" if id == "" else self.stored_id(id)
         try:
             outgoing = self.outgoing(event, key, headers)
         except Pending:
@@ -146,8 +145,6 @@ class Topic(TopicDefinition[E], Synchronous):
         publisher = self.binding()
         if publisher.operations.has_rules:
             self._authorized(outgoing)
-        # Even in a shared topic, a tenant must not suppress another's event by using its id first.
-        id_ = tenant_prefix(self) + id if id and (who := current().principal) and who.tenant else id
         known_as = event, key, headers and dict(headers)
         if (span := producing("send", self.name)) is None:
             await publisher.sender.publish(outgoing, id_, after_s, known_as)
@@ -166,6 +163,14 @@ class Topic(TopicDefinition[E], Synchronous):
             await publisher.sender.publish_many(
                 map(partial(with_context, span), records) if span else records, iter(known)
             )
+
+    def stored_id(self, id_: str) -> str:
+        """Return an id of the calling code as it is stored. Tenants have their own in every topic."""
+        id_, who = checked_id(id_), current().principal
+        if who is None or not who.tenant:
+            return id_
+        prefix = tenant_prefix(self)  # It also checks that this is the tenant's region.
+        return prefix + id_ if self.per_tenant else tenants_id(who.tenant, id_)
 
     def _authorized(self, record: Record) -> Record:
         key = record.key.partition("/")[2] if self.per_tenant else record.key  # As the program gave it.
@@ -190,7 +195,7 @@ class Topic(TopicDefinition[E], Synchronous):
         if self.encrypt is not None:
             random = self.binding().entropy.secret
             value = self.encrypt.encrypt(value, self._scope(key), key, random, self.tenant_of(key))
-        merged = _merged(own, headers, is_external=bool(self.at)) if headers else (*own.items(),)
+        merged = _merged(own, headers, is_external=self.is_external) if headers else (*own.items(),)
         return self._stamped(Record(value, key, merged))
 
     def key_for(self, event: E, key: str | bytes | None, size: int) -> str:
@@ -215,8 +220,11 @@ class Topic(TopicDefinition[E], Synchronous):
         return key
 
     def _stamped(self, record: Record) -> Record:
-        """Return `record` with the publisher's baggage, and with what its causal session has seen."""
+        """Return `record` with the publisher's tenant and baggage, and what its causal session has seen."""
         call = CURRENT.get(None)
+        who = None if call is None else call.principal
+        if who is not None and who.tenant and not (self.per_tenant or self.is_external):
+            record = with_header(record, TENANT, who.tenant)
         if call is not None and (call.metadata is not None or call.span is not None):
             record = with_baggage(call, record)
         if call is not None and call.session is not None and not self.at:
@@ -297,7 +305,7 @@ def _merged(own: Mapping[str, str], given: GivenHeaders, *, is_external: bool) -
     for name, value in given.items() if isinstance(given, Mapping) else given:
         if type(name) is not str or not isinstance(value, str | bytes):
             raise InvalidArgument(f"a header must be a name with text or bytes, not {(name, value)!r:.80}")
-        stored = ESCAPE + name if name == ID and not is_external else escaped(name)
+        stored = PROGRAMS_ID if name == ID and not is_external else escaped(name)
         pairs.append((stored, as_text(value) if isinstance(value, bytes) else value))
     if (size := sum(len(f"{name}{text}".encode()) for name, text in pairs)) > _MAX_HEADER_BYTES:
         raise InvalidArgument(f"the headers of an event have {size} bytes; the limit is {_MAX_HEADER_BYTES}")

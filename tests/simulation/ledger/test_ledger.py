@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from safeguards import fails_without
 from virtual import deploy, entries, simulate, until, virtual
 
-from coterie import App, Topic, Transaction, step
-from coterie.access import EncryptionKeys, Principal, Role, acting_as, verify_receipt
+from coterie import App, Event, Topic, Transaction, step
+from coterie.access import EncryptionKeys, Principal, Role, acting_as, as_tenant, verify_receipt
 from coterie.errors import (
     CorruptData,
     CoterieError,
@@ -30,6 +30,7 @@ from coterie.errors import (
     Unavailable,
 )
 from coterie.events.facts import facts_of
+from coterie.events.formats import CloudEvents, Json
 from coterie.gateway.admin.doctor import doctor
 from coterie.ports.log import Record as LogRecord
 from coterie.ports.store import Commit, Put
@@ -323,13 +324,71 @@ async def test_tenants_have_their_own_ids_and_readers_cannot_erase(tmp_path: Pat
             await it.ledger.prove(0)
 
 
+@pytest.mark.parametrize("options", [{}, {"id": by_id}])
+@virtual
+async def test_a_tenant_can_name_no_event_but_its_own(tmp_path: Path, options: Any) -> None:
+    it = shop(tmp_path, **options)
+    async with Cluster(it.app):
+        for tenant in ("acme", "refund"):
+            with as_tenant(tenant):
+                await it.sales.publish(Sale("7"), id="7")
+        await it.sales.publish(Sale("refund/7"), id="refund/7")
+        await it.ledger.prove("refund/7")
+        assert verify_receipt(await it.ledger.prove("tenant:acme/7"), it.policy).position == 0
+        with as_tenant("refund"):
+            assert verify_receipt(await it.ledger.prove("7"), it.policy).position == 1
+            await it.ledger.erase("7", reason="mine")
+            with pytest.raises(NotFound):
+                await it.ledger.erase("tenant:acme/7", reason="theirs")
+            with pytest.raises(PermissionDenied, match="cannot erase by position"):
+                await it.ledger.erase(0, reason="theirs")
+        assert await values(it) == [Sale("7"), None, Sale("refund/7")]
+
+
+@virtual
+async def test_an_event_keeps_its_id_while_its_format_cannot_read_it(tmp_path: Path) -> None:
+    registry_is_up = asyncio.Event()
+
+    class Registered(Json):
+        def decode(self, *arguments: Any) -> Any:
+            if not registry_is_up.is_set():
+                raise Unavailable("the registry is away")
+            return super().decode(*arguments)
+
+    it = shop(tmp_path, topic={"format": Registered()}, id=by_id)
+    async with Cluster(it.app, nodes=1):
+        await it.sales.publish(Sale("a"))
+        await asyncio.sleep(5)
+        registry_is_up.set()
+        assert verify_receipt(await it.ledger.prove("a"), it.policy).position == 0
+
+
+@virtual
+async def test_an_id_that_is_no_unicode_is_refused(tmp_path: Path) -> None:
+    it = shop(tmp_path)
+    async with Cluster(it.app, nodes=1):
+        await it.sales.publish(Sale("a"), id="?")
+        for refused in (it.sales.publish(Sale("b"), id="\ud800"), it.ledger.prove("\ud800")):
+            with pytest.raises(InvalidArgument, match="not valid Unicode"):
+                await refused
+
+
+def test_cloud_events_get_no_ledger(tmp_path: Path) -> None:
+    with pytest.raises(InvalidConfiguration, match="keeps no headers"):
+        shop(tmp_path, topic={"format": CloudEvents("/shop", "sale")})
+
+
 @virtual
 async def test_a_header_is_no_id(tmp_path: Path) -> None:
-    it = shop(tmp_path)
+    it, headers = shop(tmp_path), list[object]()
 
     @it.app.transactional
     async def sell_again(txn: Transaction) -> None:
         txn.publish(it.sales, Sale("same"), headers={"id": "a"})
+
+    @it.sales.subscribe_events(group="reader")
+    async def read(event: Event[Sale]) -> None:
+        headers.append(event.raw_headers)
 
     async with Cluster(it.app):
         for _ in range(2):
@@ -339,6 +398,8 @@ async def test_a_header_is_no_id(tmp_path: Path) -> None:
         await it.sales.publish(Sale("named"), id="a")
         assert verify_receipt(await it.ledger.prove("a"), it.policy).position == 3
         assert await values(it) == [*[Sale("same")] * 3, Sale("named")]
+        await until(lambda: len(headers) == 4)
+        assert headers == [(("id", b"a"),)] * 4
 
 
 @virtual

@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from ...errors import InvalidConfiguration
 from ...events.definition import check_plain_functions
+from ...events.formats import CloudEvents
 from ...events.topic import Topic
 from ...kernel import Block
 from ...kernel.rules import Who
@@ -125,6 +126,11 @@ def _check(topic: Topic[E], key: object) -> None:
         raise InvalidConfiguration(
             f"{topic!r} cannot have a ledger, since it is external or kept per tenant",
             hint="let a subscriber publish its events to another topic",
+        )
+    if isinstance(topic.format, CloudEvents):
+        raise InvalidConfiguration(
+            f"a ledger keeps no headers, and {topic!r} has the attributes of its CloudEvents there",
+            hint="use format=Json()",
         )
     if not isinstance(key, Secret):
         raise InvalidConfiguration(

@@ -10,11 +10,19 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from ...errors import CorruptData, InvalidArgument, InvalidConfiguration, NotFound, Outcome, Unavailable
+from ...errors import (
+    CorruptData,
+    InvalidArgument,
+    InvalidConfiguration,
+    NotFound,
+    Outcome,
+    PermissionDenied,
+    Unavailable,
+)
+from ...events.formats import when_ready
 from ...events.topic import Topic
 from ...kernel.secrets import Secret
 from ...kernel.synchronous import Synchronous
-from ...kernel.tenancy import tenant_prefix
 from ...ports.background import backoff_s
 from ...ports.context import current
 from ...ports.entropy import Entropy
@@ -71,7 +79,6 @@ class Ledger(Synchronous, Generic[E]):
         self.sequencer: Sequencer = Sequencer(topic, self.storage, id_of)
         self._topic = topic
         self._key = key
-        self._has_own_ids = id_of is not None
         self._policy = policy
 
     def __repr__(self) -> str:
@@ -124,13 +131,15 @@ class Ledger(Synchronous, Generic[E]):
             if record is None:
                 yield LedgerEntry(position, "", None)
             elif record.id is not None:
-                yield LedgerEntry(position, record.id, self._topic.decode_plain(LogRecord(record.data)))
+                value = await when_ready(self._topic.decode_plain, LogRecord(record.data))
+                yield LedgerEntry(position, record.id, value)
 
     async def erase(self, id: str | int, *, reason: str) -> None:  # noqa: A002
         """Delete the data of all events with an id, or of the one at a position. The tree stays valid.
 
         For each, an entry with its position and the `reason` is appended, which cannot be erased. The topic
-        keeps the event until its retention ends. Raises `NotFound` if the ledger does not have it yet.
+        keeps the event until its retention ends. Raises `NotFound` if the ledger does not have it yet, and
+        `PermissionDenied` if a tenant names a position.
         """
         if (
             type(reason) is not str
@@ -142,6 +151,10 @@ class Ledger(Synchronous, Generic[E]):
             )
         if isinstance(id := self._stored(id), str):  # noqa: A001
             positions = [each.value async for each in self.storage.ids.scan(id_key(id))]
+        elif (who := current().principal) is not None and who.tenant:
+            raise PermissionDenied(
+                f"{who} cannot erase by position: the entry may be another tenant's", hint="name its id"
+            )
         else:
             positions = [id] if type(id) is int and 0 <= id < (await self.storage.head()).size else []
         if not positions:
@@ -215,11 +228,7 @@ class Ledger(Synchronous, Generic[E]):
             ) from None
 
     def _stored(self, id_: str | int) -> str | int:
-        """Return an id as it is stored. One that a tenant has given to `publish` has the tenant's prefix."""
-        who = current().principal
-        if isinstance(id_, str) and not self._has_own_ids and who is not None and who.tenant:
-            return tenant_prefix(self._topic) + id_
-        return id_
+        return self._topic.stored_id(id_) if isinstance(id_, str) else id_
 
     async def _wait_sealed(self, id_: str | int, wait_s: float) -> tuple[int, Checkpoint]:
         loop, storage, looks = asyncio.get_running_loop(), self.storage, 0
@@ -239,7 +248,8 @@ class Ledger(Synchronous, Generic[E]):
         if position is None or position >= (await storage.head()).size:
             raise NotFound(
                 f"{self!r} has no event {id_!r:.60} after {wait_s:g} s",
-                hint="publish it with id=, or declare the ledger with id=; and see that a node runs",
+                hint="publish it with id=, or declare the ledger with id=; if you have, `coterie doctor` "
+                "says whether no node runs, or an earlier event holds the ledger up",
             )
         raise Unavailable(
             f"entry {position} of {self!r} was not sealed within {wait_s:g} s",

@@ -6,11 +6,12 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from ...errors import InvalidConfiguration
-from ...events.events import ID, header
+from ...errors import CoterieError, InvalidConfiguration
+from ...events.events import ID, TENANT, header, tenants_id
 from ...events.handling import Shorter, Stretch
 from ...events.retention import LEDGER
 from ...events.topic import Subscription, Topic
+from ...kernel.executions import OUTAGES
 from ...ports.context import current
 from ...ports.entropy import Entropy
 from ...ports.log import Stored
@@ -59,7 +60,7 @@ class Sequencer:
         head = await storage.head(txn)
         # Somebody may rewind the group. A restored Log gives the same offsets to later events.
         new = [each for each in stretch.events if each.offset > head.offset or each.time > head.time]
-        events = [(self._id(each), self._topic.plain(each.record).value) for each in new]
+        events = [(await self._id(each), self._topic.plain(each.record).value) for each in new]
         keys = {id_: id_key(id_) for id_, _ in events if id_}
         firsts = await storage.ids.get_many(keys.values())
         salts, records = current().bindings[Entropy].secret(SALT_BYTES * len(events)), list[Record]()
@@ -78,17 +79,23 @@ class Sequencer:
             time = max(head.time, *(each.time for each in new))
             await storage.append(txn, Head(head.size, last.offset, time), records)
 
-    def _id(self, event: Stored) -> str:
+    async def _id(self, event: Stored) -> str:
         """Return the id of an event, or nothing. No event may be left out, or hold up the others."""
         if self._id_of is None:
             return header(event.record, ID)
-        self._topic.plain(event.record)  # It waits for a key that this node lacks.
         try:
-            id_: object = self._id_of(self._topic.decode(event.record))
-        except Exception as error:  # noqa: BLE001 - the program's own code runs here
-            id_ = error
+            value = await self._topic.decoded(event.record)
+        except OUTAGES:  # It waits for a key or a schema that this node lacks.
+            raise
+        except CoterieError as error:
+            id_: object = error
+        else:
+            try:
+                id_ = self._id_of(value)
+            except Exception as error:  # noqa: BLE001 - the program's own code runs here
+                id_ = error
         if isinstance(id_, str) and len(id_) <= _MAX_ID_CHARACTERS:
-            return id_
+            return tenants_id(header(event.record, TENANT), id_)
         _log.error(
             "the event at offset %d of %r is in its ledger without an id: id= must return a text of up to "
             "%d characters, and has given a %s",
@@ -100,10 +107,7 @@ class Sequencer:
 def _check_size(events: Iterable[Stored]) -> None:
     size = 0
     for count, event in enumerate(events):
-        size += (
-            len(event.record.value)
-            + len(header(event.record, ID).encode(errors="replace"))
-            + _MAX_ID_CHARACTERS
-        )
+        names = header(event.record, ID) + header(event.record, TENANT)
+        size += len(event.record.value) + len(names.encode(errors="replace")) + _MAX_ID_CHARACTERS
         if count and size > MAX_EVENT_BYTES:
             raise Shorter(count, is_usual=True)
