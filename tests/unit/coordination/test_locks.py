@@ -132,6 +132,32 @@ async def test_a_release_wakes_one_waiter_only(place: Place) -> None:
 
 
 @in_memory
+async def test_a_crowd_enters_a_few_at_a_time_and_shares_its_scans(place: Place) -> None:
+    node, served = await place.node(lease_s=60.0), list[int]()
+    flaky = place.flaky["a"]
+
+    async def work() -> None:
+        async with lock as lease:
+            served.append(lease.token)
+
+    async with on(node), lock:
+        flaky.calls.clear()
+        flaky.stalled = {"commit", "scan"}  # As on a server, which takes its time.
+        crowd = [start(node, work) for _ in range(100)]
+        await asyncio.sleep(0.1)
+        assert flaky.calls.count("commit") < 20
+        flaky.stalled = {"scan"}
+        await asyncio.sleep(0.1)
+        flaky.stalled = set()
+        await asyncio.sleep(0.1)
+        assert flaky.calls.count("watch") == 100
+        assert flaky.calls.count("scan") < 20
+    await asyncio.gather(*crowd)
+    assert served == sorted(set(served))
+    assert len(served) == 100
+
+
+@in_memory
 async def test_who_holds_a_lock_cannot_wait_for_it(place: Place) -> None:
     async with on(await place.node()):
         async with lock:

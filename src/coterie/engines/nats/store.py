@@ -56,6 +56,10 @@ class NatsStore(BaseStore):
         self._gets: Batcher[str, SubjectRecord] = Batcher(
             self._read, config, max_batch=64, max_under_way=_MAX_READS, merge_equal=True
         )
+        self._folders: Batcher[str, tuple[int, list[Entry]]] = Batcher(
+            self._read_folder, config, max_batch=1, max_under_way=_MAX_READS, merge_equal=True
+        )
+        """Each watch begins by reading its whole folder, and all who wait for a lock have one there."""
         self._max_alone = 16 if replicas == 1 else 2
         """How many commits of one key are sent by themselves at a time. More are quicker in a batch."""
         self._alone: Batcher[Commit, int] = Batcher(
@@ -231,9 +235,15 @@ class NatsStore(BaseStore):
     async def snapshot(self, prefix: str) -> tuple[int, Batch]:
         """Return all entries under `prefix`, for a watch that begins."""
         self.check()
-        view = await self.keyspace.find(filter_of(prefix)[0])
-        changes = (Change(entry.key, entry.value, entry.version) for entry in await _entries(view, prefix))
-        return view.revision, Batch(view.revision, await collect(changes), snapshot=True)
+        revision, entries = await self._folders.ask(filter_of(prefix)[0])
+        changes = (
+            Change(each.key, each.value, each.version) for each in entries if each.key.startswith(prefix)
+        )
+        return revision, Batch(revision, await collect(changes), snapshot=True)
+
+    async def _read_folder(self, filters: list[str], _deadline: float) -> list[tuple[int, list[Entry]]]:
+        view = await self.keyspace.find(filters[0])
+        return [(view.revision, await _entries(view, ""))]
 
     async def close(self) -> None:
         if self._closed:
@@ -243,7 +253,7 @@ class NatsStore(BaseStore):
         for follower in list(self._followers.values()):
             follower.feed.lose_track()
             await follower.close()
-        for batcher in (self._gets, self._alone, self._together):
+        for batcher in (self._gets, self._folders, self._alone, self._together):
             await batcher.close()
         await self.keyspace.close()
 

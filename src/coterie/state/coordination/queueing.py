@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
 
@@ -40,6 +39,8 @@ _log = logging.getLogger("coterie.coordination")
 _encode = msgspec.msgpack.Encoder().encode
 _PAGE = 10_000
 """The largest page of a scan. No queue is meant to be as long."""
+_AT_ONCE = 8
+"""How many requests a node writes to one queue at a time, and how many scans of it are under way."""
 
 
 class QueueSpec(msgspec.Struct, frozen=True):
@@ -78,6 +79,32 @@ class QueueSpec(msgspec.Struct, frozen=True):
         return f"the {self.kind} {self.name!r}"
 
 
+class _Askers:
+    """The tasks of a node that ask for one lock.
+
+    They enter its queue a few at a time, and share scans of it. If hundreds wrote and scanned at once, the
+    node's lease would run out behind them.
+    """
+
+    def __init__(self, scan: Callable[[], Awaitable[list[Queued]]]) -> None:
+        self.count = 0
+        self.entering = asyncio.Semaphore(_AT_ONCE)
+        self._scanning = asyncio.Semaphore(_AT_ONCE)
+        self._scan = scan
+        self._begun = 0
+        self._latest: tuple[int, list[Queued]] = 0, []
+        """The number and the result of the scan that has ended last."""
+
+    async def queue(self) -> list[Queued]:
+        """Return the result of a scan that has begun after this call."""
+        too_early = self._begun
+        async with self._scanning:
+            if self._latest[0] <= too_early:
+                number = self._begun = self._begun + 1
+                self._latest = number, await self._scan()
+            return self._latest[1]
+
+
 class Queues:
     """All queues as one node sees them.
 
@@ -105,8 +132,8 @@ class Queues:
         self._node = node
         self._behind_own: set[str] = set()
         """The tasks that have found a request of an earlier attempt at their own work in a queue."""
-        self._busy: Counter[str] = Counter()
-        """By queue, how many requests this node has in it: a lock that the node itself wants is not free."""
+        self._askers: dict[str, _Askers] = {}
+        """By the path of the queue. A lock that the node itself wants is not free."""
 
     async def acquire(
         self, spec: QueueSpec, *, until: float | None, owner: str = "", mark: bytes | None = b""
@@ -116,7 +143,9 @@ class Queues:
         Raises `DeadlineExceeded` at `until`, a time of the loop's clock, and `Unavailable` if the Store does
         not answer at first. Once the request is in the queue, failures of the Store are waited out.
         """
-        self._busy[spec.path] += 1
+        if (askers := self._askers.get(spec.path)) is None:
+            askers = self._askers[spec.path] = _Askers(partial(self.requests, spec))
+        askers.count += 1
         try:
             return await within(self._acquire(spec, owner, mark), until, lambda: _not_free(spec))
         except DeadlineExceeded as error:
@@ -128,9 +157,9 @@ class Queues:
             ) from error
         finally:
             self._behind_own.discard(owner)
-            self._busy[spec.path] -= 1
-            if not self._busy[spec.path]:
-                del self._busy[spec.path]
+            askers.count -= 1
+            if not askers.count:
+                del self._askers[spec.path]
 
     async def release(self, spec: QueueSpec, lease: Lease) -> None:
         """Give the lease back, later if the Store does not answer now. Does nothing if it is over."""
@@ -202,14 +231,17 @@ class Queues:
         id_ = self._entropy.identifier()
         key = self.entries(spec) + id_
         unchanged: tuple[Check, ...] = ()
-        if mark is None:
-            tail = await self.store.get(self._tail(spec))
-            mark = b"" if tail is None else tail.value
-            unchanged = (Check(self._tail(spec), version_of(tail)),)
-        try:
-            version, free = await self._enter(node_lease, spec, key, owner, mark=mark, unchanged=unchanged)
-        except (Conflict, LeaseLost):
-            return None
+        async with self._askers[spec.path].entering:
+            if mark is None:
+                tail = await self.store.get(self._tail(spec))
+                mark = b"" if tail is None else tail.value
+                unchanged = (Check(self._tail(spec), version_of(tail)),)
+            try:
+                version, free = await self._enter(
+                    node_lease, spec, key, owner, mark=mark, unchanged=unchanged
+                )
+            except (Conflict, LeaseLost):
+                return None
         try:
             granted = (
                 Granted(0) if free else await node_lease.guard(key, self._wait_granted(spec, id_, node_lease))
@@ -256,7 +288,7 @@ class Queues:
         )
         tail = self._tail(spec)
         puts = (Put(key, _encode(request), node_lease.id), Put(tail, mark))
-        if spec.one_holder and self._busy[spec.path] == 1 and not unchanged:
+        if spec.one_holder and self._askers[spec.path].count == 1 and not unchanged:
             try:
                 return await node_lease.commit(key, Commit(puts, (), (Check(tail, ABSENT),))), True
             except Conflict:
@@ -299,7 +331,7 @@ class Queues:
 
     async def _checked_requests(self, spec: QueueSpec, id_: str) -> list[Queued]:
         """Return the queue; raise `Overloaded` if the request `id_` is too far behind in it."""
-        requests = await self.requests(spec)
+        requests = await self._askers[spec.path].queue()
         # Those in front stay, however many come after them.
         too_late = sorted(requests, key=lambda each: each.version)[MAX_WAITING:]
         if any(each.id == id_ for each in too_late):
