@@ -158,6 +158,21 @@ async def test_a_crowd_enters_a_few_at_a_time_and_shares_its_scans(place: Place)
 
 
 @in_memory
+async def test_all_of_a_crowd_hear_of_an_outage_at_once(place: Place) -> None:
+    node = await place.node(lease_s=60.0)
+    async with on(node), lock:
+        pass  # The node has its lease now.
+    flaky = place.flaky["a"]
+    flaky.calls.clear()
+    flaky.stalled, flaky.cut = {"commit"}, True
+    crowd = asyncio.gather(*(start(node, lock.acquire) for _ in range(100)), return_exceptions=True)
+    await asyncio.sleep(0.1)
+    flaky.stalled = set()
+    assert {type(each) for each in await crowd} == {Unavailable}
+    assert flaky.calls.count("commit") < 20  # On a server, each would wait for its own timeout.
+
+
+@in_memory
 async def test_who_holds_a_lock_cannot_wait_for_it(place: Place) -> None:
     async with on(await place.node()):
         async with lock:

@@ -77,6 +77,7 @@ class NatsStore(BaseStore):
     def queues(self) -> Iterable[Usage]:
         """Return how full its queues and pools are."""
         yield self._gets.usage("nats reads")
+        yield self._folders.usage("nats reads")
         yield self._alone.usage("nats writes")
         yield self._together.usage("nats writes")
 

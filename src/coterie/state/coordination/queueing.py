@@ -88,12 +88,26 @@ class _Askers:
 
     def __init__(self, scan: Callable[[], Awaitable[list[Queued]]]) -> None:
         self.count = 0
-        self.entering = asyncio.Semaphore(_AT_ONCE)
+        self._entering = asyncio.Semaphore(_AT_ONCE)
+        self._outage: Unavailable | None = None
         self._scanning = asyncio.Semaphore(_AT_ONCE)
         self._scan = scan
         self._begun = 0
         self._latest: tuple[int, list[Queued]] = 0, []
         """The number and the result of the scan that has ended last."""
+
+    @asynccontextmanager
+    async def entering(self) -> AsyncIterator[None]:
+        """Wait for room. Raises `Unavailable` if a task ahead has met an outage: all would, one by one."""
+        earlier = self._outage
+        async with self._entering:
+            if (outage := self._outage) is not None and outage is not earlier:
+                raise Unavailable(outage.message, hint=outage.hint, outcome=Outcome.NOT_APPLIED)
+            try:
+                yield
+            except Unavailable as error:
+                self._outage = error
+                raise
 
     async def queue(self) -> list[Queued]:
         """Return the result of a scan that has begun after this call."""
@@ -227,11 +241,11 @@ class Queues:
 
     async def _attempt(self, spec: QueueSpec, owner: str, mark: bytes | None) -> Lease | None:
         """Enter the queue and wait for the lock. Return None if it has to be tried again."""
-        node_lease = await self.node_leases.current()
-        id_ = self._entropy.identifier()
-        key = self.entries(spec) + id_
-        unchanged: tuple[Check, ...] = ()
-        async with self._askers[spec.path].entering:
+        async with self._askers[spec.path].entering():
+            node_lease = await self.node_leases.current()
+            id_ = self._entropy.identifier()
+            key = self.entries(spec) + id_
+            unchanged: tuple[Check, ...] = ()
             if mark is None:
                 tail = await self.store.get(self._tail(spec))
                 mark = b"" if tail is None else tail.value
