@@ -147,7 +147,8 @@ def checked_id(id_: object) -> str:
 
 def tenants_id(tenant: str, id_: str) -> str:
     """Return an id as it is stored. A tenant cannot name the event of another, or one of the app itself."""
-    return f"tenant:{quoted(tenant)}/{id_}" if tenant and id_ else id_
+    prefix = f"tenant:{quoted(tenant)}/" if tenant and id_ else ""
+    return prefix + id_.removeprefix(prefix)  # It may be one that the tenant was shown.
 
 
 def default_id(topic: str, partition: int, offset: int, event: Stored) -> str:

@@ -337,7 +337,8 @@ async def test_a_tenant_can_name_no_event_but_its_own(tmp_path: Path, options: A
         assert verify_receipt(await it.ledger.prove("tenant:acme/7"), it.policy).position == 0
         with as_tenant("refund"):
             assert verify_receipt(await it.ledger.prove("7"), it.policy).position == 1
-            await it.ledger.erase("7", reason="mine")
+            shown = [each.id async for each in it.ledger.entries()]
+            await it.ledger.erase(shown[1], reason="mine")
             with pytest.raises(NotFound):
                 await it.ledger.erase("tenant:acme/7", reason="theirs")
             with pytest.raises(PermissionDenied, match="cannot erase by position"):
