@@ -42,7 +42,7 @@ LEFT_OUT = {
     "StrongCounter": "draft_add",
     "StrongMap": "index multi_index cache",
     "Task": "check_awaited delay of as_step call inputs",
-    "Topic": "make_internal is_like with_dead_letters staged outgoing key_for binding "
+    "Topic": "make_internal is_like with_dead_letters staged stored_id outgoing key_for binding "
     "subscribe subscribe_events subscribe_many",
     "Workflow": "check_awaited staged to_start authorize_start result_of id_prefix on_schedule "
     "continue_as_new runs",
