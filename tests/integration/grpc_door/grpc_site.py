@@ -67,7 +67,9 @@ async def serving(app: App, folder: Path, token: str = "", **gateway: Any) -> As
     node = Node(app, config)
     await node.start()
     try:
-        async with grpc.aio.insecure_channel(node.runtime.grpc_address) as channel:
+        # grpcio would widen its window by the delays that it measures, and so buffer more on a busy machine.
+        fixed_window = [("grpc.http2.bdp_probe", 0)]
+        async with grpc.aio.insecure_channel(node.runtime.grpc_address, fixed_window) as channel:
             yield Client(node, file, channel)
     finally:
         await node.close()
