@@ -15,6 +15,7 @@ import time
 import weakref
 from datetime import date, datetime
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -161,6 +162,27 @@ def test_a_refusal_is_told_although_the_program_caught_it() -> None:
             subprocess.run([sys.executable], check=True)
 
     with pytest.raises(Refused, match=r"a subprocess cannot be simulated, at .*test_system.py"):
+        on_host(program)
+
+
+@pytest.mark.parametrize(
+    ("file", "name"), [("/app/late.py", "clock"), ("/lib/site-packages/late.py", "another_clock")]
+)
+def test_a_function_that_is_imported_between_universes_is_simulated(
+    file: str, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    module = ModuleType("late")
+    vars(module).update(__file__=file, clock=None)
+    monkeypatch.setitem(sys.modules, "late", module)
+    on_host(lambda: asyncio.sleep(0))
+    setattr(module, name, time.monotonic)
+
+    async def program() -> None:
+        began = getattr(module, name)()
+        await asyncio.sleep(3600)
+        assert getattr(module, name)() - began == pytest.approx(3600, abs=1)
+
+    for _ in range(2):
         on_host(program)
 
 

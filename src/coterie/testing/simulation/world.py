@@ -380,6 +380,8 @@ class World:
         """End the universe: everything that still runs is frozen."""
         for task in pending_tasks(self.loop):
             freeze(task)
+            # It is never freed, so every later search for tasks would have to pass it.
+            asyncio._unregister_task(task)  # noqa: SLF001 - documented in "Extending asyncio"
         self.loop.close()
         self.sqlite.close()
 

@@ -17,7 +17,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any, TypeAlias
 
-from ..errors import refuse
+from ..errors import is_own, refuse
 from ..loop.scope import THREADS, running_loop
 from ..network.loop import SimulationLoop
 from .environment import Environment
@@ -96,12 +96,13 @@ class Patches:
 
     def replace_imported(self) -> None:
         """Replace the same functions where modules have imported them by name."""
+        imports = _imports_of(frozenset(self._substitutes))
         for module_name, module in list(sys.modules.items()):
             names = getattr(module, "__dict__", None)
             if type(names) is not dict or module_name.startswith(_OWN) or module_name in _OF_IMPORTS:
                 continue
-            for name, value in list(names.items()):
-                substitute = self._substitutes.get(id(value))
+            for name in imports.within(module_name, names):
+                substitute = self._substitutes.get(id(value := names.get(name)))
                 if substitute is not None:
                     self._originals.callback(names.__setitem__, name, value)
                     names[name] = substitute
@@ -134,6 +135,32 @@ class Patches:
     def close(self) -> None:
         """Put the originals back."""
         self._originals.close()
+
+
+class _Imports:
+    """Finds the names under which modules hold certain functions.
+
+    Searching all libraries takes longer than a short universe. So a library's module is searched again only
+    if it has gained or lost names. The program's own modules are always searched, since tests change them.
+    """
+
+    def __init__(self, identities: frozenset[int]) -> None:
+        self._identities = identities
+        self._of_libraries: dict[str, tuple[dict[str, Any], int, list[str]]] = {}
+        """By module: its globals, how many they were, and the names that were found."""
+
+    def within(self, module_name: str, names: dict[str, Any]) -> list[str]:
+        known = self._of_libraries.get(module_name)
+        if known is not None and known[0] is names and known[1] == len(names):
+            return known[2]
+        now = names.copy()
+        found = [name for name, value in now.items() if id(value) in self._identities]
+        if not is_own(str(now.get("__file__"))):
+            self._of_libraries[module_name] = names, len(now), found
+        return found
+
+
+_imports_of = functools.lru_cache(maxsize=1)(_Imports)
 
 
 class _Adapting:
