@@ -16,6 +16,12 @@ from coterie.engines.sqlite.engine import open_engine
 from coterie.ports.system import SystemClock, SystemEntropy
 
 WORKER = Path(__file__).with_name("crash_worker.py")
+START = f"""
+import importlib.util, runpy, sys
+sys.modules["coterie"] = importlib.util.module_from_spec(importlib.util.find_spec("coterie"))
+runpy.run_path({str(WORKER)!r}, run_name="__main__")
+"""
+"""Runs a worker without the rest of Coterie, whose import would take most of the time of a round."""
 PATIENCE_S = 300.0
 
 
@@ -47,9 +53,8 @@ class Crew:
         while len(self.workers) < self.size:
             self.started += 1
             name = f"w{self.started}"
-            self.workers.append(
-                subprocess.Popen([sys.executable, WORKER, self.path, name, self.journals / name, self.mutant])
-            )
+            arguments = (self.path, name, self.journals / name, self.mutant)
+            self.workers.append(subprocess.Popen([sys.executable, "-c", START, *arguments]))
 
     def leader(self) -> subprocess.Popen[bytes] | None:
         """Return who holds the writer's lock, as the kernel says."""

@@ -20,6 +20,14 @@ __all__ = ["KeeperHandle", "tail"]
 
 _END_S = 10.0
 _CALL_S = 30.0
+_START_KEEPER = """
+import runpy, sys
+from importlib.util import find_spec, module_from_spec
+for package in ("coterie", "coterie.ports", "coterie.testing", "coterie.testing.lab"):
+    sys.modules[package] = module_from_spec(find_spec(package))
+runpy.run_module("coterie.testing.lab.keeper", run_name="__main__")
+"""
+"""As `python -m`, but the packages stay empty: they import all of Coterie, of which a keeper needs little."""
 
 
 def tail(log: Path, lines: int = 15) -> str:
@@ -60,8 +68,8 @@ class KeeperHandle:
         # In a new session, so that Ctrl-C on the terminal reaches the caller only, which then cleans up.
         self._process = await asyncio.create_subprocess_exec(
             sys.executable,
-            "-m",
-            "coterie.testing.lab.keeper",
+            "-c",
+            _START_KEEPER,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             start_new_session=True,
