@@ -1,4 +1,4 @@
-"""Ends the servers that the run of the tests has shared."""
+"""Ends the servers that the tests of this folder have shared."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ import pytest
 from . import servers
 
 
-@pytest.fixture(scope="session", autouse=True)
+@pytest.fixture(scope="package", autouse=True)
 def _servers() -> Iterator[None]:
+    """Idle servers would use the processor for the rest of the run."""
     yield
     servers.end_all()

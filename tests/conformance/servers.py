@@ -1,4 +1,4 @@
-"""Real servers, one cluster of each kind for the whole run: starting one takes longer than a test.
+"""Real servers, one cluster of each kind for all tests here: starting one takes longer than a test.
 
 They live on a loop of their own in a thread, since each test has a loop of its own.
 """

@@ -34,7 +34,6 @@ def after_ten_seconds(storms: ModuleType, course: object) -> list[float]:
     return course.goodput[int(storms.CAUSE_S[1]) + 10 :]  # type: ignore[attr-defined, no-any-return]
 
 
-@pytest.mark.engines
 def test_without_bounds_it_stays_when_its_cause_is_gone(
     storms: ModuleType, courses: Mapping[str, object]
 ) -> None:
@@ -44,7 +43,6 @@ def test_without_bounds_it_stays_when_its_cause_is_gone(
     assert storms.recovered_after_s(course) is None
 
 
-@pytest.mark.engines
 @pytest.mark.parametrize("variant", ["both", "limit of the service"])
 def test_with_them_it_is_over_within_ten_seconds(
     storms: ModuleType, courses: Mapping[str, object], variant: str
