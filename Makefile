@@ -102,7 +102,8 @@ PYTEST := $(BIN)/python -m pytest -n 4 --dist worksteal
 test: check ## The checks, every block in virtual time and on SQLite and PostgreSQL, the examples and the docs
 	$(PYTEST) -m 'not engines and not integrations' $(ARGS)
 
-test-engines: $(ENGINES) $(PYTHONS) ## All other engines, partitions, the browser, long universes, every Python
+test-engines: $(DEV) ## The other engines, partitions, the browser, long universes, every Python
+	@$(MAKE) -s -j 3 $(ENGINES) $(PYTHONS)
 	$(PYTEST) -m 'engines and not integrations' $(ARGS)
 
 $(VARNISH): $(DEV)
