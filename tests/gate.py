@@ -3,6 +3,7 @@
     no mark                  `make test`
     servers("postgres")      `make test`
     servers("etcd", ...)     `make test-engines`, as with any other server, or "browser"
+    servers("consul", ...)   `make test-integrations`, as with ZooKeeper, Spanner and Dask
     servers()                the same, for the servers that the test's parameters name, if any
     engines                  `make test-engines`: long universes, root, system packages, other Pythons
     integrations             `make test-integrations`
@@ -23,6 +24,8 @@ from coterie.testing.lab import LabError
 from coterie.testing.lab.registry import POOLS, PROGRAMS, find, recipe_of
 
 SERVERS = {*PROGRAMS, *POOLS, "browser"}
+FOREIGN = {"consul", "dask", "spanner", "zookeeper"}
+"""These are tested by hand, like Cassandra and Ray: with them, `.ci/run` takes too long on two cores."""
 NOT_TESTED = "Spanner NOT TESTED"
 
 
@@ -45,6 +48,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.flaky(reruns=1))
         if servers - {"postgres"}:
             item.add_marker("engines")
+        if servers & FOREIGN:
+            item.add_marker("integrations")
         if "spanner" in servers:
             try:
                 find("spanner")

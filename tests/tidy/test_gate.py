@@ -28,7 +28,7 @@ def test_long():
     fails_once("long")
 
 @pytest.mark.servers
-@pytest.mark.parametrize("engine", ["sqlite", "postgres", "postgres+kafka"])
+@pytest.mark.parametrize("engine", ["sqlite", "postgres", "postgres+kafka", "consul+nats"])
 def test_on(engine):
     fails_once(engine)
 
@@ -42,7 +42,8 @@ def test_finds_no_server_that_it_has_not_named():
     ("marks", "failed", "flaky"),
     [
         ("not engines", {"test_plain", "test_on[sqlite]"}, {"test_on[postgres]"}),
-        ("engines", {"test_long"}, {"test_on[postgres+kafka]"}),
+        ("engines and not integrations", {"test_long"}, {"test_on[postgres+kafka]"}),
+        ("integrations", set(), {"test_on[consul+nats]"}),
     ],
 )
 def test_only_a_test_with_servers_is_repeated(
