@@ -6,6 +6,7 @@ import asyncio
 import functools
 import gc
 import inspect
+import itertools
 import os
 import signal
 import sys
@@ -18,6 +19,8 @@ from hypothesis import HealthCheck, settings
 from coterie.kernel.telemetry import logs
 
 pytest_plugins = ("gate",)
+
+_tests_begun = itertools.count()
 
 # A slow machine is no bug.
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -66,10 +69,20 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    """Hide thousands of tests from the garbage collector, whose pauses could otherwise outlast a lease."""
-    gc.collect()
-    gc.freeze()
     gc.set_threshold(20_000)  # Most objects die by themselves before then, and are never looked at.
+
+
+def pytest_runtest_setup() -> None:
+    """Hide all older objects from the garbage collector, whose pauses could otherwise outlast a lease.
+
+    Once is not enough, since each simulation unfreezes them. Old garbage is collected here, between tests.
+    """
+    if next(_tests_begun) % 200:
+        gc.collect(1)
+    else:
+        gc.unfreeze()
+        gc.collect()
+    gc.freeze()
 
 
 def _bounded(test: Callable[..., Awaitable[None]], limit_s: float) -> Callable[..., Awaitable[None]]:
