@@ -166,13 +166,14 @@ def test_a_refusal_is_told_although_the_program_caught_it() -> None:
 
 
 @pytest.mark.parametrize(
-    ("file", "name"), [("/app/late.py", "clock"), ("/lib/site-packages/late.py", "another_clock")]
+    ("file", "name"),
+    [("/app/late.py", "rebound"), *(("/lib/site-packages/late.py", name) for name in ("new", "filled_in"))],
 )
 def test_a_function_that_is_imported_between_universes_is_simulated(
     file: str, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     module = ModuleType("late")
-    vars(module).update(__file__=file, clock=None)
+    vars(module).update(__file__=file, rebound=float, filled_in=None)
     monkeypatch.setitem(sys.modules, "late", module)
     on_host(lambda: asyncio.sleep(0))
     setattr(module, name, time.monotonic)

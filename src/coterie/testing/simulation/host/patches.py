@@ -141,7 +141,8 @@ class _Imports:
     """Finds the names under which modules hold certain functions.
 
     Searching all libraries takes longer than a short universe. So a library's module is searched again only
-    if it has gained or lost names. The program's own modules are always searched, since tests change them.
+    if it has gained or lost names. A name that is None counts as found, since it may be filled in on first
+    use. The program's own modules are always searched, since tests change them.
     """
 
     def __init__(self, identities: frozenset[int]) -> None:
@@ -154,7 +155,7 @@ class _Imports:
         if known is not None and known[0] is names and known[1] == len(names):
             return known[2]
         now = names.copy()
-        found = [name for name, value in now.items() if id(value) in self._identities]
+        found = [name for name, value in now.items() if value is None or id(value) in self._identities]
         if not is_own(str(now.get("__file__"))):
             self._of_libraries[module_name] = names, len(now), found
         return found
