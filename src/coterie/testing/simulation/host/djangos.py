@@ -11,6 +11,7 @@ from __future__ import annotations
 import gc
 import importlib
 import sys
+from functools import lru_cache
 from types import FunctionType, ModuleType
 
 from .install import installed
@@ -52,6 +53,12 @@ def uses_django(package: str) -> bool:
     """Return whether a package that has been imported holds modules, classes or functions of Django."""
     if "django" not in sys.modules or package in {*sys.stdlib_module_names, __name__.partition(".")[0]}:
         return False
+    return _uses_django(package, len(sys.modules))
+
+
+@lru_cache(maxsize=4096)
+def _uses_django(package: str, _imported: int) -> bool:
+    """Each universe asks about all packages. The answers hold until another module is imported."""
     modules = [module for name, module in sys.modules.copy().items() if name.partition(".")[0] == package]
     values = (value for module in modules if type(module) is ModuleType for value in vars(module).values())
     return any(f"{_home(value)}.".startswith("django.") for value in values)
