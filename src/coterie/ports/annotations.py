@@ -5,15 +5,21 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar, get_args, get_origin
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 
-__all__ = ["signature_of", "unaliased", "with_types"]
+from ..errors import InvalidConfiguration
+
+__all__ = ["signature_of", "type_of", "unaliased", "with_types"]
 
 _LENIENTLY: dict[str, Any] = {}
+_annotations_of: Callable[[Any], dict[str, Any]] = inspect.get_annotations
 if sys.version_info >= (3, 14):
-    from annotationlib import Format
+    from annotationlib import Format, get_annotations
 
     _LENIENTLY["annotation_format"] = Format.FORWARDREF
+    _annotations_of = partial(get_annotations, format=Format.FORWARDREF)
 
 
 def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
@@ -22,6 +28,33 @@ def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True
     From Python 3.14 on that needs no quotes, and `inspect.signature` raises `NameError` for it.
     """
     return inspect.signature(function, follow_wrapped=follow_wrapped, **_LENIENTLY)
+
+
+def type_of(function: Callable[..., object], name: str) -> Any:
+    """Return the type of the parameter `name`, or for "return" that of the result; `Any` if it has none.
+
+    Raises `InvalidConfiguration` if the type does not exist at run time. The other annotations need not.
+    """
+    function = inspect.unwrap(function, stop=inspect.isroutine)
+    if isinstance(function, partial):
+        return type_of(function.func, name)
+    if not hasattr(function, "__qualname__"):  # The annotations of such an object are those of its fields.
+        function = type(function).__call__
+    if name not in (annotations := _annotations_of(function)):
+        return Any
+    alone = SimpleNamespace(
+        __annotations__={name: annotations[name]}, __type_params__=getattr(function, "__type_params__", ())
+    )
+    try:
+        found = get_type_hints(
+            alone, getattr(inspect.unwrap(function), "__globals__", {}), include_extras=True
+        )
+    except NameError as error:
+        raise InvalidConfiguration(
+            f"a type in the signature of {function.__qualname__} cannot be found: {error}",
+            hint="define or import it at the top of the module, and not under `if TYPE_CHECKING`",
+        ) from None
+    return None if found[name] is type(None) else found[name]
 
 
 def unaliased(tp: Any) -> Any:

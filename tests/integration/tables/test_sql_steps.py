@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 import sqlalchemy as sa
@@ -16,6 +16,9 @@ from sqlalchemy.orm import Session
 from coterie import CoterieError, Retry, step
 from coterie.errors import InvalidConfiguration, RemoteError
 from coterie.work.tables import TablesBlock, sqlalchemy
+
+if TYPE_CHECKING:
+    from sqlalchemy.orm import Session as OnlyForTypeCheckers
 
 Urls = tuple[sa.URL, sa.URL]
 
@@ -163,6 +166,17 @@ async def test_misuse_is_refused_and_rolled_back(urls: Urls) -> None:
     assert shop.sales == []
     with pytest.raises(InvalidConfiguration, match="must be"):
         shop.db.transaction(sell if shop.is_async else asyncio.sleep)
+
+
+@pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
+async def test_the_type_of_the_session_need_not_be_imported(urls: Urls) -> None:
+    def sale(session: OnlyForTypeCheckers, what: str) -> str:
+        return sell(session, what)
+
+    shop = Shop(urls)
+    task = shop.app.task(shop.transaction(sale))
+    async with shop.running():
+        assert await task("tea") == "tea"
 
 
 @pytest.mark.parametrize(

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
-from typing import assert_type
+from typing import TYPE_CHECKING, assert_type
 
 import pytest
 from virtual import FaultyCluster, deploy, entries, on_cluster, simulate, virtual
 
-from coterie import App, Transaction, first, sleep, step, step_key
+from coterie import App, Transaction, first, once, sleep, step, step_key
 from coterie.errors import Cancelled, DeadlineExceeded, NotFound, Parked
 from coterie.node import Node, NodeConfig
 from coterie.testing import Cluster, run_workflow
+
+if TYPE_CHECKING:
+    from typing import Any as OnlyForTypeCheckers
 
 app = App("family")
 seats = app.map("seats", int)
@@ -231,3 +235,108 @@ async def test_keyword_arguments_are_no_options_and_must_stay_the_same() -> None
         await confused()
     with pytest.raises(Parked, match="had other arguments"):
         await changing()
+
+
+@dataclass
+class Ticket:
+    number: int
+
+
+class Printer:
+    """It cannot be stored."""
+
+
+@dataclass
+class Kiosk:
+    """It has no hash, and the type of its field is not that of its result."""
+
+    printer: Printer
+
+    async def __call__(self, number: int) -> Ticket:
+        told.append("ticket")
+        return Ticket(number)
+
+
+async def print_on(printer: Printer, number: int) -> Ticket:
+    return await Kiosk(printer)(number)
+
+
+async def print_any(number: OnlyForTypeCheckers) -> Ticket:
+    return await Kiosk(Printer())(number)
+
+
+@app.transactional
+async def reserve(_txn: OnlyForTypeCheckers, number: int) -> Ticket:
+    return await Kiosk(Printer())(number)
+
+
+CALLABLES: dict[str, Callable[[int], Awaitable[Ticket]]] = {
+    "an object": Kiosk(Printer()),
+    "a partial of an object": partial(Kiosk(Printer())),
+    "a partial with a client": partial(print_on, Printer()),
+    "a parameter whose type is not imported": print_any,
+    "a transaction whose type is not imported": reserve,
+}
+
+
+@app.workflow
+async def queue_up(kind: str) -> int:
+    tickets = [await step(CALLABLES[kind], number) for number in (1, 2)]
+    await sleep(600)  # The body is replayed after that.
+    return sum(each.number for each in tickets)
+
+
+@app.task
+async def draw(kind: str) -> int:
+    return (await once(partial(CALLABLES[kind], 1))).number
+
+
+@pytest.mark.parametrize("kind", CALLABLES)
+@on_cluster(app)
+async def test_whatever_can_be_called_is_a_step_and_keeps_the_type_of_its_result(kind: str) -> None:
+    assert (await queue_up(kind), len(told)) == (3, 2)
+    assert await draw(kind) == 1
+
+
+@app.topic("notes", str).subscribe(group="telling")
+async def tell(note: str) -> None:
+    told.append(note)
+
+
+@app.workflow
+async def telling() -> None:
+    await step(tell, "hello")
+
+
+@on_cluster(app)
+async def test_a_subscriber_can_be_a_step() -> None:
+    await telling()
+    assert told == ["hello"]
+
+
+@app.workflow
+async def drifting() -> None:
+    await step(partial(print_on, Printer(), len(told)))
+    await sleep(600)
+
+
+@on_cluster(app)
+async def test_the_plain_values_in_a_partial_with_a_client_must_stay_the_same() -> None:
+    with pytest.raises(Parked, match="had other arguments"):
+        await drifting()
+
+
+async def mystery() -> OnlyForTypeCheckers:
+    told.append("mystery")
+
+
+@app.workflow
+async def mysterious() -> None:
+    await step(mystery)
+
+
+@on_cluster(app)
+async def test_a_step_does_not_run_if_the_type_of_its_result_is_not_imported() -> None:
+    with pytest.raises(Parked, match="a type in the signature of mystery cannot be found"):
+        await mysterious()
+    assert not told

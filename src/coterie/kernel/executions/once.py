@@ -7,14 +7,14 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
-from functools import partial
 from typing import Any, TypeVar, overload
 from uuid import UUID
 
 import msgspec
 
 from ...errors import InvalidArgument
-from ...ports.codec import UNENCODABLE, Codec, codec_for, result_codec
+from ...ports.annotations import type_of
+from ...ports.codec import UNENCODABLE, Codec, codec_for
 from ...ports.store import Commit
 from .captures import words_of
 from .execution import Execution
@@ -93,10 +93,8 @@ async def _called(function: Callable[[], Any]) -> Any:
 
 
 def _codec(function: Callable[[], Any], type_name: str) -> Codec[Any]:
-    plain = function.func if isinstance(function, partial) else function
-    if "return" in getattr(plain, "__annotations__", ()):
-        return result_codec(plain)
-    return codec_for(_KNOWN.get(type_name, Any))
+    returns = type_of(function, "return")
+    return codec_for(_KNOWN.get(type_name, Any) if returns is Any else returns)
 
 
 def _encoded(function: Callable[[], Any], value: object) -> bytes:

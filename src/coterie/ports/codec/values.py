@@ -8,18 +8,18 @@ models, which may stand anywhere inside the others.
 from __future__ import annotations
 
 import functools
-import inspect
 import json
 import sys
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from types import EllipsisType
-from typing import Any, Generic, TypeVar, cast, get_type_hints
+from typing import Any, Generic, TypeVar, cast
 
 import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration
+from ..annotations import type_of
 from .defaults import may_omit, written_out
 from .descriptions import Portable, is_model, names_in_data, nests_freely, parts, portable_type, type_info
 from .losses import find_loss, loss_check
@@ -227,10 +227,7 @@ def codec_for(tp: Any) -> Codec[Any]:
 
 def result_codec(function: Callable[..., Any]) -> Codec[Any]:
     """Return a codec of what `function` returns, by its annotation; raise as `codec_for` does."""
-    # From Python 3.14 on, an object that wraps a function shows the annotations of its own class.
-    function = inspect.unwrap(function, stop=inspect.isroutine)
-    returns = get_type_hints(function, include_extras=True).get("return", Any)
-    return codec_for(None if returns is type(None) else returns)
+    return codec_for(type_of(function, "return"))
 
 
 def encoder_for(info: msgspec.inspect.Type) -> Callable[[Any], bytes]:

@@ -13,7 +13,7 @@ import math
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar, get_type_hints
+from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar
 
 import msgspec
 
@@ -33,7 +33,7 @@ from ...kernel.executions import (
     within_scope,
 )
 from ...kernel.synchronous import Synchronous, forms, in_thread, is_plain
-from ...ports.annotations import signature_of
+from ...ports.annotations import signature_of, type_of
 from ...ports.codec import UNENCODABLE, Codec, codec_for, result_codec
 from ...ports.context import acting, bound
 from ..workflows.keys import Keys
@@ -86,13 +86,11 @@ class SqlStep(RecordedElsewhere, Synchronous, Generic[P, R]):
         if len(parameters) == len(signature.parameters) and connector.takes_session:
             raise InvalidConfiguration(f"{self.__name__} must take the session as its first argument")
         self.__signature__: inspect.Signature = signature.replace(parameters=parameters)
-        hints = get_type_hints(function, include_extras=True)
-        self.__annotations__: dict[str, Any] = {
-            name: hints[name] for name in (*self.__signature__.parameters, "return") if name in hints
-        }
+        typed = [each.name for each in parameters if each.annotation is not each.empty]
+        self.__annotations__: dict[str, Any] = {name: type_of(function, name) for name in (*typed, "return")}
         try:
-            for each in parameters:
-                codec_for(hints.get(each.name, Any))
+            for name in typed:
+                codec_for(self.__annotations__[name])
             self._result: Codec[R] = result_codec(function)
         except InvalidConfiguration as error:
             hint = "in place of an object of an ORM, pass or return its primary key"

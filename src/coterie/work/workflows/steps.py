@@ -629,6 +629,8 @@ def _with_lists(value: Any) -> Any:
 
 
 def _name_of(function: Any) -> str:
+    if type(function) is functools.partial:
+        return _name_of(_as_method(function.func))
     return str(getattr(function, "__qualname__", "")).rpartition("<locals>.")[2]
 
 
@@ -637,6 +639,8 @@ def _is_made_by(body: Body, function: Any) -> bool:
 
     One that is declared beside the workflow may have captured settings. Those may change.
     """
+    if type(function) is functools.partial:
+        return True
     if type(function) is MethodType:
         return called_by(function) is None
     if type(function) is not FunctionType or "<" not in function.__qualname__:
@@ -650,8 +654,19 @@ def _unwrapped(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> 
     if type(function) is functools.partial:
         with suppress(*UNENCODABLE):
             canonical((function.args, function.keywords))
-            return function.func, Arguments((*function.args, *args), function.keywords | kwargs)
-    return function, Arguments(args, kwargs)
+            return _as_method(function.func), Arguments((*function.args, *args), function.keywords | kwargs)
+    return _as_method(function), Arguments(args, kwargs)
+
+
+def _as_method(function: Any) -> Any:
+    """Return the method `__call__` in place of an object that has no name: the method has one, and types."""
+    if hasattr(function, "__qualname__") or _is_mock(function) or not callable(function):
+        return function
+    return function.__call__ if type(function.__call__) is MethodType else function
+
+
+def _is_mock(function: object) -> bool:
+    return type(function).__module__ == "unittest.mock"
 
 
 @functools.lru_cache(maxsize=4096)
@@ -686,7 +701,7 @@ def _described(
     function: Any, count: int, keywords: tuple[str, ...]
 ) -> tuple[str, Codec[Any], frozenset[str], tuple[object, ...]]:
     """Return a step's name, the codec of its result, what `_check_fit` returns, and its target."""
-    if type(function).__module__ == "unittest.mock":  # It has no name and no types, and any other attribute.
+    if _is_mock(function):  # It has no name and no types, and any other attribute.
         return "mock", codec_for(Any), frozenset(), ()
     unused = _check_fit(function, count, keywords)
     if (method := called_by(function)) is not None:
