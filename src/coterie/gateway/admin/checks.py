@@ -109,6 +109,11 @@ CHECKS: Mapping[str, Check] = {
         "Reads and writes waited or failed meanwhile. Unless it was planned, look at the log of the engine's "
         "servers, and at the network.",
     ),
+    "node_flapping": Check(
+        "warning", "nodes", "coterie top TARGET --history",
+        "Each time, its work waits or moves to other nodes. Look for a blocked event loop, a machine that "
+        "pauses, or a bad network.",
+    ),
     "engine_slow": Check(
         "warning", "engine", "coterie trace TARGET --slowest",
         "Each read and write takes that long. Look at the load of the engine's servers, and at the network.",
@@ -309,17 +314,18 @@ _WORK = {"runs_failing", "publishes_failing", *_CALLS}
 _WAITING = {"runs_not_taken", "queue_stalled", "lag"}
 _WITHOUT_ENGINE = {
     *("engine_was_away", "unchecked", "no_nodes", "node_not_ready", "node_restarted", "index_not_ready"),
-    *("outbox_stalled", "handler_waiting", "actor_waiting", *_WAITING, *_WORK),
+    *("node_flapping", "outbox_stalled", "handler_waiting", "actor_waiting", *_WAITING, *_WORK),
 }
 EXPLAINS: Mapping[str, set[str]] = {
     "engine_full": {"engine_unreachable", *_WITHOUT_ENGINE},
     "engine_locked": {"engine_unreachable", *_WITHOUT_ENGINE},
     "engine_unreachable": _WITHOUT_ENGINE,
-    "engine_was_away": {"node_restarted", *_WORK},
+    "engine_was_away": {"node_flapping", "node_restarted", *_WORK},
     "no_nodes": _WAITING,
     "node_silent": _CALLS,
     "partition": _CALLS,
     "crash_loop": {"calls_failing"},
+    "node_flapping": _CALLS,
     "node_dead": {"calls_failing"},
     "node_restarted": {"calls_failing"},
     "engine_slow": _WORK,

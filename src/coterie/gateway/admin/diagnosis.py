@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
@@ -50,7 +51,8 @@ _HELD_S = 3600.0
 _IN_DOUBT_S = 60.0
 _EDGE_EXPIRY_S = 35 * 86400.0
 """The doctor warns this long before a credential expires, so that an edge can go offline for a month."""
-_CRASH_LOOP = 3
+_OFTEN = 3
+"""A node that dies so many times is in a crash loop. One that is away so many times flaps."""
 _MAX_ALIKE = 5
 _STALLED_S = 600.0
 _FEWEST_CALLS = 3
@@ -214,6 +216,11 @@ def _over_for_s(cause: Finding, facts: Facts) -> float:
         return min(each.absence.ago_s for each in health if each.absence)
     if cause.check in {"crash_loop", "node_dead", "node_restarted"}:
         return min(death.ago_s for each in health for death in each.deaths if death.name in cause.subjects)
+    if cause.check == "node_flapping":
+        ids = {member.id for member in facts.members if member.name in cause.subjects}
+        lost = [(death.id, death.ago_s) for each in health for death in each.deaths]
+        suspected = [suspicion for each in health for suspicion in each.suspicions]
+        return min(ago_s for id_, ago_s in (*lost, *suspected) if id_ in ids)
     return 0.0
 
 
@@ -326,10 +333,14 @@ def _deaths(facts: Facts) -> Iterator[Finding]:
     alive |= {
         each.name for each in (facts.replication.nodes if facts.replication else ()) if each.state == "up"
     }
+    flapping = {each.subjects[0]: each for each in _flapping(facts)}
+    yield from flapping.values()
     for name, count in sorted(Counter(death.name for death in deaths).items()):
         ago = span(min(death.ago_s for death in deaths if death.name == name))
-        if count >= _CRASH_LOOP:
+        if count >= _OFTEN:
             yield finding("crash_loop", f"{name} has died {count} times within {span(DEATHS_S)}", name)
+        elif name in flapping:
+            continue
         elif name in running:
             yield finding("node_restarted", f"{name} died or lost its lease {ago} ago, and is back", name)
         elif name in alive:
@@ -340,6 +351,25 @@ def _deaths(facts: Facts) -> Iterator[Finding]:
             yield finding(
                 "node_dead", f"{name} died or lost its lease {ago} ago, and is not back", name, name=name
             )
+
+
+def _flapping(facts: Facts) -> Iterator[Finding]:
+    """Find the nodes that come back without a restart, and so under the same id, again and again."""
+    lost, doubters = Counter[str](), defaultdict[str, list[str]](list)
+    for observer, health in facts.health.items():
+        lost |= Counter(death.id for death in health.deaths)
+        for id_, count in Counter(id_ for id_, _ in health.suspicions).items():
+            if count >= _OFTEN:
+                doubters[id_].append(observer.name)
+    # A suspicion is no problem unless something fails. It takes many: a node that is cut off suspects all.
+    enough = len(facts.health) / 2 if any(each.outage for _, each in facts.failing) else math.inf
+    for member in facts.members:
+        if lost[member.id] >= _OFTEN:
+            summary = f"{member.name} has lost its lease {lost[member.id]} times within {span(DEATHS_S)}"
+            yield finding("node_flapping", summary, member.name)
+        elif len(doubters[member.id]) >= enough:
+            summary = f"Again and again, {member.name} has not answered {listed(doubters[member.id])}"
+            yield finding("node_flapping", summary, member.name)
 
 
 def _clocks(facts: Facts) -> Iterator[Finding]:

@@ -64,6 +64,8 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     absence: Absence | None = None
     failing: list[Failing] = []
     deaths: list[Death]
+    suspicions: list[tuple[str, float]] = []
+    """Each time that it has recently begun to suspect a node: the id, and how many seconds ago."""
     policies: list[PolicyEvent]
     """Breakers that are open, and recent spent budgets and shed calls."""
     dropped_lines: int
@@ -104,6 +106,8 @@ class HealthBlock(Block):
         self._membership.followers.append(self._follow)
         self._trouble = runtime.operations.observe(_Trouble(runtime))
         self._deaths: deque[tuple[Member, float]] = deque(maxlen=_MAX_REMEMBERED)
+        self._suspicions: deque[tuple[str, float]] = deque(maxlen=_MAX_REMEMBERED)
+        self._membership.directory.on_suspicion.append(self._suspect)
         self._background = Background(runtime.ports.entropy.random)
         self._probing: asyncio.Task[None] | None = None
         self._awaited = asyncio.Event()
@@ -113,6 +117,9 @@ class HealthBlock(Block):
     def _follow(self, event: Event) -> None:
         if event.kind is EventKind.LEFT and event.member.state is MemberState.SERVING:
             self._deaths.append((event.member, self._clock.monotonic()))
+
+    def _suspect(self, id_: str) -> None:
+        self._suspicions.append((id_, self._clock.monotonic()))
 
     async def _health(self, wait_s: float) -> Health:
         """Answer within `wait_s`. A probe that takes longer shows in a later answer.
@@ -138,6 +145,7 @@ class HealthBlock(Block):
             deaths=[
                 Death(m.id, m.name, now - at, m.address) for m, at in self._deaths if now - at < DEATHS_S
             ],
+            suspicions=[(id_, now - at) for id_, at in self._suspicions if now - at < RECENT_S],
             policies=[PolicyEvent(*key) for key, at in self._trouble.latest.items() if now - at < RECENT_S],
             dropped_lines=LogHandler.dropped if received - LogHandler.dropped_at < RECENT_S else 0,
         )
