@@ -40,21 +40,21 @@ def type_of(function: Callable[..., object], name: str) -> Any:
         return type_of(function.func, name)
     if not hasattr(function, "__qualname__"):  # The annotations of such an object are those of its fields.
         function = type(function).__call__
-    if name not in (annotations := _annotations_of(function)):
+    annotations = _annotations_of(function)
+    if name not in annotations or getattr(function, "__no_type_check__", False):
         return Any
+    names = getattr(inspect.unwrap(function), "__globals__", {})
     alone = SimpleNamespace(
         __annotations__={name: annotations[name]}, __type_params__=getattr(function, "__type_params__", ())
     )
     try:
-        found = get_type_hints(
-            alone, getattr(inspect.unwrap(function), "__globals__", {}), include_extras=True
-        )
+        found = get_type_hints(alone, names, include_extras=True)[name]
     except NameError as error:
         raise InvalidConfiguration(
             f"a type in the signature of {function.__qualname__} cannot be found: {error}",
             hint="define or import it at the top of the module, and not under `if TYPE_CHECKING`",
         ) from None
-    return None if found[name] is type(None) else found[name]
+    return None if found is type(None) else found
 
 
 def unaliased(tp: Any) -> Any:

@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, assert_type
+from typing import TYPE_CHECKING, Any, assert_type
 
 import pytest
 from virtual import FaultyCluster, deploy, entries, on_cluster, simulate, virtual
 
-from coterie import App, Transaction, first, once, sleep, step, step_key
+from coterie import App, CoterieError, Retry, Transaction, first, once, sleep, step, step_key
 from coterie.errors import Cancelled, DeadlineExceeded, NotFound, Parked
 from coterie.node import Node, NodeConfig
 from coterie.testing import Cluster, run_workflow
@@ -243,7 +243,9 @@ class Ticket:
 
 
 class Printer:
-    """It cannot be stored."""
+    """It cannot be stored, and changes with use."""
+
+    printed = 0
 
 
 @dataclass
@@ -254,6 +256,7 @@ class Kiosk:
 
     async def __call__(self, number: int) -> Ticket:
         told.append("ticket")
+        self.printer.printed += 1
         return Ticket(number)
 
 
@@ -270,10 +273,19 @@ async def reserve(_txn: OnlyForTypeCheckers, number: int) -> Ticket:
     return await Kiosk(Printer())(number)
 
 
+class Decorator:
+    def __init__(self, function: Callable[[int], Awaitable[Ticket]]) -> None:
+        self.__wrapped__ = function
+
+    async def __call__(self, number: int) -> Any:
+        return await self.__wrapped__(number)
+
+
 CALLABLES: dict[str, Callable[[int], Awaitable[Ticket]]] = {
     "an object": Kiosk(Printer()),
     "a partial of an object": partial(Kiosk(Printer())),
     "a partial with a client": partial(print_on, Printer()),
+    "a decorator that is an object": Decorator(print_any),
     "a parameter whose type is not imported": print_any,
     "a transaction whose type is not imported": reserve,
 }
@@ -281,7 +293,7 @@ CALLABLES: dict[str, Callable[[int], Awaitable[Ticket]]] = {
 
 @app.workflow
 async def queue_up(kind: str) -> int:
-    tickets = [await step(CALLABLES[kind], number) for number in (1, 2)]
+    tickets = [await step(CALLABLES[kind], number, name=f"ticket {number}") for number in (1, 2)]
     await sleep(600)  # The body is replayed after that.
     return sum(each.number for each in tickets)
 
@@ -326,6 +338,27 @@ async def test_the_plain_values_in_a_partial_with_a_client_must_stay_the_same() 
         await drifting()
 
 
+async def empty(_printer: Printer, what: str, batch: list[int]) -> None:
+    told.append(f"{what} {batch}")
+    batch.clear()
+
+
+@app.workflow
+async def reusing() -> None:
+    printer, batch = Printer(), list[int]()
+    for number in (1, 2):
+        batch.append(number)
+        await step(partial(empty, printer, "do", batch), undo=partial(empty, printer, "undo", batch))
+    raise Declined
+
+
+@on_cluster(app)
+async def test_the_plain_values_in_a_partial_with_a_client_are_copied() -> None:
+    with pytest.raises(Declined):
+        await reusing()
+    assert told == ["do [1]", "do [1, 2]", "undo [1, 2]", "undo [1]"]
+
+
 async def mystery() -> OnlyForTypeCheckers:
     told.append("mystery")
 
@@ -335,8 +368,15 @@ async def mysterious() -> None:
     await step(mystery)
 
 
+@app.task(retry=Retry(attempts=1))
+async def wonder() -> None:
+    await once(mystery)
+
+
 @on_cluster(app)
-async def test_a_step_does_not_run_if_the_type_of_its_result_is_not_imported() -> None:
+async def test_a_function_does_not_run_if_the_type_of_its_result_is_not_imported() -> None:
     with pytest.raises(Parked, match="a type in the signature of mystery cannot be found"):
         await mysterious()
+    with pytest.raises(CoterieError, match="a type in the signature of mystery cannot be found"):
+        await wonder()
     assert not told

@@ -98,9 +98,13 @@ class Captures:
                 del self._objects[id(oldest.value)]
 
     def of_step(self, function: object) -> bytes:
-        """Return a digest as `running` does, for a step of a workflow, which may run at any later time."""
+        """Return a digest as `running` does, for a step of a workflow, which may run at any later time.
+
+        In place of the function, it takes an object that the step is bound to as well.
+        """
         self._note_frames(None)
-        owner = function.__self__ if isinstance(function, MethodType) else None
+        owner = function.__self__ if isinstance(function, MethodType) else function
+        owner = None if isinstance(owner, FunctionType | partial) else owner
         if not (is_fixed(owner) or id(owner) in self._lasting or id(owner) in self._objects):
             # It may be a client that steps have changed since the body last ran.
             digest = digest_of((classes_in(owner), digest_of(owner) or made_with(owner)))

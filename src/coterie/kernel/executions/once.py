@@ -56,6 +56,8 @@ async def once(function: Callable[[], Any], /) -> Any:
 
 
 async def _recorded(function: Callable[[], Any], captured: bytes, execution: Execution) -> Any:
+    if callable(function):
+        _codec(function, "")  # If its type cannot be stored, that must show before it has had an effect.
     plain = getattr(function, "func", function)
     name = f"once {getattr(plain, '__name__', type(plain).__name__)}"
     commit, keys = execution.pages.journal.store.commit, execution.pages.journal.encrypt

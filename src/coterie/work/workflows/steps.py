@@ -8,7 +8,6 @@ import inspect
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator, Iterable, Mapping
-from contextlib import suppress
 from copy import deepcopy
 from datetime import UTC, datetime
 from itertools import islice
@@ -167,11 +166,23 @@ class Arguments(msgspec.Struct, frozen=True):
 
     positional: tuple[Any, ...]
     keywords: dict[str, Any]
+    clients: tuple[object, ...] = ()
+    """Those that a `partial` has bound, and that are no plain values. They cannot be copied or encoded."""
 
     def isolated(self) -> Arguments:
         """Return a copy. A replay skips the step, so the body must not see what a step changes."""
-        is_plain = _IMMUTABLE.issuperset(map(type, (*self.positional, *self.keywords.values())))
-        return self if is_plain else Arguments(*deepcopy((self.positional, self.keywords)))
+        if _IMMUTABLE.issuperset(map(type, (*self.positional, *self.keywords.values()))):
+            return self
+        shared = {id(each): each for each in self.clients}
+        return Arguments(*deepcopy((self.positional, self.keywords), shared), self.clients)
+
+    def comparable(self, captures: Captures) -> object:
+        """Return what a replay must give again. A client is known as the object of a method is."""
+        if not self.clients:
+            return self if self.keywords else self.positional
+        known = {id(each): captures.of_step(each) for each in self.clients}
+        positional = [known.get(id(each), each) for each in self.positional]
+        return positional, {name: known.get(id(each), each) for name, each in self.keywords.items()}
 
 
 class RecordedElsewhere(ABC):
@@ -425,7 +436,7 @@ def step(  # type: ignore[misc] # it takes them all
         )
     if _is_made_by(body, fn) and not bound_to:
         bound_to = tuple(filter(None, [body.captures.of_step(fn)]))
-    known_by = given if given.keywords else given.positional
+    known_by = given.comparable(body.captures)
     recognized = _digests(name, (bound_to, known_by) if bound_to else known_by)
     given = given.isolated() if body.prefix else given  # Another branch may change them before the step runs.
     options = retry, timeout_s, pivot, repeatable
@@ -629,8 +640,6 @@ def _with_lists(value: Any) -> Any:
 
 
 def _name_of(function: Any) -> str:
-    if type(function) is functools.partial:
-        return _name_of(_as_method(function.func))
     return str(getattr(function, "__qualname__", "")).rpartition("<locals>.")[2]
 
 
@@ -639,8 +648,6 @@ def _is_made_by(body: Body, function: Any) -> bool:
 
     One that is declared beside the workflow may have captured settings. Those may change.
     """
-    if type(function) is functools.partial:
-        return True
     if type(function) is MethodType:
         return called_by(function) is None
     if type(function) is not FunctionType or "<" not in function.__qualname__:
@@ -650,19 +657,26 @@ def _is_made_by(body: Body, function: Any) -> bool:
 
 
 def _unwrapped(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Arguments]:
-    """Return a function with all its arguments, including those of a `partial` if they are plain values."""
-    if type(function) is functools.partial:
-        with suppress(*UNENCODABLE):
-            canonical((function.args, function.keywords))
-            return _as_method(function.func), Arguments((*function.args, *args), function.keywords | kwargs)
-    return _as_method(function), Arguments(args, kwargs)
+    """Return a function with all its arguments, including those of a `partial`."""
+    if type(function) is not functools.partial:
+        return _as_method(function), Arguments(args, kwargs)
+    clients = tuple(each for each in (*function.args, *function.keywords.values()) if not _is_value(each))
+    return _as_method(function.func), Arguments((*function.args, *args), function.keywords | kwargs, clients)
+
+
+def _is_value(argument: object) -> bool:
+    try:
+        canonical(argument)
+    except UNENCODABLE:
+        return False
+    return True
 
 
 def _as_method(function: Any) -> Any:
-    """Return the method `__call__` in place of an object that has no name: the method has one, and types."""
-    if hasattr(function, "__qualname__") or _is_mock(function) or not callable(function):
+    """Return the method `__call__` in place of a callable object: the method has a name, types and a hash."""
+    if hasattr(function, "__qualname__") or hasattr(function, "__wrapped__") or _is_mock(function):
         return function
-    return function.__call__ if type(function.__call__) is MethodType else function
+    return function.__call__ if callable(function) and type(function.__call__) is MethodType else function
 
 
 def _is_mock(function: object) -> bool:
