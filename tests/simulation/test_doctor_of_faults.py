@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 import pytest
@@ -46,7 +46,9 @@ async def customers() -> None:
             await asyncio.sleep(0.2)
 
 
-def in_a_busy_shop(scenario: Callable[[World, Examine], Awaitable[None]]) -> None:
+def in_a_busy_shop(
+    scenario: Callable[[World, Examine], Awaitable[None]], nodes: Sequence[str] = NODES, lease_s: float = 15
+) -> None:
     async def operator(world: World, engine: StandIn) -> None:
         async with open_ports(engine) as ports, connect(app, config=NodeConfig(), ports=ports) as connection:
 
@@ -64,8 +66,8 @@ def in_a_busy_shop(scenario: Callable[[World, Examine], Awaitable[None]]) -> Non
     async def main(world: World) -> None:
         engine = StandIn(world)
         await engine.start()
-        for name in NODES:
-            await world.start(name, lambda: run_node(engine, app, lease_s=15))
+        for name in nodes:
+            await world.start(name, lambda: run_node(engine, app, lease_s=lease_s))
         await asyncio.sleep(3)
         await world.start("operator", operator, world, engine)
         await world.wait("operator")
@@ -115,6 +117,53 @@ def test_an_engine_that_was_away_explains_what_failed_meanwhile() -> None:
         assert (finding.check, finding.urgency, finding.subjects) == ("engine_was_away", "warning", NODES)
 
     in_a_busy_shop(scenario)
+
+
+async def cut_thrice(world: World, some: Sequence[str], others: Sequence[str]) -> None:
+    for _ in range(3):
+        cuts = world.partition(set(some), set(others))
+        await asyncio.sleep(5)
+        world.heal(cuts)
+        await asyncio.sleep(3)
+
+
+def flapping(findings: list[Finding]) -> list[str]:
+    return [each.subjects[0] for each in findings if each.check == "node_flapping"]
+
+
+@pytest.mark.parametrize(("some", "others", "named"), [("de", "abc", ["d", "e"]), ("b", "a", [])])
+def test_only_a_majority_can_tell_which_nodes_flap(some: str, others: str, named: list[str]) -> None:
+    async def scenario(world: World, examine: Examine) -> None:
+        await cut_thrice(world, some, others)
+        assert flapping(await examine()) == named
+
+    in_a_busy_shop(scenario, others + some)
+
+
+def test_a_node_that_has_stopped_flapping_is_not_blamed_for_the_fault_of_another() -> None:
+    async def scenario(world: World, examine: Examine) -> None:
+        await cut_thrice(world, "b", "ac")
+        await asyncio.sleep(30)
+        cuts = world.partition({"c"}, {"a", "b"})
+        await asyncio.sleep(5)
+        world.heal(cuts)
+        await asyncio.sleep(1)
+        findings = await examine()
+        assert (flapping(findings), "calls_failing" in {each.check for each in findings}) == (["b"], True)
+
+    in_a_busy_shop(scenario)
+
+
+def test_the_engine_explains_only_the_leases_that_were_lost_while_it_was_away() -> None:
+    async def scenario(world: World, examine: Examine) -> None:
+        await cut_thrice(world, ["engine"], NODES)
+        assert [each.check for each in await examine()] == ["engine_was_away"]
+        await asyncio.sleep(15)
+        world.pause("b", 5)
+        await asyncio.sleep(8)
+        assert flapping(await examine()) == ["b"]
+
+    in_a_busy_shop(scenario, lease_s=3)
 
 
 def test_faults_without_consequences_need_nobody() -> None:

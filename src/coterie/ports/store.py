@@ -29,7 +29,7 @@ from __future__ import annotations
 
 import math
 from types import TracebackType
-from typing import Protocol, Self
+from typing import Protocol, Self, runtime_checkable
 
 import msgspec
 
@@ -47,6 +47,7 @@ __all__ = [
     "Page",
     "Put",
     "Range",
+    "RemembersFailure",
     "Store",
     "StoreGuarantees",
     "Watch",
@@ -261,6 +262,15 @@ class Store(Protocol):
 
     async def close(self) -> None:
         """Release all resources. Calls and watches under way raise `Unavailable`. Idempotent."""
+        ...
+
+
+@runtime_checkable
+class RemembersFailure(Protocol):
+    """A `Store` that can tell the doctor why commits fail. The work that retries them tells nobody."""
+
+    def failure(self, within_s: float) -> str:
+        """Return the error of the last commit that raised `Unavailable`, if that was recent; or else ""."""
         ...
 
 

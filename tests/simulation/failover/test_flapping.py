@@ -24,7 +24,7 @@ from coterie.testing.simulation.standin import StandIn
 
 FLAPS, SHELVES = 6, 8
 BRIEF_S, LONG_S, BACK_S = 0.7, 5.0, 2.0
-"""A brief absence gets a node suspected. A long one outlasts its lease."""
+"""A brief absence gets a node suspected; a long one outlasts its lease."""
 PIECES = "call", "event", "workflow", "task"
 PEERS = {"a", "c", "customer"}
 

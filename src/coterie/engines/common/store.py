@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
 from abc import ABC, abstractmethod
 
 from ...errors import Outcome, Unavailable
@@ -32,6 +34,7 @@ class BaseStore(ABC):
     def __init__(self, guarantees: StoreGuarantees) -> None:
         self.guarantees: StoreGuarantees = guarantees
         self._closed = False
+        self._failure, self._failed_at = "", -math.inf
 
     def check(self) -> None:
         """Raise `Unavailable` if the store is closed."""
@@ -52,7 +55,15 @@ class BaseStore(ABC):
         validate_commit(commit, self.guarantees)
         validate_numbers(commit)  # A number that the database cannot store would fail a whole batch.
         self.check()
-        return await self._commit(commit)
+        try:
+            return await self._commit(commit)
+        except Unavailable as error:
+            self._failure, self._failed_at = error.message, asyncio.get_running_loop().time()
+            raise
+
+    def failure(self, within_s: float) -> str:
+        """See `RemembersFailure`."""
+        return self._failure if asyncio.get_running_loop().time() - self._failed_at < within_s else ""
 
     async def grant(self, ttl_s: float) -> int:
         validate_ttl(ttl_s, self.guarantees)

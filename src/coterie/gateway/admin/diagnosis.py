@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import math
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from shlex import quote
+from statistics import median_high
 from typing import get_args
 
 import msgspec
@@ -201,6 +201,9 @@ def _explains(cause: Finding, symptom: Finding, facts: Facts) -> bool:
         return f"{cause.subjects[0]}.".startswith(f"{symptom.subjects[0]}.")
     if cause.check == "engine_unreachable" and facts.unreachable and not cause.subjects:
         return False  # The nodes reach it.
+    if symptom.check == "node_flapping":  # It must be the same node, at the same time.
+        is_later = _over_for_s(symptom, facts) < _over_for_s(cause, facts) - _AFTERMATH_S
+        return not is_later and (not cause.subjects or symptom.subjects[0] in cause.subjects)
     # No outage explains a `KeyError`, or a failure long after its end.
     return all(
         each.outage and each.ago_s >= _over_for_s(cause, facts) - _AFTERMATH_S
@@ -218,9 +221,9 @@ def _over_for_s(cause: Finding, facts: Facts) -> float:
         return min(death.ago_s for each in health for death in each.deaths if death.name in cause.subjects)
     if cause.check == "node_flapping":
         ids = {member.id for member in facts.members if member.name in cause.subjects}
-        lost = [(death.id, death.ago_s) for each in health for death in each.deaths]
-        suspected = [suspicion for each in health for suspicion in each.suspicions]
-        return min(ago_s for id_, ago_s in (*lost, *suspected) if id_ in ids)
+        noticed = ([*each.silences, *((death.id, death.ago_s) for death in each.deaths)] for each in health)
+        ages = ([ago_s for id_, ago_s in each if id_ in ids] for each in noticed)
+        return median_high(min(each) for each in ages if each)  # One that is cut off now suspects it anew.
     return 0.0
 
 
@@ -244,6 +247,7 @@ def _obstacles(facts: Facts) -> Iterator[Finding]:
     said = [facts.unreachable, facts.unwritable, *(health.probe.engine for health in facts.health.values())]
     said += [each.absence.error for each in facts.health.values() if each.absence and each.probe.engine]
     said += [each.error for _, each in facts.failing if each.outage]
+    said += [each.refused for each in facts.health.values()]
     for lack, words in _FULL.items():
         if error := next((each for each in said if re.search(words, each, re.IGNORECASE)), ""):
             yield finding("engine_full", f"The engine {lack}: {error}")
@@ -357,17 +361,16 @@ def _flapping(facts: Facts) -> Iterator[Finding]:
     """Find the nodes that come back without a restart, and so under the same id, again and again."""
     lost, doubters = Counter[str](), defaultdict[str, list[str]](list)
     for observer, health in facts.health.items():
-        lost |= Counter(death.id for death in health.deaths)
-        for id_, count in Counter(id_ for id_, _ in health.suspicions).items():
+        # For no longer than an absence of the engine is remembered, which would explain it.
+        lost |= Counter(death.id for death in health.deaths if death.ago_s < RECENT_S)
+        for id_, count in Counter(id_ for id_, _ in health.silences).items():
             if count >= _OFTEN:
                 doubters[id_].append(observer.name)
-    # A suspicion is no problem unless something fails. It takes many: a node that is cut off suspects all.
-    enough = len(facts.health) / 2 if any(each.outage for _, each in facts.failing) else math.inf
     for member in facts.members:
         if lost[member.id] >= _OFTEN:
-            summary = f"{member.name} has lost its lease {lost[member.id]} times within {span(DEATHS_S)}"
+            summary = f"{member.name} has lost its lease {lost[member.id]} times within {span(RECENT_S)}"
             yield finding("node_flapping", summary, member.name)
-        elif len(doubters[member.id]) >= enough:
+        elif 2 * len(doubters[member.id]) > len(facts.health):  # Those who are cut off suspect all others.
             summary = f"Again and again, {member.name} has not answered {listed(doubters[member.id])}"
             yield finding("node_flapping", summary, member.name)
 

@@ -11,6 +11,7 @@ import msgspec
 
 from ...errors import CoterieError
 from ...ports.background import Background, wait_at_most
+from ...ports.store import RemembersFailure
 from .. import Block, Kind, Observer, PolicyEvent, PolicyEventKind, Runtime
 from ..members import Event, EventKind, MemberState
 from ..membership import Member, MembershipBlock
@@ -25,6 +26,10 @@ DEATHS_S = 900.0
 _PROBE_TIMEOUT_S = 2.5
 _PROBE_VALID_S = 60.0
 _SLOW_S = 0.2
+_SILENCE_S = 2.0
+"""A shorter suspicion may be a mere rumor: a node that was cut off spreads them about all others."""
+_RETRIED_S = 10.0
+"""Work that waits for the Store tries again within this time, so an older failure is over."""
 _PINGS_PER_S = 5
 """On average, however many consoles are open."""
 _FEW_PEERS = 8
@@ -62,10 +67,12 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     """When the question arrived and the answer left, in seconds since 1970 by the node's clock."""
     probe: Probe
     absence: Absence | None = None
+    refused: str = ""
+    """Why a commit has just failed. A full engine may take small writes, such as the doctor's."""
     failing: list[Failing] = []
     deaths: list[Death]
-    suspicions: list[tuple[str, float]] = []
-    """Each time that it has recently begun to suspect a node: the id, and how many seconds ago."""
+    silences: list[tuple[str, float]] = []
+    """Each time that it has recently suspected a node for long: the id, and how many seconds ago."""
     policies: list[PolicyEvent]
     """Breakers that are open, and recent spent budgets and shed calls."""
     dropped_lines: int
@@ -106,7 +113,8 @@ class HealthBlock(Block):
         self._membership.followers.append(self._follow)
         self._trouble = runtime.operations.observe(_Trouble(runtime))
         self._deaths: deque[tuple[Member, float]] = deque(maxlen=_MAX_REMEMBERED)
-        self._suspicions: deque[tuple[str, float]] = deque(maxlen=_MAX_REMEMBERED)
+        self._silences: deque[tuple[str, float]] = deque(maxlen=_MAX_REMEMBERED)
+        self._looks: dict[str, asyncio.TimerHandle] = {}
         self._membership.directory.on_suspicion.append(self._suspect)
         self._background = Background(runtime.ports.entropy.random)
         self._probing: asyncio.Task[None] | None = None
@@ -119,7 +127,16 @@ class HealthBlock(Block):
             self._deaths.append((event.member, self._clock.monotonic()))
 
     def _suspect(self, id_: str) -> None:
-        self._suspicions.append((id_, self._clock.monotonic()))
+        """Note a silence if the node is still suspected in a while."""
+
+        def look_again() -> None:
+            del self._looks[id_]
+            if id_ in self._membership.directory.suspected:
+                self._silences.append((id_, self._clock.monotonic()))
+
+        if id_ in self._looks:  # It has answered in between.
+            self._looks[id_].cancel()
+        self._looks[id_] = asyncio.get_running_loop().call_later(_SILENCE_S, look_again)
 
     async def _health(self, wait_s: float) -> Health:
         """Answer within `wait_s`. A probe that takes longer shows in a later answer.
@@ -136,16 +153,20 @@ class HealthBlock(Block):
         if len(peers) <= _FEW_PEERS or wait_s >= _PROBE_TIMEOUT_S:
             self._awaited.set()
             await asyncio.wait({self._probing}, timeout=wait_s)
+        stores: list[object] = [engine.store for engine in self.runtime.ports.engines]
         return Health(
             received=received,
             sent=self._clock.time(),
             probe=self._found if now - self._found_at < _PROBE_VALID_S else Probe(),
             absence=self._membership.membership.absences.recent,
+            refused="".join(
+                each.failure(_RETRIED_S) for each in stores if isinstance(each, RemembersFailure)
+            ),
             failing=self.runtime.failures.current(),
             deaths=[
                 Death(m.id, m.name, now - at, m.address) for m, at in self._deaths if now - at < DEATHS_S
             ],
-            suspicions=[(id_, now - at) for id_, at in self._suspicions if now - at < RECENT_S],
+            silences=[(id_, now - at) for id_, at in self._silences if now - at < RECENT_S],
             policies=[PolicyEvent(*key) for key, at in self._trouble.latest.items() if now - at < RECENT_S],
             dropped_lines=LogHandler.dropped if received - LogHandler.dropped_at < RECENT_S else 0,
         )
@@ -183,4 +204,6 @@ class HealthBlock(Block):
         return ""
 
     async def close(self) -> None:
+        for look in self._looks.values():
+            look.cancel()
         await self._background.stop()

@@ -35,7 +35,7 @@ class MemberDirectory:
         self._serving: Mapping[str, Sequence[Endpoint]] | None = None
         self.on_suspicion: list[Callable[[str], None]] = []
         """Each is called with the id of a node that has just become suspected."""
-        self._suspected: frozenset[str] = frozenset()
+        self.suspected: frozenset[str] = frozenset()
 
     @property
     def serving(self) -> Mapping[str, Sequence[Endpoint]]:
@@ -43,7 +43,7 @@ class MemberDirectory:
         if self._serving is None:
             self._serving = {
                 service: tuple(
-                    Endpoint(each.id, each.address, each.zone, each.weight, each.id in self._suspected)
+                    Endpoint(each.id, each.address, each.zone, each.weight, each.id in self.suspected)
                     for each in members
                 )
                 for service, members in self._membership.view.serving().items()
@@ -52,8 +52,8 @@ class MemberDirectory:
 
     def suspect(self, ids: frozenset[str]) -> None:
         """Mark the nodes with these ids, and no others, as suspected."""
-        if ids != self._suspected:
-            new, self._suspected = ids - self._suspected, ids
+        if ids != self.suspected:
+            new, self.suspected = ids - self.suspected, ids
             self.refresh()
             for id_ in sorted(new):
                 for notify in self.on_suspicion:

@@ -13,9 +13,12 @@ from pathlib import Path
 import pytest
 from sqlite_sample import configure_writer, opened, put
 
+from coterie import App
 from coterie.engines.sqlite.config import SqliteConfig
 from coterie.engines.sqlite.schema import OpenFile, connect, prepare
 from coterie.errors import CorruptData, CoterieError, InvalidConfiguration, Outcome, Unavailable
+from coterie.gateway.admin.doctor import doctor
+from coterie.testing import Cluster
 
 LATER = (2).to_bytes(4, "big")
 
@@ -186,6 +189,31 @@ async def test_a_full_file_keeps_what_was_acknowledged(tmp_path: Path) -> None:
         await configure_writer(leader, "max_page_count = 10000")
         assert await put(follower, "after", bytes(3000)) == before + 1
         assert {entry.key for entry in (await follower.store.scan("key-")).entries} == set(done)
+
+
+async def test_the_doctor_finds_a_full_file_that_still_takes_small_writes(tmp_path: Path) -> None:
+    """No call fails: a handler waits, and tries again."""
+    app, tried = App("a"), asyncio.Event()
+    files, uploads = app.map("files", bytes), app.topic("uploads", str, partitions=1)
+
+    @uploads.subscribe(group="storing")
+    async def store(name: str) -> None:
+        try:
+            await files.put(name, os.urandom(500_000))
+        finally:
+            tried.set()
+
+    async with Cluster(app, nodes=1, engine=f"sqlite:///{tmp_path}/a.db", lease_s=60) as cluster:
+        runtime = cluster.nodes[0].runtime
+        (engine,) = runtime.ports.engines
+        await configure_writer(engine, "max_page_count = 60")
+        await uploads.publish("film")
+        await tried.wait()
+        findings = (await doctor(runtime)).findings
+        assert [(each.check, "no disk space" in each.summary) for each in findings] == [("engine_full", True)]
+        await configure_writer(engine, "max_page_count = 10000")
+        await cluster.run_until_idle()
+        assert len(await files.get("film", b"")) == 500_000
 
 
 async def test_a_checkpoint_under_way_is_not_taken_for_a_replaced_file(good: bytes, tmp_path: Path) -> None:
