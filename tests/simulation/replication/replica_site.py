@@ -41,7 +41,9 @@ class Site:
         self.errors: dict[str, CoterieError] = {}
         self._contexts: dict[str, contextvars.Context] = {}
 
-    async def start(self, hosts: Sequence[str], program: App = app, **config: Any) -> None:
+    async def start(
+        self, hosts: Sequence[str], program: App = app, *, settle_s: float = 1.5, **config: Any
+    ) -> None:
         """Start or restart the hosts. Most tests name each by a letter."""
         for host in hosts:
             if host in self.world.hosts:
@@ -52,7 +54,7 @@ class Site:
         await until(lambda: all(host in self._contexts or host in self.errors for host in hosts))
         if self.errors:
             raise self.errors.popitem()[1]
-        await asyncio.sleep(1.5)
+        await asyncio.sleep(settle_s)
 
     async def _node(self, program: App, settings: dict[str, Any]) -> None:
         host, stopping = socket.gethostname(), asyncio.Event()

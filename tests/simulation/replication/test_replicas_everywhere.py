@@ -61,6 +61,22 @@ async def test_nodes_converge_without_the_engine_and_through_a_third_node(site: 
     await site.agree("abc", {"ann": {"apple"}})
 
 
+@pytest.mark.parametrize("restarted", ["a", "b", "ab", "ba"])
+@simulated
+async def test_nodes_find_each_other_at_new_addresses_without_the_engine(site: Site, restarted: str) -> None:
+    """The engine goes just as `b` is ready, and has not told `a` of it."""
+    await site.start("a", lease_s=30)
+    site.world.partition("a", ["engine"])
+    await site.start("b", settle_s=0)
+    site.world.partition(["engine"])
+    for host in restarted:
+        site.world.crash(host)
+        await site.start(host, listen=f"{host}:7500", settle_s=5)
+    await site.on("a", add("ann", "apple"))
+    await site.on("b", add("ann", "pear"))
+    await site.agree("ab", {"ann": {"apple", "pear"}})
+
+
 @simulated
 async def test_a_node_works_alone_for_hours(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     """`COTERIE_HOURS=48` makes it days."""
@@ -142,15 +158,21 @@ async def test_a_node_delivers_what_it_has_heard_from_one_that_is_gone(site: Sit
     await site.agree("ab", {"ann": {"apple"}})
 
 
+def bytes_sent(site: Site) -> list[int]:
+    return [site.block(host).messenger.counters.bytes_sent for host in site.nodes]
+
+
 @simulated
 async def test_healthy_nodes_exchange_no_map_data(site: Site) -> None:
     hosts = "abcdefghij"
     await site.start(hosts, spread)
+    greetings = bytes_sent(site)
+    assert sum(greetings) < 100 * len(hosts)
     for _ in range(5):
         await asyncio.gather(*(site.on(host, like("hot", host)) for host in hosts))
         await asyncio.sleep(1)
     await site.agree(hosts, {"hot": 50} | dict.fromkeys(hosts, 5), likes)
-    assert [site.block(host).messenger.counters.bytes_sent for host in hosts] == [0] * 10
+    assert bytes_sent(site) == greetings
 
 
 @pytest.mark.engines
@@ -161,6 +183,8 @@ def test_a_change_reaches_a_hundred_nodes_through_the_engine_in_100_virtual_ms()
 async def _spread_among_a_hundred(site: Site) -> None:
     hosts = [f"n{number}" for number in range(100)]
     await site.start(hosts, spread, gossip_s=2, lease_s=10)
+    greetings = bytes_sent(site)
+    assert sum(greetings) < 100 * len(hosts)
     for count, writer in enumerate(hosts[:10], 1):
         await site.on(writer, like("other"))  # So the next change has to wait for more to gather.
         written = site.on(writer, like("hot"))
@@ -168,7 +192,7 @@ async def _spread_among_a_hundred(site: Site) -> None:
         assert written.done()
         found = await asyncio.gather(*(site.on(host, likes.get("hot")) for host in hosts))
         assert [each.value for each in found] == [count] * 100
-    assert not any(site.block(host).messenger.counters.bytes_sent for host in hosts)
+    assert bytes_sent(site) == greetings
 
 
 @simulated

@@ -158,6 +158,7 @@ class ReplicationBlock(Block):
         background.run(
             "choosing the keepers of eventual and causal maps", partial(self._follow_members, self._gossip)
         )
+        await self._gossip.greet()
         background.run("comparing clocks", self._follow_clock)
         background.every(
             "gossiping", self.runtime.config.gossip_s or _GOSSIP_S, partial(self._gossip_round, self._gossip)
@@ -204,8 +205,7 @@ class ReplicationBlock(Block):
                         self._keeping[log].run(f"{name} of {keeper.follower.replica}", duty)
                 elif not is_mine and log in self._keeping:
                     await self._keeping.pop(log).stop()
-            with suppress(CoterieError):
-                await gossip.remember()
+            await gossip.remember()
             await changed.wait()
             await asyncio.sleep(_SETTLE_S * (1 + len(members) / 10))
 

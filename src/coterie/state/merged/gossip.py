@@ -1,4 +1,4 @@
-"""`Gossip`: lets nodes converge while the engine is away. While it answers, they exchange nothing.
+"""`Gossip`: lets nodes converge while the engine is away. While it answers, they exchange no data.
 
 Once a second, a node that is cut off trades with one random peer: first the records of the Log that the other
 lacks, and then its tail. So news reaches N nodes in about log N rounds (Demers et al., 1987).
@@ -6,6 +6,7 @@ lacks, and then its tail. So news reaches N nodes in about log N rounds (Demers 
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 
@@ -28,6 +29,8 @@ __all__ = ["PEERS", "Gossip", "read_contacts"]
 PEERS = "peers"
 """The entry of `Storage.meta` with the node itself, and some of its peers."""
 _MAX_REMEMBERED = 32
+_GREETED = 3
+_GREETING_S = 1.0
 _MAX_EXCHANGES = 20
 _RECORD_BYTES = 256 * 1024
 
@@ -74,6 +77,21 @@ class Gossip:
         """Return the `members`, and nodes that were members recently. Those may only have lost the engine."""
         return list((self._remembered | {each.name: each for each in self.members()}).values())
 
+    async def greet(self) -> None:
+        """Remember some members, and have a few of them remember this node.
+
+        The engine tells them of it a moment later, and may be gone by then. One that restarted at another
+        address would neither know a peer nor be found by any.
+        """
+
+        async def tell(peer: Contact) -> None:
+            with suppress(CoterieError):
+                await self._messenger.ask(peer, "gossip", (self._me, {}), dict[str, News], _GREETING_S)
+
+        await self.remember()
+        known = [each for each in self.members() if each.name in self._remembered]
+        await asyncio.gather(*map(tell, known[-_GREETED:]))
+
     async def remember(self) -> None:
         """Note some of the members on the disk."""
         members = self.members()
@@ -81,9 +99,16 @@ class Gossip:
         new = [each for each in members if each.name not in self._remembered]
         while new and len(known) < _MAX_REMEMBERED:
             known.append(new.pop(self._runtime.ports.entropy.randbelow(len(new))))
-        self._note(known)
-        me = Contact(self._runtime.name, self._runtime.address)
-        await self._storage.put_meta(PEERS, ENCODER.encode([me, *self._remembered.values()]))
+        await self._keep(known)
+
+    @property
+    def _me(self) -> Contact:
+        return Contact(self._runtime.name, self._runtime.address)
+
+    async def _keep(self, contacts: Iterable[Contact]) -> None:
+        self._note(contacts)
+        with suppress(CoterieError):  # A node with a full disk still serves reads.
+            await self._storage.put_meta(PEERS, ENCODER.encode([self._me, *self._remembered.values()]))
 
     def _note(self, contacts: Iterable[Contact]) -> None:
         latest = {each.name: each for each in contacts if each.name != self._runtime.name}
@@ -100,17 +125,16 @@ class Gossip:
         if not (peers := self.peers() + 3 * self.members()):
             return
         peer = peers[self._runtime.ports.entropy.randbelow(len(peers))]
-        me = Contact(self._runtime.name, self._runtime.address)
         ours = self._news(dict.fromkeys(self._followers))
         with suppress(CoterieError):
             for _ in range(_MAX_EXCHANGES):
-                theirs = await self._messenger.ask(peer, "gossip", (me, ours), dict[str, News])
+                theirs = await self._messenger.ask(peer, "gossip", (self._me, ours), dict[str, News])
                 ours = await self._take(theirs)
                 if not any(each.records or each.changes for each in (*ours.values(), *theirs.values())):
                     break
 
     async def _answer(self, request: tuple[Contact, dict[str, News]]) -> dict[str, News]:
-        self._note([request[0]])
+        await self._keep([request[0]])
         return await self._take(request[1])
 
     async def _take(self, theirs: Mapping[str, News]) -> dict[str, News]:
