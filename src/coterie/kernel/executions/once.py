@@ -56,8 +56,8 @@ async def once(function: Callable[[], Any], /) -> Any:
 
 
 async def _recorded(function: Callable[[], Any], captured: bytes, execution: Execution) -> Any:
-    if callable(function):
-        _codec(function, "")  # If its type cannot be stored, that must show before it has had an effect.
+    returns = type_of(function, "return") if callable(function) else Any
+    _codec(returns, "")  # If its type cannot be stored, that must show before it has had an effect.
     plain = getattr(function, "func", function)
     name = f"once {getattr(plain, '__name__', type(plain).__name__)}"
     commit, keys = execution.pages.journal.store.commit, execution.pages.journal.encrypt
@@ -71,18 +71,18 @@ async def _recorded(function: Callable[[], Any], captured: bytes, execution: Exe
             await step.saw(b"")
     async with RecordedStep(execution, Ask(f"the value of {name}", digest, keys)) as step:
         if step.record is not None and step.record.kind is RecordKind.EFFECT:
-            return _decoded(function, step.answer)
+            return _decoded(returns, step.answer)
     if step.record is not None:
         raise revive(step.answer, execution)
     try:
         with within_scope(None):
-            encoded = _encoded(function, await _called(function))
+            encoded = _encoded(function, returns, await _called(function))
     except Exception as error:
         await step.saw(preserve(error))  # Like any read, that is final only if an effect follows.
         raise
     async with step:
         await step.commit(Commit(), commit, encoded)
-    return _decoded(function, encoded)
+    return _decoded(returns, encoded)
 
 
 async def _called(function: Callable[[], Any]) -> Any:
@@ -94,14 +94,13 @@ async def _called(function: Callable[[], Any]) -> Any:
     return await value if inspect.isawaitable(value) else value
 
 
-def _codec(function: Callable[[], Any], type_name: str) -> Codec[Any]:
-    returns = type_of(function, "return")
+def _codec(returns: Any, type_name: str) -> Codec[Any]:
     return codec_for(_KNOWN.get(type_name, Any) if returns is Any else returns)
 
 
-def _encoded(function: Callable[[], Any], value: object) -> bytes:
+def _encoded(function: Callable[[], Any], returns: Any, value: object) -> bytes:
     type_name = type(value).__name__
-    codec = _codec(function, type_name)
+    codec = _codec(returns, type_name)
     with suppress(*UNENCODABLE, InvalidArgument):
         copy = codec.decode(encoded := codec.encode(value))
         if codec.type is not Any or (type(copy) is type(value) and copy == value):
@@ -113,6 +112,6 @@ def _encoded(function: Callable[[], Any], value: object) -> bytes:
     )
 
 
-def _decoded(function: Callable[[], Any], answer: bytes) -> Any:
+def _decoded(returns: Any, answer: bytes) -> Any:
     type_name, encoded = msgspec.msgpack.decode(answer, type=tuple[str, bytes])
-    return _codec(function, type_name).decode(encoded)
+    return _codec(returns, type_name).decode(encoded)

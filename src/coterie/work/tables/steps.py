@@ -34,7 +34,7 @@ from ...kernel.executions import (
 )
 from ...kernel.synchronous import Synchronous, forms, in_thread, is_plain
 from ...ports.annotations import signature_of, type_of
-from ...ports.codec import UNENCODABLE, Codec, codec_for, result_codec
+from ...ports.codec import UNENCODABLE, Codec, codec_for
 from ...ports.context import acting, bound
 from ..workflows.keys import Keys
 from ..workflows.records import UNDO, Cause, encode
@@ -91,7 +91,7 @@ class SqlStep(RecordedElsewhere, Synchronous, Generic[P, R]):
         try:
             for name in typed:
                 codec_for(self.__annotations__[name])
-            self._result: Codec[R] = result_codec(function)
+            self._result: Codec[R] = codec_for(self.__annotations__["return"])
         except InvalidConfiguration as error:
             hint = "in place of an object of an ORM, pass or return its primary key"
             raise InvalidConfiguration(f"{self.__name__}: {error.message}", hint=hint) from error

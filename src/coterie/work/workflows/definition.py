@@ -6,13 +6,13 @@ import functools
 from collections.abc import Callable, Collection
 from contextvars import copy_context
 from datetime import datetime
-from typing import Any, Generic, ParamSpec, TypeVar, get_type_hints
+from typing import Any, Generic, ParamSpec, TypeVar
 
 import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration
 from ...kernel import checked_function, checked_name
-from ...ports.annotations import signature_of
+from ...ports.annotations import signature_of, type_of
 from ...ports.codec import UNENCODABLE, Codec, EncryptionKeys, Find, codec_for, field_finder, result_codec
 from ...ports.ranges import Range
 from .body import PlayedBody, Stuck
@@ -163,7 +163,7 @@ class WorkflowDefinition(Generic[P, R]):
 
     def _codec_of_arguments(self) -> Codec[Any]:
         """Return how arguments are stored: by their names."""
-        hints, fields = get_type_hints(self._function, include_extras=True), []
+        fields: list[tuple[Any, ...]] = []
         for name, parameter in self._signature.parameters.items():
             what = f"the parameter {name!r} of the {self.kind} {self.name}"
             if parameter.kind not in {parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY}:
@@ -171,11 +171,11 @@ class WorkflowDefinition(Generic[P, R]):
                     f"{what} cannot be *args, **kwargs or positional-only",
                     hint="arguments are stored by name: name each one, or take a list or a dict",
                 )
-            if name not in hints:
+            if parameter.annotation is parameter.empty:
                 hint = _NO_SELF if name == "self" else f"write, for example, {name}: int"
                 raise InvalidConfiguration(f"{what} needs a type", hint=hint)
             default = () if parameter.default is parameter.empty else (parameter.default,)
-            fields.append((name, hints[name], *default))
+            fields.append((name, type_of(self._function, name), *default))
         struct = msgspec.defstruct(f"{self.name}_arguments", fields, kw_only=True, forbid_unknown_fields=True)
         try:
             return codec_for(struct)

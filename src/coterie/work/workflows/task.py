@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Iterable
 from datetime import datetime
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, cast, get_args, get_type_hints
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, cast, get_args
 
 from msgspec.structs import replace
 
@@ -15,6 +15,7 @@ from ...calls.resilience.stepping import within
 from ...calls.services import ErrorRegistry
 from ...errors import InvalidArgument, InvalidConfiguration, TimedOut
 from ...kernel.synchronous import as_async, forms, is_plain
+from ...ports.annotations import type_of
 from ...ports.codec import Codec, EncryptionKeys, codec_for
 from ...ports.context import current
 from ...ports.ranges import Range
@@ -222,7 +223,7 @@ class Task(Workflow[P, R]):
         except InvalidArgument as error:
             error.hint = "map passes one argument: give the others defaults, or take a dataclass"
             raise
-        each: Any = get_type_hints(self._function, include_extras=True)[first]
+        each: Any = type_of(self._function, first)
         return codec_for(list[each])
 
     @cached_property
