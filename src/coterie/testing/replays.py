@@ -47,6 +47,8 @@ class RecordedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     at: float
     arguments: str = ""
     """Their digest, in hexadecimal digits."""
+    fingerprint: str = ""
+    """That of the objects that it is bound to, likewise."""
     result: Any = msgspec.UNSET
     error: RecordedError | None = None
     number: int = 0
@@ -106,6 +108,7 @@ def _step(position: str, record: StepRecord, result: bytes) -> RecordedStep:
         name=record.name,
         at=detail.at,
         arguments=detail.arguments.hex(),
+        fingerprint=detail.fingerprint.hex(),
         result=_readable(result) if result else msgspec.UNSET,
         error=_error(detail.cause),
         number=detail.number,
@@ -177,6 +180,7 @@ async def replay_run(app: App, run: RecordedRun) -> str:
                     number=step.number,
                     interrupted=step.interrupted,
                     until=step.until,
+                    fingerprint=bytes.fromhex(step.fingerprint),
                 )
             ),
         )

@@ -62,6 +62,10 @@ class Captures:
         self._closures: set[FunctionType] = set()
         self._recent: deque[_Object] = deque()
         self._opaque: dict[tuple[object, bytes], list[_Object]] = {}
+        self._namespaces: dict[int, Mapping[str, object]] = {}
+        """The attributes and the closures of what outlives the attempt."""
+        self._marks: dict[int, tuple[object, object]] = {}
+        """By its `id`, each object of a step, and what it adds to a fingerprint."""
 
     @contextmanager
     def running(self, function: object, root: Branch) -> Iterator[bytes]:
@@ -111,6 +115,36 @@ class Captures:
             self._objects[id(owner)] = _Object(owner, digest, users=1)
         return self._digest(function, [], ())
 
+    def fingerprint(self, parts: Iterable[object]) -> bytes:
+        """Return a digest of the objects that the function and the arguments of a step hold, or nothing.
+
+        It has what `of_step` leaves out: all that an object showed at first, or the name of its variable.
+        """
+        marks = [self._mark_of(each) for part in parts for each in self._objects_in(part, ())]
+        return digest_of(marks) if marks else b""
+
+    def _objects_in(self, value: object, within: tuple[object, ...]) -> Iterator[object]:
+        if isinstance(value, FunctionType | MethodType | partial) and id(value) not in self._lasting:
+            for each in () if value in within else self._parts_of(value):
+                yield from self._objects_in(each, (*within, value))
+        elif not (is_fixed(value) or hasattr(type(value), "__coterie_identity__")):
+            yield value
+
+    def _mark_of(self, value: object) -> object:
+        if id(value) not in self._marks:
+            mark: object = None
+            if inspect.isclass(value) or inspect.ismodule(value):
+                mark = value.__name__
+            elif id(value) in self._lasting:
+                namespaces = (*self._modules.values(), *self._namespaces.values())
+                variables = (each for names in namespaces for each in tuple(names.items()))
+                mark = next((name for name, each in variables if each is value), None)
+            else:
+                with suppress(Exception):  # A client may look like a collection, and refuse to list it.
+                    mark = _digest_of_outline(value, Outliner(self._lasting, _GLANCE))
+            self._marks[id(value)] = value, (type(value).__name__, mark)
+        return self._marks[id(value)][1]
+
     def _note_frames(self, root: Branch | None) -> None:
         """Note what outlives the running code, which began in the outermost frame of `root`."""
         self._note_lasting(self._given)
@@ -132,12 +166,14 @@ class Captures:
         for value in values:
             self._lasting[id(value)] = value
             with suppress(Exception):  # A global may be a proxy for something that is not there.
-                attributes = [*getattr(value, "__dict__", {}).values()]
+                attributes = [*(names := getattr(value, "__dict__", {})).values()]
+                self._namespaces[id(value)] = names
                 self._lasting.update({id(each): each for each in attributes})
                 for function in () if type(value) is ModuleType else _closures_in([value, *attributes]):
                     if function not in self._closures:
                         self._closures.add(function)
-                        self._note_lasting(_closure_of(function).values())
+                        closure = self._namespaces[id(function.__closure__)] = _closure_of(function)
+                        self._note_lasting(closure.values())
 
     def _digest(self, value: Any, used: list[_Object], within: tuple[object, ...]) -> bytes:
         if (identity := getattr(type(value), "__coterie_identity__", None)) is not None:
@@ -168,10 +204,7 @@ class Captures:
         return any(each is value or (_is_singleton(each) and each() is value) for each in found)
 
     def _digest_of_all(self, value: object) -> bytes:
-        if exact := digest_of((classes_in(value), value)):
-            return exact
-        outline = classes_in(value), Outliner(self._lasting).of(value)
-        return digest_of(outline) or digest_of(repr(outline))
+        return digest_of((classes_in(value), value)) or _digest_of_outline(value, Outliner(self._lasting))
 
     def _parts_of(self, function: FunctionType | MethodType | partial[object]) -> Iterator[object]:
         if isinstance(function, partial):
@@ -185,6 +218,11 @@ class Captures:
                 is_flag = value is None or isinstance(value, bool)
                 if not is_flag and name not in _assigned_by(function.__code__):
                     yield value
+
+
+def _digest_of_outline(value: object, outliner: Outliner) -> bytes:
+    outline = classes_in(value), outliner.of(value)
+    return digest_of(outline) or digest_of(repr(outline))
 
 
 def _closure_of(function: FunctionType) -> dict[str, object]:

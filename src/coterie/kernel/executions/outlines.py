@@ -29,6 +29,7 @@ _LEVELS = 2
 """An object is known by its own attributes and by theirs. What is further away is often shared."""
 _ADDRESS = re.compile(r"(at|@) 0x[0-9a-fA-F]{6}")
 _CONTENT = (str, bytes, list, dict)
+_ORMS = ("django.db.", "sqlalchemy.orm.")
 _OF_RESOURCES = ("close", "aclose", "__enter__", "__aenter__")
 
 
@@ -139,9 +140,18 @@ def _slots_of(kind: type) -> list[str]:
 
 @lru_cache(maxsize=1024)
 def _parameters_of(kind: type) -> set[str]:
-    with suppress(TypeError, ValueError):
-        return set(inspect.signature(kind).parameters)
-    return set()
+    """Return the names that a constructor takes. That of an ORM takes its columns as `**kwargs`."""
+    try:
+        parameters = inspect.signature(kind).parameters
+    except (TypeError, ValueError):
+        return set()
+    takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
+    members = inspect.getmembers_static(kind) if takes_any else ()
+    return {*parameters, *(name for name, each in members if _is_column(each))}
+
+
+def _is_column(member: object) -> bool:
+    return hasattr(type(member), "__get__") and type(member).__module__.startswith(_ORMS)
 
 
 @lru_cache(maxsize=1024)

@@ -45,10 +45,12 @@ class Playback:
         self._head = head
         self._seals = seals
         self._records = records
+        self._lookalikes = body.calls.lookalikes
         self._stopped: set[str] = set()
         details = {position: read_detail(record.detail) for position, record in records.items()}
         for position in sorted(details, key=lambda each: (details[each].until, details[each].number)):
             self._match(position, records[position], details[position])
+        self._note_mistaken()
 
     def unfinished(self) -> list[Recorded]:
         """Return the open calls, without those that have stopped at a record that does not match."""
@@ -64,8 +66,17 @@ class Playback:
             self.done[call.position] = call
             self.branches.note_effect(call)
 
-    def deliver(self, call: Recorded, record: StepRecord, detail: Detail, *, matches: bool = True) -> None:
-        """Give the body the record of an open call; raise `Stuck` if the result does not fit its type."""
+    def deliver(self, call: Recorded, record: StepRecord, detail: Detail) -> None:
+        """Give the body a new record of an open call.
+
+        Raises `Stuck` if the result does not fit its type, or if the body now shows that it has diverged.
+        """
+        self._deliver(call, record, detail, matches=True)
+        self._note_mistaken()
+        if self.divergence is not None:
+            raise self.divergence
+
+    def _deliver(self, call: Recorded, record: StepRecord, detail: Detail, *, matches: bool) -> None:
         if isinstance(call, UndoCall):
             del self.done[call.position]
         elif isinstance(call, StepCall) and matches and not detail.copied:
@@ -87,24 +98,43 @@ class Playback:
             self.undone.append(position.removesuffix(UNDO))
             return
         if difference := self._difference(call, record, detail):
-            step, head = f"step {number_of(position)}", self._head
-            self._diverge(
-                Stuck(
-                    f"{step}{difference}. If the code of {head.title} has changed, restore it and declare "
-                    f"the new code with version={head.version + 1}. Otherwise move clocks, random numbers "
-                    "and reads into steps"
-                )
-            )
-            if detail.needs_undo and not detail.copied and position + UNDO not in self._records:
-                self.stranded.append(f"{step}, {record.name!r}")
+            self._note_difference(position, difference)
+        elif isinstance(call, StepCall) and not self._has_its_objects(call, detail):
+            self._lookalikes.doubt(call.known_by, position)
         if call is None or call.name != record.name:
             self._stopped.add(position)
         elif not detail.until:
             try:
-                self.deliver(call, record, detail, matches=not difference)
+                self._deliver(call, record, detail, matches=not difference)
             except Stuck as stuck:
                 self._stopped.add(position)
                 self._diverge(stuck)
+
+    def _has_its_objects(self, call: StepCall, detail: Detail) -> bool:
+        return not detail.fingerprint or self._seals.is_mark(detail.fingerprint, call.fingerprint)
+
+    def _note_mistaken(self) -> None:
+        while self._lookalikes.mistaken:
+            position = self._lookalikes.mistaken.pop(0)
+            self.done.pop(position, None)  # Its undo is for the wrong object, too.
+            self._note_difference(
+                position,
+                f", {self._records[position].name!r}, seems to be for another object than when it ran, and "
+                "the body calls it on several. Give each of those steps an argument or a name that differs",
+            )
+
+    def _note_difference(self, position: str, difference: str) -> None:
+        step, head, record = f"step {number_of(position)}", self._head, self._records[position]
+        self._diverge(
+            Stuck(
+                f"{step}{difference}. If the code of {head.title} has changed, restore it and declare "
+                f"the new code with version={head.version + 1}. Otherwise move clocks, random numbers "
+                "and reads into steps"
+            )
+        )
+        detail = read_detail(record.detail)
+        if detail.needs_undo and not detail.copied and position + UNDO not in self._records:
+            self.stranded.append(f"{step}, {record.name!r}")
 
     def _diverge(self, stuck: Stuck) -> None:
         self.divergence = self.divergence or self.branches.mistake or stuck

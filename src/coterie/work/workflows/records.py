@@ -137,6 +137,8 @@ class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     """Whether the call did not end by itself, because its branch was cancelled."""
     until: float = 0.0
     """In a record that only says that a wait has begun: when it ends at the latest."""
+    fingerprint: bytes = b""
+    """Of the objects that the step is bound to."""
 
 
 class Receipt(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):

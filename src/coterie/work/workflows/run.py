@@ -521,6 +521,7 @@ class Run(OwnedRun, Player):
             number=self.order.number(call.position),
             needs_undo=call.undo is not None and call.may_have_acted(cause),
             interrupted=interrupted,
+            fingerprint=call.fingerprint and self.payloads.mark(call.fingerprint),
         )
         return encode(detail)
 

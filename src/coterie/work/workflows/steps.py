@@ -45,6 +45,7 @@ from ...ports.codec import (
     written_out,
 )
 from ...ports.context import CURRENT
+from .lookalikes import Lookalikes
 from .records import FOREVER_S, UNDO, Cause, Head
 from .signals import Signal
 
@@ -126,6 +127,7 @@ class Body:
         self.pending: dict[str, str] = {}
         """The names of calls that were not awaited yet, by position."""
         self.captures: Captures = Captures(function)
+        self.lookalikes: Lookalikes = Lookalikes()
         self.prefix: str = ""
         """The prefix of positions; empty outside a `gather`."""
         self._calls = 0
@@ -134,7 +136,7 @@ class Body:
         """Return the context for one branch of the `gather` at `position`."""
         branch = Body(self.function, self.patches, self.now, self.names, self.answers)
         branch.prefix = f"{position}.{number:04}."
-        branch.captures = self.captures
+        branch.captures, branch.lookalikes = self.captures, self.lookalikes
         return branch
 
     def scope(self) -> NoReturn:
@@ -217,6 +219,13 @@ class StepCall(msgspec.Struct, frozen=True, eq=False):
     timeout_s: float | None
     pivot: bool
     repeatable: bool
+    fingerprint: bytes = b""
+    """Of the objects that it is bound to, if there are any: see `Lookalikes`."""
+
+    @property
+    def known_by(self) -> tuple[str, bytes]:
+        """What tells it from other steps, apart from its fingerprint."""
+        return self.name, self.digests[0]
 
     @property
     def is_transaction(self) -> bool:
@@ -434,15 +443,17 @@ def step(  # type: ignore[misc] # it takes them all
             f"the step {name!r} cannot be a pivot: it has an undo, or is inside gather or first",
             hint="after a pivot, nothing is undone: make it a step of its own",
         )
+    objects = given.clients
     if _is_made_by(body, fn) and not bound_to:
-        bound_to = tuple(filter(None, [body.captures.of_step(fn)]))
+        bound_to, objects = tuple(filter(None, [body.captures.of_step(fn)])), (fn, *objects)
     known_by = given.comparable(body.captures)
     recognized = _digests(name, (bound_to, known_by) if bound_to else known_by)
     given = given.isolated() if body.prefix else given  # Another branch may change them before the step runs.
-    options = retry, timeout_s, pivot, repeatable
-    return ask(
-        StepCall(body, body.number(name), name, fn, given, recognized, result, undo, for_undo, *options)
-    )
+    rest = retry, timeout_s, pivot, repeatable, body.captures.fingerprint(objects)
+    call = StepCall(body, body.number(name), name, fn, given, recognized, result, undo, for_undo, *rest)
+    if call.fingerprint:
+        body.lookalikes.add(call.known_by, call.fingerprint)
+    return ask(call)
 
 
 def sleep(seconds: float) -> Coro[None]:
