@@ -47,6 +47,10 @@ async def once(function: Callable[[], Any], /) -> Any:
     had an effect: then it gets a copy of the error. The function itself may run more than once, and what it
     does through handles counts as outside. So it may catch an outage and return a fallback.
     """
+    if not callable(function):
+        raise InvalidArgument(
+            f"once takes a function, not {function!r:.60}", hint="write once(lambda: ...), or once(function)"
+        )
     if current_scope() is OUTLIVED:  # The next attempt would get another value.
         raise OUTLIVED.refusal()
     if (execution := recording()) is None:
@@ -56,7 +60,7 @@ async def once(function: Callable[[], Any], /) -> Any:
 
 
 async def _recorded(function: Callable[[], Any], captured: bytes, execution: Execution) -> Any:
-    returns = type_of(function, "return") if callable(function) else Any
+    returns = type_of(function, "return")
     _codec(returns, "")  # If its type cannot be stored, that must show before it has had an effect.
     plain = getattr(function, "func", function)
     name = f"once {getattr(plain, '__name__', type(plain).__name__)}"
@@ -86,10 +90,6 @@ async def _recorded(function: Callable[[], Any], captured: bytes, execution: Exe
 
 
 async def _called(function: Callable[[], Any]) -> Any:
-    if not callable(function):
-        raise InvalidArgument(
-            f"once takes a function, not {function!r:.60}", hint="write once(lambda: ...), or once(function)"
-        )
     value = function()
     return await value if inspect.isawaitable(value) else value
 
