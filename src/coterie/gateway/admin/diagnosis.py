@@ -202,8 +202,8 @@ def _explains(cause: Finding, symptom: Finding, facts: Facts) -> bool:
     if cause.check == "engine_unreachable" and facts.unreachable and not cause.subjects:
         return False  # The nodes reach it.
     if symptom.check == "node_flapping":  # It must be the same node, at the same time.
-        is_later = _over_for_s(symptom, facts) < _over_for_s(cause, facts) - _AFTERMATH_S
-        return not is_later and (not cause.subjects or symptom.subjects[0] in cause.subjects)
+        is_same = not cause.subjects or symptom.subjects[0] in cause.subjects
+        return is_same and _over_for_s(symptom, facts) >= _over_for_s(cause, facts) - _AFTERMATH_S
     # No outage explains a `KeyError`, or a failure long after its end.
     return all(
         each.outage and each.ago_s >= _over_for_s(cause, facts) - _AFTERMATH_S
