@@ -78,6 +78,16 @@ async def test_nodes_find_each_other_at_new_addresses_without_the_engine(site: S
 
 
 @simulated
+async def test_idle_nodes_write_nothing_to_their_disks_without_the_engine(site: Site) -> None:
+    await site.start("abcd")
+    site.world.partition(["engine"])
+    await asyncio.sleep(10)
+    before = site.files("a")
+    await asyncio.sleep(30)
+    assert site.files("a") == before
+
+
+@simulated
 async def test_a_node_works_alone_for_hours(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     """`COTERIE_HOURS=48` makes it days."""
     hours = [str(hour) for hour in range(int(os.environ.get("COTERIE_HOURS", "1")))]

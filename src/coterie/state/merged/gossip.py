@@ -134,7 +134,9 @@ class Gossip:
                     break
 
     async def _answer(self, request: tuple[Contact, dict[str, News]]) -> dict[str, News]:
-        await self._keep([request[0]])
+        peer, kept = request[0], self._storage.meta.get(PEERS)
+        if kept is None or peer not in read_contacts(kept):
+            await self._keep([peer])
         return await self._take(request[1])
 
     async def _take(self, theirs: Mapping[str, News]) -> dict[str, News]:
