@@ -9,7 +9,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, make_transient_to_detached, mapped_column
 from virtual import FaultyCluster, virtual
 
 from coterie import App, gather, sleep, step
@@ -63,6 +63,15 @@ class Holding(Sender):
         return self.order["to"]
 
 
+class Through(Sender):
+    def __init__(self, client: Sender) -> None:
+        self.client = client
+
+    @property
+    def name(self) -> object:
+        return self.client.name
+
+
 class Client(Renaming):
     """It changes with use."""
 
@@ -77,17 +86,25 @@ class Client(Renaming):
     __call__ = send
 
 
-a, b, c = map(Client, "abc")
+a, b = map(Client, "ab")
 region = Loose()
-vars(region).update(zip("abc", map(Client, "abc"), strict=True))
+vars(region).update(zip("ab", map(Client, "ab"), strict=True))
 POOL = {"any": [Client("a")]}
 
+
+def stored_row(name: str) -> Row:
+    make_transient_to_detached(row := Row(name=name))
+    return row
+
+
 ITEMS: dict[str, Callable[[str], Sender]] = {
-    "a row": lambda name: Row(name=name),
+    "a stored row": stored_row,
+    "a new row": lambda name: Row(name=name),
     "any keywords": lambda name: Loose(name=name),
     "another field": Renaming,
     "data within": lambda name: Holding({"to": name}),
     "a global": lambda name: globals()[name],
+    "a global within": lambda name: Through(globals()[name]),
     "an attribute of a global": lambda name: getattr(region, name),
 }
 FORMS: dict[str, Callable[[Sender], Callable[[], Awaitable[None]]]] = {
@@ -116,7 +133,7 @@ async def replace_node(cluster: FaultyCluster, again: str, after_s: float = 15) 
     await cluster.replace()
 
 
-@pytest.mark.parametrize("again", ["ab", "ba", "bc"])
+@pytest.mark.parametrize("again", ["ab", "ba"])
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("item", ITEMS)
 @virtual
@@ -135,9 +152,9 @@ async def test_an_item_does_not_get_the_record_of_another(item: str, form: str, 
 
 @pytest.mark.parametrize("form", FORMS)
 @virtual
-async def test_a_row_does_not_get_the_record_of_one_that_is_gone(form: str) -> None:
+async def test_a_stored_row_does_not_get_the_record_of_one_that_is_gone(form: str) -> None:
     async with FaultyCluster(app, nodes=1) as cluster:
-        run = await send_all.start("a row", form)
+        run = await send_all.start("a stored row", form)
         await replace_node(cluster, "b")
         with pytest.raises(Parked, match="other arguments"):
             await run.result()
@@ -145,9 +162,9 @@ async def test_a_row_does_not_get_the_record_of_one_that_is_gone(form: str) -> N
 
 @app.workflow
 async def send_slowly() -> None:
-    for item in map(Renaming, names):
+    for number, item in enumerate(map(Renaming, names)):
         try:
-            await step(item.send, undo=item.unsend)
+            await step(item.send, undo=item.unsend, name=f"send {number}")
         except Exception:  # It must not hide the divergence.
             sent.append("caught")
         await step(asyncio.sleep, 10)
@@ -158,7 +175,7 @@ async def test_a_run_is_parked_when_it_comes_to_the_second_item_and_can_be_resum
     async with FaultyCluster(app, nodes=1) as cluster:
         run = await send_slowly.start()
         await replace_node(cluster, "ba")
-        with pytest.raises(Parked, match=r"step 1, 'Sender.send', seems to be for another object"):
+        with pytest.raises(Parked, match=r"step 1, 'send 0', was for another object"):
             await run.result()
         names[:] = "ab"
         await run.resume()
@@ -216,3 +233,33 @@ async def test_a_client_may_differ_in_each_replay(form: str) -> None:
         await asyncio.sleep(800)
         await run.result()
     assert sent == ["own", "own", "a", "new"]
+
+
+class Unused:
+    """Two of them look alike, until one is used."""
+
+    def __init__(self) -> None:
+        self.token, self.connection = "none", object()
+
+    async def send(self) -> None:
+        self.token = uuid4().hex
+
+
+UNUSED: list[Unused] = []
+
+
+@app.workflow
+async def use_several() -> None:
+    for client in UNUSED:
+        await step(client.send)
+        await step(Client("new").send)
+        await sleep(400)
+
+
+@virtual
+async def test_so_may_several_clients_of_one_class() -> None:
+    UNUSED[:] = Unused(), Unused()
+    async with FaultyCluster(app, nodes=1):
+        run = await use_several.start()
+        await asyncio.sleep(800)
+        await run.result()

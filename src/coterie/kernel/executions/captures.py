@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import dis
 import inspect
+import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -25,7 +26,7 @@ from typing import Any, TypeGuard
 
 from ...errors import InvalidArgument
 from .branches import Branch
-from .outlines import OPAQUE, Outliner, is_fixed, made_with
+from .outlines import OPAQUE, Outliner, fields_of, is_fixed, made_with, primary_key
 from .records import classes_in, digest_of
 
 __all__ = ["Captures", "words_of"]
@@ -36,6 +37,8 @@ _CONSTANTS = {"LOAD_CONST", "LOAD_SMALL_INT", "RETURN_CONST"}
 _MAX_HANDLERS = 200
 _RECENT = 4
 """This many objects are remembered although no function has changed them, since a digest takes time."""
+_FIRST_LOOKS: dict[int, bytes] = {}
+"""By `id`, for as long as the object lives."""
 
 
 @dataclass(slots=True, eq=False)
@@ -111,17 +114,17 @@ class Captures:
         owner = None if isinstance(owner, FunctionType | partial) else owner
         if not (is_fixed(owner) or id(owner) in self._lasting or id(owner) in self._objects):
             # It may be a client that steps have changed since the body last ran.
-            digest = digest_of((classes_in(owner), digest_of(owner) or made_with(owner)))
-            self._objects[id(owner)] = _Object(owner, digest, users=1)
+            known_by = digest_of(owner) or primary_key(owner) or made_with(owner)
+            self._objects[id(owner)] = _Object(owner, digest_of((classes_in(owner), known_by)), users=1)
         return self._digest(function, [], ())
 
-    def fingerprint(self, parts: Iterable[object]) -> bytes:
-        """Return a digest of the objects that the function and the arguments of a step hold, or nothing.
+    def fingerprint(self, name: str, parts: Iterable[object]) -> bytes:
+        """Return a digest of the objects that the `parts` of the step `name` hold, or nothing if none do.
 
-        It has what `of_step` leaves out: all that an object showed at first, or the name of its variable.
+        It has what `of_step` leaves out: what an object showed at first, or the variables that hold it.
         """
         marks = [self._mark_of(each) for part in parts for each in self._objects_in(part, ())]
-        return digest_of(marks) if marks else b""
+        return digest_of((name, marks)) if marks else b""
 
     def _objects_in(self, value: object, within: tuple[object, ...]) -> Iterator[object]:
         if isinstance(value, FunctionType | MethodType | partial) and id(value) not in self._lasting:
@@ -131,19 +134,25 @@ class Captures:
             yield value
 
     def _mark_of(self, value: object) -> object:
+        if inspect.isclass(value) or inspect.ismodule(value):
+            return value.__name__
         if id(value) not in self._marks:
-            mark: object = None
-            if inspect.isclass(value) or inspect.ismodule(value):
-                mark = value.__name__
-            elif id(value) in self._lasting:
-                namespaces = (*self._modules.values(), *self._namespaces.values())
-                variables = (each for names in namespaces for each in tuple(names.items()))
-                mark = next((name for name, each in variables if each is value), None)
-            else:
-                with suppress(Exception):  # A client may look like a collection, and refuse to list it.
-                    mark = _digest_of_outline(value, Outliner(self._lasting, _GLANCE))
+            mark = self._variables_of(value) if id(value) in self._lasting else self._content_of(value)
             self._marks[id(value)] = value, (type(value).__name__, mark)
         return self._marks[id(value)][1]
+
+    def _content_of(self, value: object) -> list[object]:
+        held = (each for each in fields_of(value).values() if id(each) in self._lasting)
+        marks = (self._mark_of(each) for each in held if not is_fixed(each))
+        return [_first_look(value, self._lasting), *marks]
+
+    def _variables_of(self, value: object) -> list[str]:
+        """Return the globals that hold a lasting value, or else the attributes and captured variables."""
+        for namespaces in (self._modules, self._namespaces):
+            variables = (each for names in namespaces.values() for each in tuple(names.items()))
+            if found := {name for name, each in variables if each is value}:
+                return sorted(map(str, found))
+        return []
 
     def _note_frames(self, root: Branch | None) -> None:
         """Note what outlives the running code, which began in the outermost frame of `root`."""
@@ -218,6 +227,19 @@ class Captures:
                 is_flag = value is None or isinstance(value, bool)
                 if not is_flag and name not in _assigned_by(function.__code__):
                     yield value
+
+
+def _first_look(value: object, lasting: Container[int]) -> bytes:
+    """Return a digest of an object as it was when a step of this process was first bound to it.
+
+    Two clients may look alike until one is used. The other must not then be taken for what that one was.
+    """
+    if not (digest := _FIRST_LOOKS.get(id(value), b"")):
+        with suppress(Exception):  # It may refuse to list its items, or to be referred to weakly.
+            digest = _digest_of_outline(value, Outliner(lasting, _GLANCE))
+            weakref.finalize(value, _FIRST_LOOKS.pop, id(value), None)
+            _FIRST_LOOKS[id(value)] = digest
+    return digest
 
 
 def _digest_of_outline(value: object, outliner: Outliner) -> bytes:

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from ...ports.codec.immutable import is_immutable
 
-__all__ = ["OPAQUE", "Outliner", "is_fixed", "made_with"]
+__all__ = ["OPAQUE", "Outliner", "fields_of", "is_fixed", "made_with", "primary_key"]
 
 OPAQUE: Final = "an object that shows nothing"
 
@@ -29,7 +29,6 @@ _LEVELS = 2
 """An object is known by its own attributes and by theirs. What is further away is often shared."""
 _ADDRESS = re.compile(r"(at|@) 0x[0-9a-fA-F]{6}")
 _CONTENT = (str, bytes, list, dict)
-_ORMS = ("django.db.", "sqlalchemy.orm.")
 _OF_RESOURCES = ("close", "aclose", "__enter__", "__aenter__")
 
 
@@ -72,7 +71,7 @@ class Outliner:
         return outlines
 
     def _of_object(self, value: object, levels: int, depth: int) -> object:
-        fields = _fields_of(value)
+        fields = fields_of(value)
         if is_resource := isinstance(value, Awaitable) or any(hasattr(type(value), n) for n in _OF_RESOURCES):
             texts = {name: each for name, each in fields.items() if isinstance(each, str)}
             fields = texts | made_with(value)  # Other numbers are likely to count uses or instances.
@@ -100,8 +99,16 @@ def made_with(value: object) -> dict[str, object]:
     kind: type = type(value)
     names = _parameters_of(kind)
     return {
-        name: each for name, each in _fields_of(value).items() if name.lstrip("_") in names and is_fixed(each)
+        name: each for name, each in fields_of(value).items() if name.lstrip("_") in names and is_fixed(each)
     }
+
+
+def primary_key(row: Any) -> str:
+    """Return the key of a row that SQLAlchemy or Django has loaded or saved; for anything else, nothing."""
+    fields = fields_of(row)
+    if (key := getattr(fields.get("_sa_instance_state"), "identity", None)) is not None:
+        return repr(key)
+    return repr(row.pk) if getattr(fields.get("_state"), "adding", None) is False and "pk" in dir(row) else ""
 
 
 def is_fixed(value: Any) -> bool:
@@ -119,7 +126,8 @@ def _says_something(outlines: Iterable[object]) -> bool:
     )
 
 
-def _fields_of(value: object) -> dict[str, object]:
+def fields_of(value: object) -> dict[str, object]:
+    """Return the attributes that an object stores, without running any of its code."""
     kind: type = type(value)
     fields: dict[str, Any] = {}
     for name in ("__dict__", *_slots_of(kind)):
@@ -140,18 +148,9 @@ def _slots_of(kind: type) -> list[str]:
 
 @lru_cache(maxsize=1024)
 def _parameters_of(kind: type) -> set[str]:
-    """Return the names that a constructor takes. That of an ORM takes its columns as `**kwargs`."""
-    try:
-        parameters = inspect.signature(kind).parameters
-    except (TypeError, ValueError):
-        return set()
-    takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
-    members = inspect.getmembers_static(kind) if takes_any else ()
-    return {*parameters, *(name for name, each in members if _is_column(each))}
-
-
-def _is_column(member: object) -> bool:
-    return hasattr(type(member), "__get__") and type(member).__module__.startswith(_ORMS)
+    with suppress(TypeError, ValueError):
+        return set(inspect.signature(kind).parameters)
+    return set()
 
 
 @lru_cache(maxsize=1024)

@@ -61,8 +61,12 @@ class Seals:
             )
         return kept
 
+    def mark(self, digest: bytes) -> bytes:
+        """Return a digest as it is stored. With encryption, nobody can test guesses against that."""
+        return digest if self._encryption is None else self._encryption.mark(digest)
+
     def is_mark(self, kept: bytes, digest: bytes) -> bool:
-        """Return whether `kept` is what `Payloads.mark` makes of `digest`."""
+        """Return whether `kept` is what `mark` makes of `digest`."""
         return kept == digest if self._encryption is None else self._encryption.is_mark(kept, digest)
 
     def marks_any(self, kept: bytes, digests: tuple[bytes, ...]) -> bool:
@@ -132,7 +136,3 @@ class Payloads(Seals):
         if self._encryption is None or not value:
             return value
         return self._encryption.encrypt(value, self._scope, self._path, self._secret)
-
-    def mark(self, digest: bytes) -> bytes:
-        """Return a digest as it is stored. With encryption, nobody can test guesses against that."""
-        return digest if self._encryption is None else self._encryption.mark(digest)

@@ -1,4 +1,9 @@
-"""`Playback`: gives the body of a workflow its records, and checks that they match its calls. No I/O."""
+"""`Playback`: gives the body of a workflow its records, and checks that they match its calls. No I/O.
+
+A step must have the name and the arguments of its record. The state of an object that it is bound to may
+differ, since that may be a client. But if the *fingerprint* of the record then turns up at another step,
+the objects are items, and the body has come to them in another order.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +50,9 @@ class Playback:
         self._head = head
         self._seals = seals
         self._records = records
-        self._lookalikes = body.calls.lookalikes
+        self._fingerprints = body.calls.fingerprints
+        self._displaced: dict[bytes, list[str]] = {}
+        """By their fingerprint, the positions of the records whose step has another one now."""
         self._stopped: set[str] = set()
         details = {position: read_detail(record.detail) for position, record in records.items()}
         for position in sorted(details, key=lambda each: (details[each].until, details[each].number)):
@@ -100,7 +107,7 @@ class Playback:
         if difference := self._difference(call, record, detail):
             self._note_difference(position, difference)
         elif isinstance(call, StepCall) and not self._has_its_objects(call, detail):
-            self._lookalikes.doubt(call.known_by, position)
+            self._displaced.setdefault(detail.fingerprint, []).append(position)
         if call is None or call.name != record.name:
             self._stopped.add(position)
         elif not detail.until:
@@ -114,14 +121,13 @@ class Playback:
         return not detail.fingerprint or self._seals.is_mark(detail.fingerprint, call.fingerprint)
 
     def _note_mistaken(self) -> None:
-        while self._lookalikes.mistaken:
-            position = self._lookalikes.mistaken.pop(0)
-            self.done.pop(position, None)  # Its undo is for the wrong object, too.
-            self._note_difference(
-                position,
-                f", {self._records[position].name!r}, seems to be for another object than when it ran, and "
-                "the body calls it on several. Give each of those steps an argument or a name that differs",
-            )
+        """Note the steps that have got the record of an object which the body now uses at another step."""
+        for fingerprint in self._fingerprints if self._displaced else ():
+            for position in self._displaced.pop(self._seals.mark(fingerprint), ()):
+                self.done.pop(position, None)  # Its undo is for the wrong object, too.
+                difference = "was for another object when it ran: the body comes to them in another order now"
+                self._note_difference(position, f", {self._records[position].name!r}, {difference}")
+        self._fingerprints.clear()
 
     def _note_difference(self, position: str, difference: str) -> None:
         step, head, record = f"step {number_of(position)}", self._head, self._records[position]

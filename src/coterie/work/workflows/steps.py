@@ -45,7 +45,6 @@ from ...ports.codec import (
     written_out,
 )
 from ...ports.context import CURRENT
-from .lookalikes import Lookalikes
 from .records import FOREVER_S, UNDO, Cause, Head
 from .signals import Signal
 
@@ -127,7 +126,8 @@ class Body:
         self.pending: dict[str, str] = {}
         """The names of calls that were not awaited yet, by position."""
         self.captures: Captures = Captures(function)
-        self.lookalikes: Lookalikes = Lookalikes()
+        self.fingerprints: list[bytes] = []
+        """Those of the latest steps of any branch. `Playback` takes them."""
         self.prefix: str = ""
         """The prefix of positions; empty outside a `gather`."""
         self._calls = 0
@@ -136,7 +136,7 @@ class Body:
         """Return the context for one branch of the `gather` at `position`."""
         branch = Body(self.function, self.patches, self.now, self.names, self.answers)
         branch.prefix = f"{position}.{number:04}."
-        branch.captures, branch.lookalikes = self.captures, self.lookalikes
+        branch.captures, branch.fingerprints = self.captures, self.fingerprints
         return branch
 
     def scope(self) -> NoReturn:
@@ -220,12 +220,7 @@ class StepCall(msgspec.Struct, frozen=True, eq=False):
     pivot: bool
     repeatable: bool
     fingerprint: bytes = b""
-    """Of the objects that it is bound to, if there are any: see `Lookalikes`."""
-
-    @property
-    def known_by(self) -> tuple[str, bytes]:
-        """What tells it from other steps, apart from its fingerprint."""
-        return self.name, self.digests[0]
+    """Of the objects that it is bound to, if there are any: see `Playback`."""
 
     @property
     def is_transaction(self) -> bool:
@@ -449,11 +444,10 @@ def step(  # type: ignore[misc] # it takes them all
     known_by = given.comparable(body.captures)
     recognized = _digests(name, (bound_to, known_by) if bound_to else known_by)
     given = given.isolated() if body.prefix else given  # Another branch may change them before the step runs.
-    rest = retry, timeout_s, pivot, repeatable, body.captures.fingerprint(objects)
-    call = StepCall(body, body.number(name), name, fn, given, recognized, result, undo, for_undo, *rest)
-    if call.fingerprint:
-        body.lookalikes.add(call.known_by, call.fingerprint)
-    return ask(call)
+    if fingerprint := body.captures.fingerprint(default_name, objects):
+        body.fingerprints.append(fingerprint)
+    rest = retry, timeout_s, pivot, repeatable, fingerprint
+    return ask(StepCall(body, body.number(name), name, fn, given, recognized, result, undo, for_undo, *rest))
 
 
 def sleep(seconds: float) -> Coro[None]:
