@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from coterie.testing import lab
 
 __all__ = ["ENGINES", "engine_url"]
 
 ENGINES = ["sqlite", "valkey", "postgres", "etcd", "nats"]
+
+_MEMORY = Path("/dev/shm")
 
 
 @asynccontextmanager
@@ -19,5 +22,7 @@ async def engine_url(name: str, folder: Path) -> AsyncIterator[str]:
     if name == "sqlite":
         yield f"sqlite:///{folder}/engine.db"
         return
-    async with lab.start(name) as cluster:
-        yield cluster.url.replace("redis://", "valkey://") if name == "valkey" else cluster.url
+    # NATS syncs several times for a commit. On a busy disk that outlasts the leases of these tests.
+    with TemporaryDirectory(dir=_MEMORY if _MEMORY.is_dir() else None) as data:
+        async with lab.start(name, folder=Path(data) if name == "nats" else None) as cluster:
+            yield cluster.url.replace("redis://", "valkey://") if name == "valkey" else cluster.url
