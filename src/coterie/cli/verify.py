@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import random
 import re
 import signal
@@ -86,6 +87,8 @@ def command(
         coterie verify postgres+kafka --workload topics             # state on one, events on the other
         coterie verify postgresql://me@host/test --conformance
     """
+    # uvloop forks to start a node. Once an engine has used gRPC, its fork handlers can abort the child.
+    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     if conformance:
         sys.exit(run_async(_conform(terminal, Places(engine), only)))
     if only:
