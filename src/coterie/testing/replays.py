@@ -14,6 +14,7 @@ import msgspec
 
 from ..errors import InvalidArgument, Outcome
 from ..kernel import StepRecord
+from ..kernel.executions import Variables
 from ..node import App
 from ..work.workflows import Head, Runs, Status
 from ..work.workflows.history import read_run
@@ -49,6 +50,8 @@ class RecordedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """Their digest, in hexadecimal digits."""
     fingerprint: str = ""
     """That of the objects that it is bound to, likewise."""
+    variables: Variables | None = None
+    """The names of those objects that outlive the run."""
     result: Any = msgspec.UNSET
     error: RecordedError | None = None
     number: int = 0
@@ -109,6 +112,7 @@ def _step(position: str, record: StepRecord, result: bytes) -> RecordedStep:
         at=detail.at,
         arguments=detail.arguments.hex(),
         fingerprint=detail.fingerprint.hex(),
+        variables=detail.variables,
         result=_readable(result) if result else msgspec.UNSET,
         error=_error(detail.cause),
         number=detail.number,
@@ -181,6 +185,7 @@ async def replay_run(app: App, run: RecordedRun) -> str:
                     interrupted=step.interrupted,
                     until=step.until,
                     fingerprint=bytes.fromhex(step.fingerprint),
+                    variables=step.variables,
                 )
             ),
         )

@@ -10,7 +10,7 @@ import logging
 import re
 import sqlite3
 from array import array
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from email.mime.text import MIMEText
@@ -23,6 +23,7 @@ from xml.etree.ElementTree import Element
 
 import httpx
 import pytest
+from sqlalchemy import column, select, table
 from virtual import virtual
 
 from coterie import App, Retry, once, sleep, step
@@ -52,7 +53,21 @@ def row_of(name: str) -> sqlite3.Row:
         return row
 
 
+class Ticket:
+    """It looks like a client, and its number like a counter."""
+
+    def __init__(self, letter: str) -> None:
+        self._number, self.kind, self.serial = ord(letter), "ticket", next(BEGINNINGS)
+
+    def close(self) -> None: ...
+
+
 ITEMS: dict[str, Callable[[str], object]] = {
+    "a ticket": Ticket,
+    "a client of one host": lambda name: httpx.AsyncClient(base_url=f"https://{name}.test", verify=False),
+    "a table": table,
+    "a query": lambda name: select(column("id")).where(column("name") == name),
+    "a flag": lambda name: name == "a",
     "private": Private,
     "nested data": Order,
     "nested object": lambda name: SimpleNamespace(status="open", customer=Private(name)),
@@ -208,6 +223,45 @@ async def test_what_a_function_does_to_its_client_or_its_cache_does_not_count(to
     assert sorted(paid) == [1, 2, 3]
 
 
+@virtual
+async def test_nor_does_a_flag_that_a_function_sets() -> None:
+    async def code(fail: Callable[[], None]) -> None:
+        is_connected = False
+
+        def connect() -> None:
+            nonlocal is_connected
+            is_connected = True
+
+        async def ask() -> None:
+            assert await once(lambda: is_connected)
+
+        await once(connect)
+        await asyncio.gather(ask())
+        fail()
+
+    await attempted_twice(code)
+
+
+class Lazy:
+    """A proxy that loads its object when it is asked for its class, as those of Django do."""
+
+    @property  # type: ignore[misc] # it cannot be set
+    def __class__(self) -> type:  # type: ignore[override]
+        raise AssertionError("it was loaded")
+
+
+@virtual
+async def test_looking_at_an_item_neither_changes_nor_loads_anything() -> None:
+    totals = defaultdict[str, int](int)
+
+    async def code(_fail: Callable[[], None]) -> None:
+        await using(Private(totals))()  # type: ignore[arg-type]
+        await using(SimpleNamespace(name="a", _request=SimpleNamespace(user=Lazy())))()
+
+    await attempted_twice(code)
+    assert not totals
+
+
 @cache
 def the_gateway() -> Gateway:
     return Gateway()
@@ -222,6 +276,69 @@ async def test_a_client_that_is_made_on_demand_outlives_the_code() -> None:
 
     the_gateway.cache_clear()
     await attempted_twice(code)
+
+
+a, b = Gateway(), Gateway()
+east, west = SimpleNamespace(gateway=Gateway()), SimpleNamespace(gateway=Gateway())
+EAST, WEST = {"rate": 1}, {"rate": 1}
+LAMBDAS = [lambda: "a", lambda: "b"]
+LASTING: dict[str, tuple[object, object]] = {
+    "globals": (a, b),
+    "attributes": (east.gateway, west.gateway),
+    "settings": (EAST, WEST),
+    "functions": (row_of, using),
+    "lambdas of a table": (LAMBDAS[0], LAMBDAS[1]),
+    "classes": (Private, Order),
+    "modules": (re, io),
+    "methods": (a.pay, b.pay),
+    "methods of one object": (a.log.info, a.log.error),
+    "methods in C": (EAST.copy, WEST.copy),
+    "in an object": (Wrapped(a), Wrapped(b)),
+    "in a tuple": ((1, a), (1, b)),
+    "in a dict": ({"via": a}, {"via": b}),
+}
+
+
+@pytest.mark.parametrize("again", ["ab", "ba", "b"])
+@pytest.mark.parametrize("kind", LASTING)
+@virtual
+async def test_what_outlives_the_code_is_known_by_its_variable(kind: str, again: str) -> None:
+    attempts = iter(["ab", again])
+
+    async def code(fail: Callable[[], None]) -> None:
+        for name in next(attempts):
+            item = LASTING[kind]["ab".index(name)]
+            await using(item)()
+            await once(a.pay)  # The client changes.
+            fail()
+
+    if again == "ab":
+        await attempted_twice(code)
+    else:
+        with pytest.raises(Parked, match=r"for \S+( \S+)?, and not for"):
+            await attempted_twice(code)
+
+
+@pytest.mark.parametrize("change", ["renamed", "replaced", "another name too"])
+@virtual
+async def test_a_deployment_may_change_a_global(change: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(globals(), "bank", Gateway())
+    clients = list[Gateway]()
+    attempts = iter(["bank", "renamed" if change == "renamed" else "bank"])
+
+    async def code(fail: Callable[[], None]) -> None:
+        clients.append(globals()[next(attempts)])
+        await once(clients[-1].pay)
+        if change == "replaced":
+            monkeypatch.setitem(globals(), "bank", Gateway())
+        else:
+            monkeypatch.setitem(globals(), "renamed", clients[0])
+        if change == "renamed":
+            monkeypatch.delitem(globals(), "bank", raising=False)
+        fail()
+
+    await attempted_twice(code)
+    assert sum(len(each.sent) for each in set(clients)) == 1
 
 
 @virtual

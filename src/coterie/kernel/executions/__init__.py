@@ -14,13 +14,16 @@ Read the modules in this order. `docs/kernel.md` numbers the rules that they ref
     pages       how the records of one execution are stored
     journal     where they are stored, and who may write there
     once        records a value from outside
+    captures    what tells one of its functions from another
     supervisor  what follows a failure: another attempt, or none
 """
 
+from .bound import BoundObjects
 from .branches import follow_branches
-from .captures import Captures
+from .captures import Captured
 from .execution import Execution, Section, ownership_lost
 from .journal import GlobalTransactions, Journal, Owner, Payloads, SelfRecording, StepRecord, read_record
+from .lasting import Held, Variables
 from .once import once
 from .outages import MANY_OUTAGES, OUTAGES, is_cancelled, is_outage, is_panic, outage_pause_s, patiently
 from .pages import EFFECT, TRIES, Tries, read_tries
@@ -57,12 +60,14 @@ __all__ = [
     "TRIES",
     "Again",
     "Ask",
-    "Captures",
+    "BoundObjects",
+    "Captured",
     "Done",
     "Execution",
     "Failed",
     "FinalStep",
     "GlobalTransactions",
+    "Held",
     "Intent",
     "Journal",
     "NoEffects",
@@ -77,6 +82,7 @@ __all__ = [
     "StepRecord",
     "Supervisor",
     "Tries",
+    "Variables",
     "begin_step",
     "called_without_effects",
     "check_attempt",

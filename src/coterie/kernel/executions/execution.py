@@ -36,7 +36,7 @@ from ...ports.store import Commit, Store
 from ...ports.threads import STARTED, Started
 from ..contention import Overtaken
 from .branches import Branch, Branches
-from .captures import Captures
+from .captures import Captured, Captures
 from .journal import Journal, Payloads
 from .outages import is_cancelled, is_outage, is_panic
 from .pages import Pages, Send
@@ -299,8 +299,8 @@ class Execution:
     def _captures(self) -> Captures:
         return Captures()
 
-    def running(self, function: object) -> AbstractContextManager[bytes]:
-        """Return a context in which a function of the code may run. It gives a digest of its captures."""
+    def running(self, function: object) -> AbstractContextManager[Captured]:
+        """Return a context in which a function of the code may run. It gives what that has captured."""
         return self._captures.running(function, self.branches.root)
 
     @property

@@ -16,7 +16,7 @@ from ...errors import InvalidArgument
 from ...ports.annotations import type_of
 from ...ports.codec import UNENCODABLE, Codec, codec_for
 from ...ports.store import Commit
-from .captures import words_of
+from .captures import Captured, words_of
 from .execution import Execution
 from .raised import preserve, revive
 from .records import Ask, RecordKind, digest_of
@@ -59,21 +59,21 @@ async def once(function: Callable[[], Any], /) -> Any:
         return await _recorded(function, captured, execution)
 
 
-async def _recorded(function: Callable[[], Any], captured: bytes, execution: Execution) -> Any:
+async def _recorded(function: Callable[[], Any], captured: Captured, execution: Execution) -> Any:
     returns = type_of(function, "return")
     _codec(returns, "")  # If its type cannot be stored, that must show before it has had an effect.
     plain = getattr(function, "func", function)
     name = f"once {getattr(plain, '__name__', type(plain).__name__)}"
     commit, keys = execution.pages.journal.store.commit, execution.pages.journal.encrypt
     uses = words_of(plain.__code__) if name == "once <lambda>" else []  # In place of a name.
-    digest = digest_of((uses, captured))
+    digest = digest_of((uses, captured.digest))
     # What the function is given may come from earlier reads, so those are final before it runs.
-    async with RecordedStep(execution, Ask(name, digest, keys)) as step:
+    async with RecordedStep(execution, Ask(name, digest, keys, captured.held)) as step:
         if step.record is None and not execution.pages.is_final:
             await step.commit(Commit(), commit)
         elif step.record is None:
             await step.saw(b"")
-    async with RecordedStep(execution, Ask(f"the value of {name}", digest, keys)) as step:
+    async with RecordedStep(execution, Ask(f"the value of {name}", digest, keys, captured.held)) as step:
         if step.record is not None and step.record.kind is RecordKind.EFFECT:
             return _decoded(returns, step.answer)
     if step.record is not None:

@@ -10,7 +10,7 @@ import inspect
 import io
 import os
 import re
-from collections.abc import Awaitable, Container, Iterable, Mapping, Sequence, Set
+from collections.abc import Container, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from functools import lru_cache
 from itertools import islice
@@ -18,8 +18,9 @@ from types import MemberDescriptorType
 from typing import Any, Final
 
 from ...ports.codec.immutable import is_immutable
+from .attributes import Attributes, attributes_of
 
-__all__ = ["OPAQUE", "Outliner", "fields_of", "is_fixed", "made_with", "primary_key"]
+__all__ = ["OPAQUE", "Outliner", "fields_of", "given_to", "is_fixed", "kept_by", "primary_key"]
 
 OPAQUE: Final = "an object that shows nothing"
 
@@ -29,7 +30,7 @@ _LEVELS = 2
 """An object is known by its own attributes and by theirs. What is further away is often shared."""
 _ADDRESS = re.compile(r"(at|@) 0x[0-9a-fA-F]{6}")
 _CONTENT = (str, bytes, list, dict)
-_OF_RESOURCES = ("close", "aclose", "__enter__", "__aenter__")
+_OF_RESOURCES = ("close", "aclose", "__enter__", "__aenter__", "__await__")
 
 
 class Outliner:
@@ -70,18 +71,21 @@ class Outliner:
             outlines.sort(key=repr)
         return outlines
 
-    def _of_object(self, value: object, levels: int, depth: int) -> object:
-        fields = fields_of(value)
-        if is_resource := isinstance(value, Awaitable) or any(hasattr(type(value), n) for n in _OF_RESOURCES):
-            texts = {name: each for name, each in fields.items() if isinstance(each, str)}
-            fields = texts | made_with(value)  # Other numbers are likely to count uses or instances.
+    def _of_object(self, value: Any, levels: int, depth: int) -> object:
+        if type(value).__module__.startswith("sqlalchemy.sql."):  # Its parts are named after their addresses.
+            with suppress(Exception):
+                if text := str(query := value.compile()):  # A table has none.
+                    return [text, self.of([*query.params.values()], levels, depth)]
+        fields, given = fields_of(value), given_to(value)
+        if is_resource := _is_resource(value):  # Its other numbers are likely to count uses or instances.
+            fields = {name: each for name, each in fields.items() if isinstance(each, str)} | given
         shown = {name: each for name, each in fields.items() if _is_shown(type(value), name)}
         if levels == _LEVELS:  # The item itself may keep its content private, as a mail does.
             shown |= {name: each for name, each in fields.items() if isinstance(each, _CONTENT)}
         for group in (shown, {name: each for name, each in fields.items() if name not in shown}):
             left = levels - _says_something(filter(is_fixed, group.values()))  # A mere wrapper is no level.
             if _says_something((found := {n: self.of(v, left, depth) for n, v in group.items()}).values()):
-                return found
+                return given | found
         if is_resource:
             return None
         state: object = OPAQUE
@@ -94,13 +98,57 @@ class Outliner:
         return state
 
 
-def made_with(value: object) -> dict[str, object]:
-    """Return the plain attributes that are named like the parameters of their object's constructor."""
+def kept_by(value: object) -> dict[str, object]:
+    """Return the attributes of an object that none of its methods assigns."""
     kind: type = type(value)
-    names = _parameters_of(kind)
-    return {
-        name: each for name, each in fields_of(value).items() if name.lstrip("_") in names and is_fixed(each)
-    }
+    reassigned = attributes_of(kind).reassigned
+    return {name: each for name, each in fields_of(value).items() if name not in reassigned}
+
+
+def given_to(value: object) -> dict[str, object]:
+    """Return the attributes that an object has got from outside, as far as they have a plain form."""
+    kind: type = type(value)
+    plain = {name: _plain_form(each) for name, each in _given_fields(value, attributes_of(kind)).items()}
+    return {name: each for name, each in plain.items() if each is not None}
+
+
+def _given_fields(value: object, attributes: Attributes) -> dict[str, object]:
+    def is_given(name: str) -> bool:
+        if name.lstrip("_") in attributes.parameters:
+            return True
+        if name in attributes.made_up or name in attributes.reassigned:
+            return False
+        is_keyword = attributes.takes_any and name[:1] != "_" and not _is_resource(value)
+        return is_keyword or name in attributes.given
+
+    return {name: each for name, each in fields_of(value).items() if is_given(name)}
+
+
+def _plain_form(value: Any) -> object:
+    """Return what stands for a value however it is used: itself, its key or `id`, or its text. Else None."""
+    if is_fixed(value):
+        return value
+    with suppress(Exception):  # The program's own methods.
+        if key := primary_key(value):
+            return key
+        if _is_value(value) and not _ADDRESS.search(text := repr(value)) and "{" not in text:
+            return text  # That of a set would differ between processes.
+        kind: Any = type(value)
+        fields = value if issubclass(kind, dict) else _given_fields(value, attributes_of(kind))
+        return id_ if is_fixed(id_ := dict.get(fields, "id")) else None  # A `defaultdict` must not make one.
+    return None
+
+
+def _is_value(value: object) -> bool:
+    """Return whether it is hashed by its content, as a URL is. A proxy or a stored row only seems to be."""
+    kind: type = type(value)
+    is_hashed = getattr(kind, "__hash__", None) not in {None, object.__hash__}
+    is_other = callable(value) or hasattr(kind, "__getattr__") or hasattr(kind, "pk") or _is_resource(value)
+    return is_hashed and not is_other
+
+
+def _is_resource(value: object) -> bool:
+    return any(hasattr(type(value), name) for name in _OF_RESOURCES)
 
 
 def primary_key(row: Any) -> str:
@@ -113,8 +161,8 @@ def primary_key(row: Any) -> str:
 
 def is_fixed(value: Any) -> bool:
     """Return whether a value cannot change."""
-    kind: type = type(value)
-    return all(map(is_fixed, value)) if isinstance(value, tuple | frozenset) else _is_immutable(kind)
+    kind: Any = type(value)
+    return all(map(is_fixed, value)) if issubclass(kind, tuple | frozenset) else _is_immutable(kind)
 
 
 def _says_something(outlines: Iterable[object]) -> bool:
@@ -138,19 +186,12 @@ def fields_of(value: object) -> dict[str, object]:
 
 def _is_shown(kind: type, name: str) -> bool:
     """Return whether an attribute is public, has a property, or is given to the constructor."""
-    return name[:1] != "_" or hasattr(kind, name[1:]) or name[1:] in _parameters_of(kind)
+    return name[:1] != "_" or hasattr(kind, name[1:]) or name[1:] in attributes_of(kind).parameters
 
 
 @lru_cache(maxsize=1024)
 def _slots_of(kind: type) -> list[str]:
     return [name for name, each in inspect.getmembers_static(kind) if isinstance(each, MemberDescriptorType)]
-
-
-@lru_cache(maxsize=1024)
-def _parameters_of(kind: type) -> set[str]:
-    with suppress(TypeError, ValueError):
-        return set(inspect.signature(kind).parameters)
-    return set()
 
 
 @lru_cache(maxsize=1024)

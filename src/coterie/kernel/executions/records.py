@@ -10,6 +10,7 @@ import msgspec
 from ...ports.codec import UNENCODABLE, canonical_digest
 from ...ports.codec.encryption import EncryptionKeys
 from ...ports.context import CURRENT
+from .lasting import Held, Variables
 
 __all__ = [
     "FINAL_READS",
@@ -60,6 +61,8 @@ class Record(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     page: int = 0
     version: int = 0
     """The number and the version of its page, once it is stored."""
+    variables: Variables | None = None
+    """Those of the lasting objects that its function held."""
 
 
 class Ask(msgspec.Struct, eq=False, gc=False):
@@ -71,6 +74,8 @@ class Ask(msgspec.Struct, eq=False, gc=False):
     """Of its arguments, and of the principal that it is made for."""
     keys: EncryptionKeys | None = None
     """Those of the data that it is about. They protect its digest and its answer in the journal."""
+    held: Held | None = None
+    """The lasting objects that its function holds."""
 
     def __post_init__(self) -> None:
         here = CURRENT.get(None)
@@ -79,7 +84,7 @@ class Ask(msgspec.Struct, eq=False, gc=False):
 
     def matches(self, record: Record) -> bool:
         """Return whether `record` is of an equal operation."""
-        if record.name != self.name:
+        if record.name != self.name or (self.held is not None and self.held.difference(record.variables)):
             return False
         if self.keys is None or not self.digest:
             return record.digest == self.digest

@@ -163,6 +163,8 @@ class Replay:
         if ask is END:
             return diverged(f"the code ends without {record.name!r}, which an earlier attempt has done")
         if record.name in {ask.name, f"the value of {ask.name}"}:
+            if ask.held is not None and (other := ask.held.difference(record.variables)):
+                return diverged(f"an earlier attempt has done {ask.name!r} {other}")
             return diverged(f"the code repeats {ask.name!r} of an earlier attempt, but with other values")
         return diverged(f"the code asks for {ask.name!r}, where an earlier attempt has done {record.name!r}")
 

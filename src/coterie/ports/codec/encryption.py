@@ -160,7 +160,12 @@ class EncryptionKeys:
         """Return whether `stored` stands for `digest`, under any of the keys."""
         if stored == digest:
             return self.accept_plaintext or not digest
-        return any(stored == _mark(key, digest) for key in self._ring().keys.values())
+        return stored in self.marks(digest)
+
+    def marks(self, digest: bytes) -> list[bytes]:
+        """Return all that may stand for `digest`, under any of the keys."""
+        marks = [_mark(key, digest) for key in self._ring().keys.values()]
+        return [*marks, digest] if self.accept_plaintext else marks
 
     def _ring(self) -> _Ring:
         lines = [(each,) if isinstance(each, str) else each.versions() for each in self._sources]

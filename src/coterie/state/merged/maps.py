@@ -173,7 +173,7 @@ class MergedMap(MapSpec[M], Synchronous):
                 if execution is not None and once and access.has_outbox:
                     with execution.running(edit) as captured:
                         name = f"update {self.name if self.encrypt else stored}"
-                        ask = Ask(name, self._digest(edit, captured), self.encrypt)
+                        ask = Ask(name, self._digest(edit, captured.digest), self.encrypt, captured.held)
                         entries = await access.write_once(self, stored, noted, execution, ask, fresh=durable)
                 else:  # Work that has ended is not done again, so its changes must not end with a disk.
                     durable |= isinstance(current_scope(), Execution) and access.has_outbox

@@ -34,9 +34,11 @@ from ...kernel import Attempts, GlobalTransactions, Operation, Operations, SelfR
 from ...kernel.executions import (
     PLAIN,
     Ask,
+    Captured,
     NoEffects,
     RecordedStep,
     Step,
+    Variables,
     begin_step,
     classes_in,
     digest_of,
@@ -108,6 +110,7 @@ class _Ended(msgspec.Struct, omit_defaults=True):
     raised: bool = False
     captured: bytes = b""
     """If it has used another database, its writes do not say what it did. So this does: see `Captures`."""
+    variables: Variables | None = None
 
 
 _read_record = msgspec.msgpack.Decoder(_Ended | list[msgspec.Raw]).decode
@@ -434,9 +437,10 @@ async def _drafted(step: Step, txn: Transaction, run: Callable[[Transaction], Aw
         txn.draft.ended = scope.is_over = True
 
 
-def _ended(draft: Draft, value: bytes, captured: bytes, *, raised: bool = False) -> bytes:
+def _ended(draft: Draft, value: bytes, captured: Captured | None, *, raised: bool = False) -> bytes:
     source, keys = (draft.encrypted.name, draft.encrypted.encrypt) if draft.encrypted else ("", None)
-    return _encode(_Ended(sealed(value, keys), source, raised, captured))
+    known_by = (b"", None) if captured is None else (captured.digest, captured.held.variables or None)
+    return _encode(_Ended(sealed(value, keys), source, raised, *known_by))
 
 
 class Transactional(SelfRecording, Synchronous, Generic[P, R]):
@@ -478,7 +482,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
 
         execution = bound.coordinator and recording()
         call = partial(cast("Callable[..., object]", self.function), *args, **kwargs)
-        with execution.running(call) if execution else nullcontext(b"") as captured:
+        with execution.running(call) if execution else nullcontext() as captured:
             async with step:
                 if step.record is not None and (replayed := await self._replay(bound, step, run, captured)):
                     return replayed[0]
@@ -513,7 +517,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
         bound: TransactionBinding,
         step: Step,
         run: Callable[[Transaction], Awaitable[R]],
-        captured: bytes,
+        captured: Captured | None,
     ) -> tuple[R] | None:
         """Return the result of an earlier attempt in a tuple, or raise its error.
 
@@ -523,7 +527,9 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
             if step.record is not None and step.record.global_id:
                 with _to_the_end(step):
                     await current().bindings[GlobalTransactions].conclude(step.record.global_id)
-            if ended.captured not in {b"", captured}:
+            if captured and (
+                ended.captured not in {b"", captured.digest} or captured.held.difference(ended.variables)
+            ):
                 raise diverged(f"the code repeats {self!r} of an earlier attempt, but with other values")
             maps = current().bindings[Catalog].runtime.app.declared(StrongMap)
             value = unsealed(ended.value, maps[ended.source].encrypt if ended.source else None)
@@ -560,7 +566,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
         run: Callable[[Transaction], Awaitable[R]],
         is_replayable: Callable[[R], bool],
         *,
-        captured: bytes,
+        captured: Captured | None,
     ) -> R:
         step = contender.step
         while draft := await contender.next_draft():
@@ -616,7 +622,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
         return returned
 
     def _recorded(
-        self, step: Step, draft: Draft, branches: _Branches, result: R, captured: bytes
+        self, step: Step, draft: Draft, branches: _Branches, result: R, captured: Captured | None
     ) -> bytes | None:
         """Return what a step keeps of a result."""
         if not isinstance(step, RecordedStep):
@@ -627,7 +633,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
                 f"the {type(result).__name__} of {self!r} would come back changed in another attempt",
                 hint="annotate the function's result",
             )
-        return _ended(draft, encoded, captured if branches.are_used else b"")
+        return _ended(draft, encoded, captured if branches.are_used else None)
 
     async def _commit(self, draft: Draft, branches: _Branches, step: Step, recorded: bytes | None) -> bool:
         """Commit with what the step keeps. Return false if the function has to run again."""

@@ -65,6 +65,10 @@ class Seals:
         """Return a digest as it is stored. With encryption, nobody can test guesses against that."""
         return digest if self._encryption is None else self._encryption.mark(digest)
 
+    def marks(self, digest: bytes) -> list[bytes]:
+        """Return all that `mark` may have made of a digest, also with earlier keys."""
+        return [digest] if self._encryption is None else self._encryption.marks(digest)
+
     def is_mark(self, kept: bytes, digest: bytes) -> bool:
         """Return whether `kept` is what `mark` makes of `digest`."""
         return kept == digest if self._encryption is None else self._encryption.is_mark(kept, digest)

@@ -1,7 +1,7 @@
 """`Playback`: gives the body of a workflow its records, and checks that they match its calls. No I/O.
 
 A step must have the name and the arguments of its record. The state of an object that it is bound to may
-differ, since that may be a client. But if the *fingerprint* of the record then turns up at another step,
+differ, since that may be a client. But if a *fingerprint* of the record then turns up at another step,
 the objects are items, and the body has come to them in another order.
 """
 
@@ -106,8 +106,8 @@ class Playback:
             return
         if difference := self._difference(call, record, detail):
             self._note_difference(position, difference)
-        elif isinstance(call, StepCall) and not self._has_its_objects(call, detail):
-            self._displaced.setdefault(detail.fingerprint, []).append(position)
+        elif isinstance(call, StepCall):
+            self._note_displaced(call, detail.fingerprint)
         if call is None or call.name != record.name:
             self._stopped.add(position)
         elif not detail.until:
@@ -117,13 +117,20 @@ class Playback:
                 self._stopped.add(position)
                 self._diverge(stuck)
 
-    def _has_its_objects(self, call: StepCall, detail: Detail) -> bool:
-        return not detail.fingerprint or self._seals.is_mark(detail.fingerprint, call.fingerprint)
+    def _note_displaced(self, call: StepCall, recorded: bytes) -> None:
+        """Note the fingerprints of a record that its step no longer has: see `BoundObjects.fingerprints`."""
+        marks = [recorded[at * len(each) :][: len(each)] for at, each in enumerate(call.fingerprints)]
+        same = [*map(self._seals.is_mark, marks, call.fingerprints)]
+        # If other fields have changed than before, a step had assigned some, which it does not in a replay.
+        for at in (0, 2) if same[1:2] == [True] else (0,) if marks else ():
+            if marks[at] and not same[at]:
+                self._displaced.setdefault(marks[at], []).append(call.position)
 
     def _note_mistaken(self) -> None:
         """Note the steps that have got the record of an object which the body now uses at another step."""
-        for fingerprint in self._fingerprints if self._displaced else ():
-            for position in self._displaced.pop(self._seals.mark(fingerprint), ()):
+        fingerprints = self._fingerprints if self._displaced else ()
+        for mark in (mark for each in fingerprints for mark in self._seals.marks(each)):
+            for position in self._displaced.pop(mark, ()):
                 self.done.pop(position, None)  # Its undo is for the wrong object, too.
                 difference = "was for another object when it ran: the body comes to them in another order now"
                 self._note_difference(position, f", {self._records[position].name!r}, {difference}")
@@ -153,6 +160,8 @@ class Playback:
             return f" is {call.name!r} now, but was {record.name!r} when it ran"
         if isinstance(call, StepCall) and not self._seals.marks_any(detail.arguments, call.digests):
             return f" is {call.name!r} now, but had other arguments when it ran"
+        if isinstance(call, StepCall) and call.held and (other := call.held.difference(detail.variables)):
+            return f", {call.name!r}, was for another object when it ran: {other}"
         if detail.interrupted and not self.branches.is_doomed(call):
             return f", {call.name!r}, was cancelled, but the body waits for it now"
         return ""

@@ -521,7 +521,8 @@ class Run(OwnedRun, Player):
             number=self.order.number(call.position),
             needs_undo=call.undo is not None and call.may_have_acted(cause),
             interrupted=interrupted,
-            fingerprint=call.fingerprint and self.payloads.mark(call.fingerprint),
+            fingerprint=b"".join(map(self.payloads.mark, call.fingerprints)),
+            variables=(call.held and call.held.variables) or None,
         )
         return encode(detail)
 

@@ -32,7 +32,7 @@ from ...calls.resilience import Retry
 from ...calls.services.client import called_by
 from ...errors import InvalidArgument, InvalidConfiguration, Outcome
 from ...kernel import SelfRecording
-from ...kernel.executions import Captures
+from ...kernel.executions import BoundObjects, Captured, Held, digest_of
 from ...ports.annotations import signature_of
 from ...ports.codec import (
     ENCODER,
@@ -125,7 +125,7 @@ class Body:
         """The run's answers to queries, by name."""
         self.pending: dict[str, str] = {}
         """The names of calls that were not awaited yet, by position."""
-        self.captures: Captures = Captures(function)
+        self.objects: BoundObjects = BoundObjects(function)
         self.fingerprints: list[bytes] = []
         """Those of the latest steps of any branch. `Playback` takes them."""
         self.prefix: str = ""
@@ -136,7 +136,7 @@ class Body:
         """Return the context for one branch of the `gather` at `position`."""
         branch = Body(self.function, self.patches, self.now, self.names, self.answers)
         branch.prefix = f"{position}.{number:04}."
-        branch.captures, branch.fingerprints = self.captures, self.fingerprints
+        branch.objects, branch.fingerprints = self.objects, self.fingerprints
         return branch
 
     def scope(self) -> NoReturn:
@@ -178,11 +178,11 @@ class Arguments(msgspec.Struct, frozen=True):
         shared = {id(each): each for each in self.clients}
         return Arguments(*deepcopy((self.positional, self.keywords), shared), self.clients)
 
-    def comparable(self, captures: Captures) -> object:
+    def comparable(self, objects: BoundObjects, captured: Captured | None) -> object:
         """Return what a replay must give again. A client is known as the object of a method is."""
-        if not self.clients:
+        if captured is None or not self.clients:
             return self if self.keywords else self.positional
-        known = {id(each): captures.of_step(each) for each in self.clients}
+        known = {id(each): objects.digest(each, str(at), captured) for at, each in enumerate(self.clients)}
         positional = [known.get(id(each), each) for each in self.positional]
         return positional, {name: known.get(id(each), each) for name, each in self.keywords.items()}
 
@@ -219,8 +219,10 @@ class StepCall(msgspec.Struct, frozen=True, eq=False):
     timeout_s: float | None
     pivot: bool
     repeatable: bool
-    fingerprint: bytes = b""
-    """Of the objects that it is bound to, if there are any: see `Playback`."""
+    fingerprints: tuple[bytes, ...] = ()
+    """Of its function and of the objects that it is bound to: see `Playback`."""
+    held: Held | None = None
+    """Those of the objects that outlive the run."""
 
     @property
     def is_transaction(self) -> bool:
@@ -438,16 +440,29 @@ def step(  # type: ignore[misc] # it takes them all
             f"the step {name!r} cannot be a pivot: it has an undo, or is inside gather or first",
             hint="after a pivot, nothing is undone: make it a step of its own",
         )
-    objects = given.clients
-    if _is_made_by(body, fn) and not bound_to:
-        bound_to, objects = tuple(filter(None, [body.captures.of_step(fn)])), (fn, *objects)
-    known_by = given.comparable(body.captures)
+    is_bound = _is_made_by(body, fn) and not bound_to
+    captured = body.objects.begin() if is_bound or given.clients else None
+    if captured is not None and is_bound:
+        bound_to = tuple(filter(None, [body.objects.digest(fn, "", captured)]))
+    known_by = given.comparable(body.objects, captured)
     recognized = _digests(name, (bound_to, known_by) if bound_to else known_by)
     given = given.isolated() if body.prefix else given  # Another branch may change them before the step runs.
-    if fingerprint := body.captures.fingerprint(default_name, objects):
-        body.fingerprints.append(fingerprint)
-    rest = retry, timeout_s, pivot, repeatable, fingerprint
-    return ask(StepCall(body, body.number(name), name, fn, given, recognized, result, undo, for_undo, *rest))
+    if captured is not None:
+        held, fingerprints = captured.held, body.objects.fingerprints(default_name, captured)
+    else:  # Two modules may have a function of this name.
+        held, fingerprints = None, (digest_of((default_name, getattr(fn, "__module__", ""))),)
+    body.fingerprints += fingerprints
+    rest = retry, timeout_s, pivot, repeatable, fingerprints, held
+    call = StepCall(body, body.number(name), name, fn, given, recognized, result, undo, for_undo, *rest)
+    return ask(call) if captured is None else _ask_with(call, captured)
+
+
+@coroutine
+def _ask_with(call: StepCall, captured: Captured) -> Generator[Any, Any, Any]:
+    try:
+        return (yield from ask(call))
+    finally:
+        call.body.objects.end(captured)
 
 
 def sleep(seconds: float) -> Coro[None]:

@@ -1,0 +1,186 @@
+"""`Lasting`: the objects that outlive an attempt, such as a global client, and the variables that hold them.
+
+The state of such an object says nothing about which one it is, but its variable does. So a record names the
+variables of the lasting objects that its function held. If these now hold *another* object than the function
+does, the record is not for this call. If they are gone, the program has renamed them, which is harmless.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import sys
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from itertools import dropwhile, islice, takewhile
+from traceback import walk_stack
+from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, ModuleType
+from typing import Any, TypeAlias, TypeGuard
+
+from .branches import Branch
+
+__all__ = ["Held", "Lasting", "Variables", "closure_of"]
+
+Variables: TypeAlias = dict[str, tuple[str, ...]]
+"""For each place in a function, such as a captured variable, the dotted names of the object that is there."""
+
+_MAX_HANDLERS = 200
+_MAX_NAMES = 4
+
+
+class Lasting:
+    """The `id`s of what outlives an attempt: globals, what its code has captured, and their attributes."""
+
+    def __init__(self, function: object = None) -> None:
+        self._function = function
+        self._objects: dict[int, object] = {}
+        self._modules: dict[int, Mapping[str, object]] = {}
+        self._closures: set[FunctionType] = set()
+        self._namespaces: dict[str, Mapping[str, object]] = {}
+        """Globals, attributes and closures, by the dotted name of their owner."""
+        self._names: dict[int, tuple[str, ...]] = {}
+
+    def __contains__(self, id_: object) -> bool:
+        return id_ in self._objects
+
+    def note_frames(self, root: Branch | None) -> None:
+        """Note what outlives the running code, which began in the outermost frame of `root`."""
+        self._note("the code", self._function)
+        stack = _of_the_program(frame for frame, _ in walk_stack(inspect.currentframe()))
+        outermost = [] if root is None else (_of_the_program(root.waiting_frames()) or stack)[-1:]
+        for frame in (*outermost, *stack):
+            self.note_globals(frame.f_globals)
+            code, variables = frame.f_code, frame.f_locals
+            if code.co_freevars and (frame in outermost or "self" in code.co_varnames):
+                self._note_all(code.co_qualname, {name: variables.get(name) for name in code.co_freevars})
+            if hasattr(type(instance := variables.get("self")), "__coterie_identity__"):
+                self._note(type(instance).__qualname__, instance)
+
+    def note_globals(self, names: Mapping[str, object]) -> None:
+        """Note the globals of a module."""
+        if id(names) not in self._modules:
+            self._modules[id(names)] = names
+            self._note_all(str(names.get("__name__")), names)
+
+    def adopts(self, value: object) -> bool:
+        """Return whether a global has it by now, or the cache of a global function without parameters."""
+        for names in self._modules.values():
+            for name, each in tuple(names.items()):
+                if each is value or (_is_singleton(each) and each() is value):
+                    self._note_all(f"{names.get('__name__')}.{name}()", {"value": value})
+                    return True
+        return False
+
+    def names_of(self, value: object) -> tuple[str, ...]:
+        """Return the shortest few of the dotted names of an object."""
+        if home := _home_of(value):
+            return (home,)
+        if id(value) in self._objects and id(value) not in self._names:
+            found = [
+                f"{owner}.{name}"
+                for owner, names in self._namespaces.items()
+                for name, each in tuple(names.items())
+                if each is value
+            ]
+            self._names[id(value)] = tuple(sorted(found, key=lambda each: each.count("."))[:_MAX_NAMES])
+        return self._names.get(id(value), ())
+
+    def find(self, dotted: str) -> object:
+        """Return what a variable holds now, or None."""
+        owner, _, name = dotted.rpartition(".")
+        names = self._namespaces.get(owner) or getattr(sys.modules.get(owner), "__dict__", {})
+        return names.get(name, sys.modules.get(dotted))
+
+    def _note_all(self, owner: str, names: Mapping[str, object]) -> None:
+        self._namespaces[owner] = names
+        for name, value in tuple(names.items()):
+            self._note(f"{owner}.{name}", value)
+
+    def _note(self, dotted: str, value: object) -> None:
+        self._objects[id(value)] = value
+        with suppress(Exception):  # A global may be a proxy for something that is not there.
+            if attributes := [*(names := getattr(value, "__dict__", {})).values()]:
+                self._namespaces[dotted] = names
+                self._objects.update({id(each): each for each in attributes})
+            for function in () if type(value) is ModuleType else _closures_in([value, *attributes]):
+                if function not in self._closures:
+                    self._closures.add(function)
+                    self._note_all(f"{dotted}.{function.__name__}()", closure_of(function))
+
+
+class Held:
+    """The lasting objects and the functions that one call holds."""
+
+    def __init__(self, lasting: Lasting) -> None:
+        self.variables: Variables = {}
+        """What its record keeps of them."""
+        self._lasting = lasting
+        self._objects: dict[str, tuple[object, str]] = {}
+
+    def add(self, place: str, value: object, name: str = "") -> None:
+        """Note what is at a place. A function that no variable holds is known by its `name`."""
+        if names := self._lasting.names_of(value) or ((f"{name}()",) if name else ()):
+            self.variables[place], self._objects[place] = names, (value, f"{name}()")
+
+    def difference(self, recorded: Mapping[str, tuple[str, ...]] | None) -> str:
+        """Return which other object a record is for, such as "for app.eu, and not for app.us", or nothing."""
+        for place, names in (recorded or {}).items():
+            if place not in self.variables:
+                continue
+            own, (value, name) = self.variables[place], self._objects[place]
+            if {*own, name}.isdisjoint(names):
+                found = [each if each.endswith("()") else self._lasting.find(each) for each in names]
+                if any(each is not None for each in found) and not any(each is value for each in found):
+                    return f"for {names[0]}, and not for {own[0]}"
+        return ""
+
+
+def _home_of(value: Any) -> str:
+    """Return the dotted name of a module, or of a function or a class that is defined at the top of one."""
+    if issubclass(type(value), ModuleType):
+        return str(value.__name__)
+    if not issubclass(type(value), type | FunctionType | BuiltinFunctionType):
+        return ""
+    module, name = str(value.__module__), value.__name__
+    names: Mapping[str, object] = getattr(sys.modules.get(module), "__dict__", {})
+    return f"{module}.{name}" if names.get(name) is value else ""
+
+
+def closure_of(function: FunctionType) -> dict[str, object]:
+    """Return the variables that a function has captured, in the order in which it uses them."""
+    values = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # The variable has no value yet.
+            values[name] = cell.cell_contents
+    return {name: values[name] for name in _in_order_of_use(function.__code__) if name in values}
+
+
+@lru_cache(maxsize=1024)
+def _in_order_of_use(code: CodeType) -> list[str]:
+    used = [each.argval for each in dis.get_instructions(code) if each.opname == "LOAD_DEREF"]
+    return [name for name in dict.fromkeys((*used, *code.co_freevars)) if name in code.co_freevars]
+
+
+def _closures_in(values: list[Any]) -> list[FunctionType]:
+    """Return the closures among `values` and their first items, such as those of a table of handlers."""
+    tables = [each.values() if type(each) is dict else each for each in values if type(each) in {dict, list}]
+    items = (*values, *(item for table in tables for item in islice(table, _MAX_HANDLERS)))
+    return [each for each in items if type(each) is FunctionType and each.__closure__]
+
+
+def _is_singleton(value: Any) -> TypeGuard[Callable[[], object]]:
+    if type(value) is not type(_in_order_of_use):  # It is not wrapped in `functools.cache`, as that one is.
+        return False
+    return value.cache_info().currsize == 1 and not inspect.signature(value).parameters
+
+
+def _of_the_program(frames: Iterable[FrameType]) -> list[FrameType]:
+    """Return the program's coroutines that lie between two frames of Coterie. The innermost comes first."""
+
+    def is_ours(frame: FrameType) -> bool:
+        return str(frame.f_globals.get("__name__")).startswith("coterie.")
+
+    frames = (frame for frame in frames if frame.f_globals.get("__name__") != "contextlib")
+    between = takewhile(lambda frame: not is_ours(frame), dropwhile(is_ours, frames))
+    return [frame for frame in between if frame.f_code.co_flags & inspect.CO_COROUTINE]
