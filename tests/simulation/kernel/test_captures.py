@@ -65,6 +65,8 @@ class Ticket:
 ITEMS: dict[str, Callable[[str], object]] = {
     "a ticket": Ticket,
     "a client of one host": lambda name: httpx.AsyncClient(base_url=f"https://{name}.test", verify=False),
+    "in a callback": lambda name: Wrapped(lambda: name),
+    "in a list of callbacks": lambda name: [Ticket(name).close],
     "a table": table,
     "a query": lambda name: select(column("id")).where(column("name") == name),
     "a flag": lambda name: name == "a",
@@ -282,18 +284,22 @@ a, b = Gateway(), Gateway()
 east, west = SimpleNamespace(gateway=Gateway()), SimpleNamespace(gateway=Gateway())
 EAST, WEST = {"rate": 1}, {"rate": 1}
 LAMBDAS = [lambda: "a", lambda: "b"]
+HANDLERS = {name: using(Gateway()) for name in "ab"}
 LASTING: dict[str, tuple[object, object]] = {
     "globals": (a, b),
     "attributes": (east.gateway, west.gateway),
     "settings": (EAST, WEST),
     "functions": (row_of, using),
     "lambdas of a table": (LAMBDAS[0], LAMBDAS[1]),
+    "closures of a table": (HANDLERS["a"], HANDLERS["b"]),
+    "those in an object": (SimpleNamespace(run=HANDLERS["a"]), SimpleNamespace(run=HANDLERS["b"])),
     "classes": (Private, Order),
     "modules": (re, io),
     "methods": (a.pay, b.pay),
     "methods of one object": (a.log.info, a.log.error),
     "methods in C": (EAST.copy, WEST.copy),
     "in an object": (Wrapped(a), Wrapped(b)),
+    "in a callback": (Wrapped(a.pay), Wrapped(b.pay)),
     "in a tuple": ((1, a), (1, b)),
     "in a dict": ({"via": a}, {"via": b}),
 }

@@ -19,13 +19,13 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial, reduce
 from itertools import islice
-from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
-from typing import Any, TypeAlias
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any, TypeAlias, TypeGuard
 
 from ...errors import InvalidArgument
 from .branches import Branch
 from .lasting import Held, Lasting, closure_of
-from .outlines import OPAQUE, Outliner, is_fixed, kept_by
+from .outlines import OPAQUE, Outliner, given_fields, given_to, is_fixed, kept_by, plain_form
 from .records import classes_in, digest_of
 
 __all__ = ["GLANCE", "Captured", "Captures", "Seen", "digest_of_outline", "words_of"]
@@ -125,7 +125,7 @@ class Captures:
             return b""
         seen = self._objects.setdefault(id(value), Seen(value))
         if not seen.users and self._look_at(seen):
-            seen.members = [*self._members_of(value)]
+            self._look_into(seen)
         seen.users += 1
         captured.used.append(seen)
         for at, member in seen.members:
@@ -143,6 +143,22 @@ class Captures:
         if is_new := not seen.digest or outline != seen.outline:
             seen.outline, seen.digest = outline, self._digest_of_all(seen.value)
         return is_new
+
+    def _look_into(self, seen: Seen) -> None:
+        """Note the members of an object. Its item may be hidden in a callback: `Job(lambda: send(item))`."""
+        seen.members, items = [*self._members_of(seen.value)], list[bytes]()
+        is_plain = isinstance(seen.value, dict | list | tuple | SimpleNamespace)
+        given = None if is_plain else given_fields(seen.value)
+        for at, member in [*seen.members]:
+            if id(member) in self._lasting or (given is not None and at not in given):
+                continue
+            for inner, part in self._parts_of(member) if _is_made_at_run_time(member) else ():
+                if id(part) in self._lasting and not is_fixed(part):
+                    seen.members.append((f"{at}.{inner}", part))
+                elif (plain := plain_form(part)) is not None or (plain := given_to(part)):
+                    items.append(digest_of(plain))
+        if items:  # A dict may have been filled in any order.
+            seen.digest = digest_of((seen.digest, sorted(items)))
 
     def _digest_of_all(self, value: object) -> bytes:
         return digest_of((classes_in(value), value)) or digest_of_outline(value, Outliner(self._lasting))
@@ -190,6 +206,10 @@ def _name_of(value: Any) -> str:
     if type(value) is FunctionType and value.__name__ == "<lambda>":
         return f"lambda {digest_of(words_of(value.__code__)).hex()[:8]}"
     return str(getattr(value, "__name__", "")) if issubclass(type(value), _NAMED) else ""
+
+
+def _is_made_at_run_time(value: object) -> TypeGuard[FunctionType | MethodType]:
+    return isinstance(value, MethodType) or (isinstance(value, FunctionType) and "<" in value.__qualname__)
 
 
 def _may_be_set(flag: str, function: FunctionType) -> bool:

@@ -10,13 +10,14 @@ from __future__ import annotations
 import dis
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from itertools import dropwhile, islice, takewhile
 from traceback import walk_stack
 from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, ModuleType
 from typing import Any, TypeAlias, TypeGuard
+from zlib import crc32
 
 from .branches import Branch
 
@@ -100,13 +101,14 @@ class Lasting:
     def _note(self, dotted: str, value: object) -> None:
         self._objects[id(value)] = value
         with suppress(Exception):  # A global may be a proxy for something that is not there.
-            if attributes := [*(names := getattr(value, "__dict__", {})).values()]:
+            if attributes := dict(names := getattr(value, "__dict__", {})):
                 self._namespaces[dotted] = names
-                self._objects.update({id(each): each for each in attributes})
-            for function in () if type(value) is ModuleType else _closures_in([value, *attributes]):
+                self._objects.update({id(each): each for each in attributes.values()})
+            closures = () if type(value) is ModuleType else _closures_in({"": value} | attributes)
+            for place, function in closures:
                 if function not in self._closures:
                     self._closures.add(function)
-                    self._note_all(f"{dotted}.{function.__name__}()", closure_of(function))
+                    self._note_all(f"{dotted}({place})", closure_of(function))
 
 
 class Held:
@@ -162,11 +164,16 @@ def _in_order_of_use(code: CodeType) -> list[str]:
     return [name for name in dict.fromkeys((*used, *code.co_freevars)) if name in code.co_freevars]
 
 
-def _closures_in(values: list[Any]) -> list[FunctionType]:
-    """Return the closures among `values` and their first items, such as those of a table of handlers."""
-    tables = [each.values() if type(each) is dict else each for each in values if type(each) in {dict, list}]
-    items = (*values, *(item for table in tables for item in islice(table, _MAX_HANDLERS)))
-    return [each for each in items if type(each) is FunctionType and each.__closure__]
+def _closures_in(values: Mapping[str, Any]) -> Iterator[tuple[str, FunctionType]]:
+    """Yield the closures among `values` and their first items, as in a table, each with its place."""
+    for name, value in values.items():
+        if type(value) is FunctionType and value.__closure__:
+            yield name, value
+        elif type(value) is dict or type(value) is list:
+            items = value.items() if type(value) is dict else enumerate(value)
+            for key, item in [*islice(items, _MAX_HANDLERS)]:
+                if type(item) is FunctionType and item.__closure__:
+                    yield f"{name}[{crc32(repr(key).encode()):x}]", item  # The key may be secret.
 
 
 def _is_singleton(value: Any) -> TypeGuard[Callable[[], object]]:

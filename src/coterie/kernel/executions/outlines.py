@@ -18,9 +18,19 @@ from types import MemberDescriptorType
 from typing import Any, Final
 
 from ...ports.codec.immutable import is_immutable
-from .attributes import Attributes, attributes_of
+from .attributes import attributes_of
 
-__all__ = ["OPAQUE", "Outliner", "fields_of", "given_to", "is_fixed", "kept_by", "primary_key"]
+__all__ = [
+    "OPAQUE",
+    "Outliner",
+    "fields_of",
+    "given_fields",
+    "given_to",
+    "is_fixed",
+    "kept_by",
+    "plain_form",
+    "primary_key",
+]
 
 OPAQUE: Final = "an object that shows nothing"
 
@@ -72,7 +82,8 @@ class Outliner:
         return outlines
 
     def _of_object(self, value: Any, levels: int, depth: int) -> object:
-        if type(value).__module__.startswith("sqlalchemy.sql."):  # Its parts are named after their addresses.
+        # The parts of a query are named after their addresses.
+        if str(type(value).__module__).startswith("sqlalchemy.sql."):
             with suppress(Exception):
                 if text := str(query := value.compile()):  # A table has none.
                     return [text, self.of([*query.params.values()], levels, depth)]
@@ -106,13 +117,16 @@ def kept_by(value: object) -> dict[str, object]:
 
 
 def given_to(value: object) -> dict[str, object]:
-    """Return the attributes that an object has got from outside, as far as they have a plain form."""
-    kind: type = type(value)
-    plain = {name: _plain_form(each) for name, each in _given_fields(value, attributes_of(kind)).items()}
+    """Return the plain forms of the `given_fields` that have one."""
+    plain = {name: plain_form(each) for name, each in given_fields(value).items()}
     return {name: each for name, each in plain.items() if each is not None}
 
 
-def _given_fields(value: object, attributes: Attributes) -> dict[str, object]:
+def given_fields(value: object) -> dict[str, object]:
+    """Return the attributes that an object has got from outside."""
+    kind: type = type(value)
+    attributes = attributes_of(kind)
+
     def is_given(name: str) -> bool:
         if name.lstrip("_") in attributes.parameters:
             return True
@@ -124,7 +138,7 @@ def _given_fields(value: object, attributes: Attributes) -> dict[str, object]:
     return {name: each for name, each in fields_of(value).items() if is_given(name)}
 
 
-def _plain_form(value: Any) -> object:
+def plain_form(value: Any) -> object:
     """Return what stands for a value however it is used: itself, its key or `id`, or its text. Else None."""
     if is_fixed(value):
         return value
@@ -133,8 +147,7 @@ def _plain_form(value: Any) -> object:
             return key
         if _is_value(value) and not _ADDRESS.search(text := repr(value)) and "{" not in text:
             return text  # That of a set would differ between processes.
-        kind: Any = type(value)
-        fields = value if issubclass(kind, dict) else _given_fields(value, attributes_of(kind))
+        fields = value if issubclass(type(value), dict) else given_fields(value)
         return id_ if is_fixed(id_ := dict.get(fields, "id")) else None  # A `defaultdict` must not make one.
     return None
 
