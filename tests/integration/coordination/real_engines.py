@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -23,6 +23,7 @@ async def engine_url(name: str, folder: Path) -> AsyncIterator[str]:
         yield f"sqlite:///{folder}/engine.db"
         return
     # NATS syncs several times for a commit. On a busy disk that outlasts the leases of these tests.
-    with TemporaryDirectory(dir=_MEMORY if _MEMORY.is_dir() else None) as data:
-        async with lab.start(name, folder=Path(data) if name == "nats" else None) as cluster:
+    in_memory = name == "nats" and _MEMORY.is_dir()
+    with TemporaryDirectory(dir=_MEMORY) if in_memory else nullcontext() as data:
+        async with lab.start(name, folder=Path(data) if data else None) as cluster:
             yield cluster.url.replace("redis://", "valkey://") if name == "valkey" else cluster.url

@@ -160,7 +160,7 @@ class EncryptionKeys:
         """Return whether `stored` stands for `digest`, under any of the keys."""
         if stored == digest:
             return self.accept_plaintext or not digest
-        return stored in self.marks(digest)
+        return any(stored == _mark(key, digest) for key in self._ring().keys.values())
 
     def marks(self, digest: bytes) -> list[bytes]:
         """Return all that may stand for `digest`, under any of the keys."""
