@@ -3,23 +3,29 @@
 from __future__ import annotations
 
 import asyncio
+import csv
 import hashlib
 import io
 import itertools
 import logging
+import random
 import re
+import socket
 import sqlite3
+import threading
+import time
+import weakref
 from array import array
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
-from contextlib import closing
+from contextlib import closing, nullcontext
 from email.mime.text import MIMEText
 from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakSet
-from xml.etree.ElementTree import Element
+from xml.etree.ElementTree import XML, Element
 
 import httpx
 import pytest
@@ -29,6 +35,9 @@ from virtual import virtual
 from coterie import App, Retry, once, sleep, step
 from coterie.errors import Parked
 from coterie.testing import Cluster
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
 
 
 class Private:
@@ -62,8 +71,60 @@ class Ticket:
     def close(self) -> None: ...
 
 
+def parse(letter: str) -> int:
+    return ord(letter)
+
+
+class Upload:
+    """It looks like a client, too."""
+
+    def __init__(self, content: object = None, letter: str = "-") -> None:
+        self.content, self._size, self.kind = content, parse(letter), "upload"
+        self.parts, self.number, self.owner = deque[object](), 0, None
+        self.serial, self.sent = next(BEGINNINGS), 0
+        self._expires = time.monotonic_ns() + len(letter)
+
+    def add(self, part: object) -> Upload:
+        self.parts.append(part)
+        self.sent += 1
+        return self
+
+    def choose(self, letter: str) -> Upload:
+        self.number = parse(letter)
+        return self
+
+    def close(self) -> None: ...
+
+
+class Parcel:
+    def __init__(self, letter: str) -> None:
+        self.kind, self._number = "parcel", parse(letter)
+
+
+class Key(NamedTuple):
+    name: str
+    context: SSLContext | None = None
+
+
+def owned_by(letter: str) -> Upload:
+    upload = Upload()
+    vars(upload)["owner"] = ord(letter)
+    return upload
+
+
 ITEMS: dict[str, Callable[[str], object]] = {
     "a ticket": Ticket,
+    "an upload of a dict": lambda name: Upload({"to": name}),
+    "an upload of an object": lambda name: Upload(Order(name)),
+    "an upload with a parsed number": lambda name: Upload(letter=name),
+    "an upload that is added to": lambda name: Upload().add(name),
+    "an upload with a setter": lambda name: Upload().choose(name),
+    "an upload that is filled in": owned_by,
+    "an upload in an object": lambda name: SimpleNamespace(kind="job", upload=Upload({"to": name})),
+    "an upload of a type for checkers": lambda name: Upload([Key(name)]),
+    "a response": lambda name: httpx.Response(200, content=name),
+    "a private parsed number": Parcel,
+    "deep within": lambda name: Private(Private(Private(Private(name)))),  # type: ignore[arg-type]
     "a client of one host": lambda name: httpx.AsyncClient(base_url=f"https://{name}.test", verify=False),
     "in a callback": lambda name: Wrapped(lambda: name),
     "in a list of callbacks": lambda name: [Ticket(name).close],
@@ -82,6 +143,8 @@ ITEMS: dict[str, Callable[[str], object]] = {
     "buffer": io.StringIO,
     "row": row_of,
     "element": Element,
+    "a tree": lambda name: XML(f"<order><lines><line>{name}</line></lines></order>"),
+    "a client with a cookie": lambda name: httpx.AsyncClient(cookies={"user": name}, verify=False),
     "mail": MIMEText,
     "match": lambda name: re.match(".", name),
     "array": lambda name: array("b", name.encode()),
@@ -173,11 +236,79 @@ async def test_an_item_may_be_changed_in_place(kind: str, again: str, in_task: b
             await attempted_twice(code)
 
 
+@pytest.mark.parametrize("again", ["a", "b"])
+@pytest.mark.parametrize("make", [io.StringIO, str], ids=lambda each: each.__name__)
 @virtual
-async def test_items_that_show_nothing_are_refused_at_the_first_attempt() -> None:
+async def test_a_method_in_c_is_known_by_its_object(make: type, again: str) -> None:
+    attempts, method = iter(["a", again]), "upper" if make is str else "read"
+
+    async def code(fail: Callable[[], None]) -> None:
+        await once(random.Random().random)
+        await once(deque([next(BEGINNINGS)]).pop)
+        assert (await once(getattr(make(name := next(attempts)), method))).lower() == name
+        fail()
+
+    with nullcontext() if again == "a" else pytest.raises(Parked, match="with other values"):
+        await attempted_twice(code)
+
+
+class Connection:
+    """What it hears from its server differs in each attempt."""
+
+    def __init__(self, link: socket.socket) -> None:
+        self._link, self._greeting = link, b""
+
+    def hear(self, greeting: bytes) -> None:
+        self._greeting = greeting
+
+    def close(self) -> None:
+        self._link.close()
+
+
+@virtual
+async def test_neither_what_a_connection_has_received_counts_nor_its_plumbing() -> None:
+    async def code(fail: Callable[[], None]) -> None:
+        thread = threading.Thread(args=[next(BEGINNINGS)])
+        with closing(Connection(socket.socket())) as connection:
+            connection.hear(b"%d" % next(BEGINNINGS))
+            await using((connection, Upload(thread)))()
+        fail()
+
+    await attempted_twice(code)
+
+
+@virtual
+async def test_a_function_may_close_its_buffer_and_hold_a_dead_proxy() -> None:
+    async def code(fail: Callable[[], None]) -> None:
+        await once(io.StringIO("a").close)
+        await using(Wrapped(weakref.proxy(Private("gone"))))()
+        fail()
+
+    await attempted_twice(code)
+
+
+def cursor_of(name: str) -> sqlite3.Cursor:
+    with closing(sqlite3.connect(":memory:")) as database:
+        return database.execute("select ?", [name])
+
+
+HIDDEN: dict[str, Callable[[str], object]] = {
+    "a hash": lambda name: hashlib.sha256(name.encode()),
+    "a generator": lambda name: (each for each in name),
+    "a reader": lambda name: csv.DictReader(io.StringIO(name)),
+    "a cursor with rows": cursor_of,
+    "a future": lambda name: asyncio.ensure_future(asyncio.sleep(0, name)),
+}
+
+
+@pytest.mark.parametrize("make", HIDDEN.values(), ids=HIDDEN)
+@virtual
+async def test_items_that_show_nothing_are_refused_at_the_first_attempt(
+    make: Callable[[str], object],
+) -> None:
     async def code(_fail: Callable[[], None]) -> None:
-        for content in (b"a", b"b"):
-            await using(hashlib.sha256(content))()
+        for name in "ab":
+            await using(make(name))()
 
     with pytest.raises(Exception, match=r"cannot be told from\s+an earlier one"):
         await attempted_twice(code)
@@ -223,6 +354,39 @@ async def test_what_a_function_does_to_its_client_or_its_cache_does_not_count(to
 
     await attempted_twice(code)
     assert sorted(paid) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("order", ["cw", "wc", "cwc", "wcw"])
+@virtual
+async def test_nor_what_it_does_to_a_client_that_another_object_holds(order: str) -> None:
+    async def code(fail: Callable[[], None]) -> None:
+        client = httpx.AsyncClient(verify=False)
+        wrapper = Upload(client)
+        uses = {
+            "c": lambda: client.headers.update({"request": str(next(BEGINNINGS))}),
+            "w": lambda: getattr(wrapper.content, "headers", {}).update({"request": str(next(BEGINNINGS))}),
+        }
+        for each in order:
+            await once(uses[each])
+        fail()
+
+    await attempted_twice(code)
+
+
+@pytest.mark.parametrize("again", ["abc", "ac"])
+@virtual
+async def test_but_what_the_code_does_to_such_a_client_counts(again: str) -> None:
+    attempts = iter(["ab", again])
+
+    async def code(fail: Callable[[], None]) -> None:
+        wrapper = Upload(client := httpx.AsyncClient(verify=False))
+        for name in next(attempts):
+            client.headers["tenant"] = name
+            await using(wrapper)()
+        fail()
+
+    with nullcontext() if again == "abc" else pytest.raises(Parked, match="with other values"):
+        await attempted_twice(code)
 
 
 @virtual
@@ -323,6 +487,90 @@ async def test_what_outlives_the_code_is_known_by_its_variable(kind: str, again:
     else:
         with pytest.raises(Parked, match=r"for \S+( \S+)?, and not for"):
             await attempted_twice(code)
+
+
+progress = SimpleNamespace()
+current: object = None
+
+
+def show(item: object) -> None:
+    progress.shown = item
+
+
+async def note_in_an_attribute(item: object) -> None:
+    progress.current = item
+    await using(item)()
+
+
+async def note_in_a_global(item: object) -> None:
+    global current  # noqa: PLW0603 - it is what is tested
+    current = item
+    await using(item)()
+
+
+async def note_by_a_setter(item: object) -> None:
+    show(item)
+    await using(item)()
+
+
+class Tracker:
+    def begin(self, item: object) -> None:
+        self.item = item
+
+
+tracker = Tracker()
+
+
+async def note_by_a_method(item: object) -> None:
+    tracker.begin(item)
+    await using(item)()
+
+
+@pytest.mark.parametrize("again", ["abc", "bc", "ac"])
+@pytest.mark.parametrize("make", [Private, lambda name: {"to": name}], ids=["object", "dict"])
+@pytest.mark.parametrize("note", [note_in_an_attribute, note_in_a_global, note_by_a_setter, note_by_a_method])
+@virtual
+async def test_an_item_stays_one_if_the_code_notes_it_in_a_global(
+    note: Callable[[object], Awaitable[None]], make: Callable[[str], object], again: str
+) -> None:
+    attempts = iter(["ab", again])
+
+    async def code(fail: Callable[[], None]) -> None:
+        for name in next(attempts):
+            await note(make(name))
+        fail()
+
+    with nullcontext() if again == "abc" else pytest.raises(Parked, match="with other values"):
+        await attempted_twice(code)
+
+
+@virtual
+async def test_the_code_may_make_a_global_cache_and_use_its_name_elsewhere() -> None:
+    progress.cache, progress.totals = None, {}
+
+    async def code(fail: Callable[[], None]) -> None:
+        if progress.cache is None:
+            progress.cache = {}
+        report, cache, totals = SimpleNamespace(), progress.cache, progress.totals
+        report.totals = "none yet"
+        await once(lambda: cache.setdefault("rate", totals.setdefault("paid", 1)))
+        fail()
+
+    await attempted_twice(code)
+
+
+@virtual
+async def test_the_cookies_of_a_client_do_not_count() -> None:
+    def answer(_request: httpx.Request) -> httpx.Response:
+        return httpx.Response(200, headers={"set-cookie": f"session={next(BEGINNINGS)}"})
+
+    async def code(fail: Callable[[], None]) -> None:
+        async with httpx.AsyncClient(transport=httpx.MockTransport(answer)) as client:
+            await client.get("https://bank.test/login")
+            await using(client)()
+        fail()
+
+    await attempted_twice(code)
 
 
 @pytest.mark.parametrize("change", ["renamed", "replaced", "another name too"])

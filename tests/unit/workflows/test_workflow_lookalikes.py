@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -12,11 +13,12 @@ from runpy import run_path
 from typing import Any
 from uuid import uuid4
 
+import httpx
 import pytest
 from sqlalchemy.orm import DeclarativeBase, Mapped, make_transient_to_detached, mapped_column
 from virtual import FaultyCluster, simulate, virtual
 
-from coterie import App, Workflow, gather, sleep, step
+from coterie import App, Workflow, first, gather, sleep, step
 from coterie.access import EncryptionKeys
 from coterie.errors import Parked
 
@@ -104,6 +106,45 @@ class Holding(Sender):
         return self.order["to"]
 
 
+class Addressed(Sender):
+    """It takes its name from an object, and makes up an id."""
+
+    def __init__(self, customer: Sender) -> None:
+        self.name, self._id, self.connection = customer.name, uuid4(), object()
+
+
+class Logging(Holding):
+    def __init__(self, order: dict[str, str], log: logging.Logger) -> None:
+        super().__init__(order)
+        self._log = log
+
+
+class Tenant(Sender):
+    def __init__(self, tenant: str) -> None:
+        self._http = httpx.AsyncClient(headers={"tenant": tenant}, verify=False)
+
+    @property
+    def name(self) -> str:
+        return self._http.headers["tenant"]
+
+    def close(self) -> None: ...
+
+
+class Batch(Sender):
+    def __init__(self) -> None:
+        self.names, self.connection = list[str](), object()
+
+    @property
+    def name(self) -> str:
+        return self.names[-1]
+
+    def add(self, name: str) -> Batch:
+        self.names.append(name)
+        return self
+
+    def close(self) -> None: ...
+
+
 class Through(Sender):
     def __init__(self, client: Sender) -> None:
         self.client = client
@@ -139,6 +180,7 @@ a, b = map(Client, "ab")
 region = Loose()
 vars(region).update(zip("ab", map(Client, "ab"), strict=True))
 POOL = {"any": [Client("a")]}
+ORDERS, PARSED = [{"to": name} for name in "ab"], {name: Parsing(name) for name in "ab"}
 
 
 def stored_row(name: str) -> Row:
@@ -155,6 +197,13 @@ ITEMS: dict[str, Callable[[str], Sender]] = {
     "a private number": Ticket,
     "filled in": filled_in,
     "data within": lambda name: Holding({"to": name}),
+    "a field of an object": lambda name: Addressed(Renaming(name)),
+    "an object within": lambda name: Through(Parsing(name)),
+    "added to a list": lambda name: Batch().add(name),
+    "data of a table": lambda name: Holding(ORDERS["ab".index(name)]),
+    "one of a table": PARSED.__getitem__,
+    "data beside a logger": lambda name: Logging({"to": name}, logging.getLogger("mail")),
+    "a header": Tenant,
     "data with an id": lambda name: Holding({"to": name, "id": name}),
     "a global in a dataclass": lambda name: Job(globals()[name]),
     "a global": lambda name: globals()[name],
@@ -205,21 +254,40 @@ async def test_an_item_does_not_get_the_record_of_another(item: str, form: str, 
 
 
 @pytest.mark.parametrize("form", FORMS)
-@pytest.mark.parametrize(
-    "item", [each for each in ITEMS if each not in {"a parsed field", "filled in", "data within"}]
-)
+@pytest.mark.parametrize("item", ITEMS)
 @virtual
 async def test_nor_that_of_one_which_is_gone(item: str, form: str) -> None:
     async with FaultyCluster(app, nodes=1) as cluster:
         run = await send_all.start(item, form)
         await replace_node(cluster, "b")
-        with pytest.raises(Parked, match=r"other arguments|another object"):
+        why = "other arguments" if item == "a stored row" else "other arguments|another object"
+        with pytest.raises(Parked, match=why):
             await run.result()
 
 
 @app.workflow
+async def send_and_undo() -> None:
+    for name in names:
+        item = Parsing(name)
+        await step(item.send, undo=item.unsend)
+
+
+@virtual
+async def test_the_next_one_is_not_undone_in_its_place() -> None:
+    async with FaultyCluster(app, nodes=1) as cluster:
+        run = await send_and_undo.start()
+        await replace_node(cluster, "b")
+        with pytest.raises(Parked, match=r"from other data"):
+            await run.result()
+        await run.cancel()
+        with pytest.raises(Parked, match=r"all is undone except for step 1, '[\w.]+'\. "):
+            await run.result()
+    assert "not b" not in sent
+
+
+@app.workflow
 async def send_with_one(form: str) -> None:
-    item, payload, outcomes = Renaming(""), dict[str, str](), dict[str, str]()
+    item, batch, payload, outcomes = Renaming(""), Batch(), dict[str, str](), dict[str, str]()
 
     async def post() -> None:
         payload[uuid4().hex] = outcomes[uuid4().hex] = "what a replay lacks"
@@ -227,11 +295,11 @@ async def send_with_one(form: str) -> None:
 
     for name in names:
         item.name = payload["to"] = name
-        await step(post if form == "a dict" else FORMS[form](item))
+        await step({"a dict": post, "a list": batch.add(name).send}.get(form) or FORMS[form](item))
 
 
-@pytest.mark.parametrize("again", ["abc", "acb"])
-@pytest.mark.parametrize("form", [*FORMS, "a dict"])
+@pytest.mark.parametrize("again", ["abc", "acb", "ac"])
+@pytest.mark.parametrize("form", [*FORMS, "a dict", "a list"])
 @virtual
 async def test_the_body_may_change_an_item_in_place(form: str, again: str) -> None:
     names[:] = "abc"
@@ -291,6 +359,113 @@ async def share_with_steps() -> None:
 async def test_the_body_and_its_steps_may_change_the_same_objects() -> None:
     async with FaultyCluster(app, nodes=1):
         run = await share_with_steps.start()
+        await asyncio.sleep(400)
+        await run.result()
+
+
+class Order:
+    def __init__(self, within: object = None) -> None:
+        self.status, self.events, self.within = "new", list[str](), within
+
+    async def save(self) -> None: ...
+
+    async def load(self) -> list[str]:
+        self.events = ["loaded"]
+        return self.events
+
+    async def pay_within(self) -> None:
+        for order in self.within if isinstance(self.within, list) else [self.within]:
+            vars(order)["status"] = "paid"
+
+    async def remember(self) -> None:
+        assert isinstance(self.within, dict)
+        dict.setdefault(self.within, uuid4().hex)
+
+
+CACHES = {"eu": dict[str, None]()}
+made_on_demand: Api | None = None
+
+
+def the_api() -> Api:
+    global made_on_demand  # noqa: PLW0603 - it is what is tested
+    made_on_demand = made_on_demand or Api("token")
+    return made_on_demand
+
+
+async def through_a_holder() -> None:
+    order = Order()
+    await step(order.save)
+    order.status = "paying"
+    await step(Order(order).pay_within)
+    await step(order.save)
+
+
+async def in_a_long_list(count: int = 100) -> None:
+    orders = [Order() for _ in range(count)]
+    await step(Order(orders).pay_within)
+    await step(orders[count // 2].save)
+
+
+async def added_later() -> None:
+    orders, order = list[Order](), Order()
+    await step((batch := Order(orders)).save)
+    orders.append(order)
+    await step(batch.pay_within)
+    await step(order.save)
+
+
+async def by_an_undo() -> None:
+    order = Order()
+
+    async def lose() -> None:
+        await step(tuple, undo=Order(order).pay_within)
+        await sleep(50)
+
+    await first(lose(), sleep(2))
+    await step(order.save)
+
+
+async def by_both() -> None:
+    order = Order()
+    order.events = await step(order.load)
+    order.events.append("checked")
+    await step(order.save)
+
+
+async def in_a_shared_cache() -> None:
+    await step(Order(CACHES["eu"]).remember)
+
+
+async def on_demand() -> None:
+    await step(Order().save)
+    await step(Order(the_api()).save)
+
+
+CHANGES = {
+    each.__name__: each
+    for each in (
+        through_a_holder,
+        in_a_long_list,
+        added_later,
+        by_an_undo,
+        by_both,
+        in_a_shared_cache,
+        on_demand,
+    )
+} | {"in too long a list": partial(in_a_long_list, 10_000)}
+
+
+@app.workflow
+async def change(how: str) -> None:
+    await CHANGES[how]()
+    await sleep(400)
+
+
+@pytest.mark.parametrize("how", CHANGES)
+@virtual
+async def test_what_a_step_changes_is_not_taken_for_other_data(how: str) -> None:
+    async with FaultyCluster(app, nodes=1):
+        run = await change.start(how)
         await asyncio.sleep(400)
         await run.result()
 
@@ -418,7 +593,7 @@ def encrypted(*keys: str) -> tuple[App, Workflow[[], None]]:
 
 
 @pytest.mark.parametrize("keys", ["k", "nk"], ids=["same key", "rotated key"])
-@pytest.mark.parametrize("again", ["ab", "ba"])
+@pytest.mark.parametrize("again", ["ab", "ba", "b"])
 @virtual
 async def test_the_same_holds_in_branches_and_with_encryption(again: str, keys: str) -> None:
     app, workflow = encrypted("k")
@@ -452,6 +627,74 @@ async def test_a_client_may_differ_in_each_replay(form: str) -> None:
         await asyncio.sleep(800)
         await run.result()
     assert sent == ["own", "own", "a", "new"]
+
+
+def sign(user: str) -> str:
+    return f"{user}.{uuid4()}"
+
+
+class Signed(Sender):
+    """All that it keeps of its argument is a token."""
+
+    def __init__(self, user: str) -> None:
+        self.name, self.connection = sign(user), object()
+
+
+BATCHES = {"any": [Batch()]}
+
+
+@app.workflow
+async def use_other_clients() -> None:
+    await step(Signed("ann").send)
+    await step(BATCHES["any"][0].add("shared").send)
+    await step(Through(Batch().add("new")).send)
+    await sleep(400)
+
+
+@virtual
+async def test_so_may_a_token_that_is_made_of_an_argument_and_all_of_a_shared_client() -> None:
+    async with FaultyCluster(app, nodes=1):
+        run = await use_other_clients.start()
+        await asyncio.sleep(400)
+        await run.result()
+    assert len(sent) == 3
+
+
+@app.workflow
+async def hold_a_place() -> None:
+    sent.append("held")
+    try:
+        await step(BATCHES["any"][0].add("shared").send)
+        await sleep(400)
+        assert "held" in sent
+    finally:
+        sent.remove("held")
+
+
+@virtual
+async def test_a_body_that_is_played_twice_does_not_clean_up_under_itself() -> None:
+    async with FaultyCluster(app, nodes=1):
+        run = await hold_a_place.start()
+        await asyncio.sleep(400)
+        await run.result()
+
+
+@app.workflow
+async def address_one_mail() -> None:
+    mail = Holding({"to": "", "subject": "hello"})
+    for name in names:
+        mail.order["to"] = name
+        await step(mail.send)
+
+
+@virtual
+async def test_the_body_may_change_what_an_item_holds() -> None:
+    names[:] = "abc"
+    async with FaultyCluster(app, nodes=1) as cluster:
+        run = await address_one_mail.start()
+        await replace_node(cluster, "ac", 25)
+        with pytest.raises(Parked, match=r"step 2, .* from other data"):
+            await run.result()
 
 
 class Unused:

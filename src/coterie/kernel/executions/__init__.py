@@ -18,7 +18,7 @@ Read the modules in this order. `docs/kernel.md` numbers the rules that they ref
     supervisor  what follows a failure: another attempt, or none
 """
 
-from .bound import BoundObjects
+from .bound import BoundObjects, Entry, Fingerprints
 from .branches import follow_branches
 from .captures import Captured
 from .execution import Execution, Section, ownership_lost
@@ -63,9 +63,11 @@ __all__ = [
     "BoundObjects",
     "Captured",
     "Done",
+    "Entry",
     "Execution",
     "Failed",
     "FinalStep",
+    "Fingerprints",
     "GlobalTransactions",
     "Held",
     "Intent",

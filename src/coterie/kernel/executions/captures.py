@@ -6,6 +6,7 @@ a cache or a service differs from one attempt to the next, and must not count. T
 - A value that cannot change always counts.
 - Of an object that outlives the code, such as a global, only its variable counts: see `Lasting`.
 - Any other object counts as the code has left it. What the functions do to it does not: a replay skips them.
+- Objects that hide what they hold are refused, as soon as one could be taken for another.
 - A class can say what its objects are known by, with a method `__coterie_identity__`.
 """
 
@@ -19,19 +20,18 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial, reduce
 from itertools import islice
-from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType, NoneType, SimpleNamespace
 from typing import Any, TypeAlias, TypeGuard
 
 from ...errors import InvalidArgument
 from .branches import Branch
+from .fields import fields_of, given_fields, given_to, is_fixed, is_resource, kept_by, plain_form
 from .lasting import Held, Lasting, closure_of
-from .outlines import OPAQUE, Outliner, given_fields, given_to, is_fixed, kept_by, plain_form
+from .outlines import GLANCE, OPAQUE, Contents, Met, Outliner
 from .records import classes_in, digest_of
 
-__all__ = ["GLANCE", "Captured", "Captures", "Seen", "digest_of_outline", "words_of"]
+__all__ = ["Captured", "Captures", "Seen", "digest_of_outline", "words_of"]
 
-GLANCE = 32
-"""How many items from each end of a collection show whether it has changed."""
 _CONSTANTS = {"LOAD_CONST", "LOAD_SMALL_INT", "RETURN_CONST"}
 _NAMED = FunctionType | MethodType | BuiltinMethodType | type
 _RECENT = 4
@@ -55,6 +55,8 @@ class Seen:
     """How many functions that have captured it are running."""
     is_changed: bool = False
     """Whether a function has changed it since its digest was made."""
+    is_opaque: bool = False
+    """Whether its digest cannot tell it from another of its kind."""
 
 
 @dataclass(slots=True)
@@ -75,6 +77,11 @@ class Captures:
         self._objects: dict[int, Seen] = {}
         self._recent: deque[Seen] = deque()
         self._opaque: dict[tuple[object, bytes], list[Seen]] = {}
+        self._assigned: dict[int, bytes] = {}
+        self._met: dict[int | None, Met] = {GLANCE: {}, None: {}}
+        """By the width of the outlines."""
+        self._clients: dict[int, bytes] = {}
+        """By `id`, a digest of each idle client as the last function has left it."""
 
     @contextmanager
     def running(self, function: object, root: Branch) -> Iterator[Captured]:
@@ -86,7 +93,7 @@ class Captures:
         captured = Captured(Held(self._lasting))
         try:
             captured.digest = self._digest(function, "", captured, ())
-            opaque = [each for each in captured.used if each.outline is OPAQUE]
+            opaque = [each for each in captured.used if each.is_opaque]
             call = getattr(function, "__code__", None), captured.digest
             if opaque and self._opaque.setdefault(call, opaque) != opaque:
                 raise InvalidArgument(
@@ -100,14 +107,17 @@ class Captures:
                 self._release(each)
 
     def _release(self, used: Seen) -> None:
-        before, used.outline = used.outline, Outliner(self._lasting, GLANCE).of(used.value)
-        used.is_changed |= used.outline != before
+        held = (self._objects.get(id(each)) for each in fields_of(used.value).values())
+        for each in (used, *filter(None, held)):  # A function may change a client through what holds it.
+            before, each.outline = each.outline, self._outline(each.value, GLANCE)
+            each.is_changed |= each.outline != before
+        self._clients.update(self._clients_in(used.value))
         used.users -= 1
         if used not in self._recent:
             self._recent.append(used)
         if len(self._recent) > _RECENT:
             oldest = self._recent.popleft()
-            if not (oldest.users or oldest.is_changed or oldest.outline is OPAQUE):
+            if not (oldest.users or oldest.is_changed or oldest.is_opaque):
                 del self._objects[id(oldest.value)]
 
     def _digest(self, value: Any, place: str, captured: Captured, within: tuple[object, ...]) -> bytes:
@@ -115,14 +125,14 @@ class Captures:
             return digest_of(identity(value))
         if is_fixed(value):
             return digest_of((classes_in(value), value))
-        if isinstance(value, _Function) and id(value) not in self._lasting:
+        if issubclass(type(value), _Function) and id(value) not in self._lasting:
             captured.held.add(place, value, _name_of(value) if within else "")
             parts = () if value in within else self._parts_of(value)  # It may refer to itself.
             digests = [self._digest(each, f"{place}.{at}", captured, (*within, value)) for at, each in parts]
             return digest_of([*filter(None, digests)]) if any(digests) else b""
         if self._outlives(value):
             captured.held.add(place, value, _name_of(value) if within else "")
-            return b""
+            return self._digest_of_assigned(value) if self._lasting.is_assigned(value) else b""
         seen = self._objects.setdefault(id(value), Seen(value))
         if not seen.users and self._look_at(seen):
             self._look_into(seen)
@@ -133,16 +143,32 @@ class Captures:
         return seen.digest
 
     def _outlives(self, value: object) -> bool:
-        if id(value) in self._lasting or inspect.ismodule(value) or inspect.isclass(value):
+        if id(value) in self._lasting or issubclass(type(value), ModuleType | type):
             return True
         return id(value) not in self._objects and self._lasting.adopts(value)
 
+    def _digest_of_assigned(self, value: object) -> bytes:
+        """Return a digest of what the code has put into a global: an item, or a client that it has made."""
+        if id(value) not in self._assigned:
+            self._assigned[id(value)] = digest_of_outline(value, Contents(()).of(value, levels=1))
+        return self._assigned[id(value)]
+
     def _look_at(self, seen: Seen) -> bool:
         """Make the digest of an object that is new, or that the code has changed; return whether it was."""
-        outline = Outliner(self._lasting, GLANCE).of(seen.value)
+        for id_, contents in self._clients_in(seen.value):
+            if self._clients.pop(id_, contents) != contents:  # The code has set a header, say.
+                for met in self._met.values():
+                    met.pop(id_, None)
+        outline = self._outline(seen.value, GLANCE)
         if is_new := not seen.digest or outline != seen.outline:
             seen.outline, seen.digest = outline, self._digest_of_all(seen.value)
+            seen.is_opaque = outline is OPAQUE or _hides_its_items(seen.value, outline)
         return is_new
+
+    def _clients_in(self, value: object) -> Iterator[tuple[int, bytes]]:
+        """Yield the `id` and a digest of an object and of those in its fields, if they can be closed."""
+        for each in filter(is_resource, (value, *fields_of(value).values())):
+            yield id(each), digest_of_outline(each, Contents(self._lasting, GLANCE).of(each, levels=1))
 
     def _look_into(self, seen: Seen) -> None:
         """Note the members of an object. Its item may be hidden in a callback: `Job(lambda: send(item))`."""
@@ -161,7 +187,12 @@ class Captures:
             seen.digest = digest_of((seen.digest, sorted(items)))
 
     def _digest_of_all(self, value: object) -> bytes:
-        return digest_of((classes_in(value), value)) or digest_of_outline(value, Outliner(self._lasting))
+        return digest_of((classes_in(value), value)) or digest_of_outline(value, self._outline(value))
+
+    def _outline(self, value: object, width: int | None = None) -> object:
+        outline = Outliner(self._lasting, width).of(value)
+        contents = Contents(self._lasting, width, self._met[width]).of(value)
+        return [outline, contents] if contents and contents is not OPAQUE else outline
 
     def _members_of(self, value: Any, levels: int = 2) -> Iterator[tuple[str, object]]:
         """Yield the lasting objects and the functions that an object holds, each with its place."""
@@ -191,14 +222,19 @@ class Captures:
                 is_unknown = value is None or (isinstance(value, bool) and _may_be_set(name, function))
                 if not is_unknown and name not in _nonlocals_in(function.__code__):
                     yield name, value
-        elif isinstance(function, MethodType) or id(function.__self__) in self._lasting:
-            yield "self", function.__self__  # What a method in C belongs to is mostly a buffer or a queue.
+        elif not _only_passes_values(function) or id(function.__self__) in self._lasting:
+            yield "self", function.__self__
 
 
-def digest_of_outline(value: object, outliner: Outliner) -> bytes:
+def digest_of_outline(value: object, outline: object) -> bytes:
     """Return a digest of the class and the outline of an object."""
-    outline = classes_in(value), outliner.of(value)
-    return digest_of(outline) or digest_of(repr(outline))
+    outline = classes_in(value), outline
+    with suppress(NameError):  # An annotation names what is only imported for types.
+        if digest := digest_of(outline):
+            return digest
+    with suppress(ValueError):  # A number may be too long to be written.
+        return digest_of(repr(outline))
+    return digest_of(classes_in(value))
 
 
 def _name_of(value: Any) -> str:
@@ -210,6 +246,24 @@ def _name_of(value: Any) -> str:
 
 def _is_made_at_run_time(value: object) -> TypeGuard[FunctionType | MethodType]:
     return isinstance(value, MethodType) or (isinstance(value, FunctionType) and "<" in value.__qualname__)
+
+
+def _hides_its_items(value: Any, outline: object) -> bool:
+    """Return whether it holds what cannot be seen without taking it out, as a future or an iterator does."""
+    kind: type = type(value)
+    with suppress(Exception):  # The program's own methods.
+        if hasattr(kind, "fetchall"):  # A cursor is a client, until it has rows.
+            return value.description is not None
+        if hasattr(kind, "__next__"):
+            return not outline or (bool(fields_of(value)) and kind.__module__ != "_io")
+    return hasattr(kind, "add_done_callback")
+
+
+def _only_passes_values(method: MethodType | BuiltinMethodType) -> bool:
+    """Return whether a method is like `queue.pop` or `log.append`, whose object is no item."""
+    kind: type = type(method.__self__)
+    is_no_item = issubclass(kind, deque | dict | list | set | NoneType) or hasattr(kind, "getrandbits")
+    return is_no_item and isinstance(method, BuiltinMethodType)
 
 
 def _may_be_set(flag: str, function: FunctionType) -> bool:

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
-from itertools import dropwhile, islice, takewhile
+from itertools import dropwhile, islice, pairwise, takewhile
 from traceback import walk_stack
 from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, ModuleType
 from typing import Any, TypeAlias, TypeGuard
@@ -26,7 +26,7 @@ __all__ = ["Held", "Lasting", "Variables", "closure_of"]
 Variables: TypeAlias = dict[str, tuple[str, ...]]
 """For each place in a function, such as a captured variable, the dotted names of the object that is there."""
 
-_MAX_HANDLERS = 200
+_MAX_ITEMS = 200
 _MAX_NAMES = 4
 
 
@@ -41,6 +41,9 @@ class Lasting:
         self._namespaces: dict[str, Mapping[str, object]] = {}
         """Globals, attributes and closures, by the dotted name of their owner."""
         self._names: dict[int, tuple[str, ...]] = {}
+        self._listed: dict[int, object] | None = None
+        self._assigned: set[tuple[str, str]] = set()
+        """What the running functions of the program assign: see `_assigned_by`."""
 
     def __contains__(self, id_: object) -> bool:
         return id_ in self._objects
@@ -50,6 +53,7 @@ class Lasting:
         self._note("the code", self._function)
         stack = _of_the_program(frame for frame, _ in walk_stack(inspect.currentframe()))
         outermost = [] if root is None else (_of_the_program(root.waiting_frames()) or stack)[-1:]
+        self._assigned = set()
         for frame in (*outermost, *stack):
             self.note_globals(frame.f_globals)
             code, variables = frame.f_code, frame.f_locals
@@ -57,6 +61,20 @@ class Lasting:
                 self._note_all(code.co_qualname, {name: variables.get(name) for name in code.co_freevars})
             if hasattr(type(instance := variables.get("self")), "__coterie_identity__"):
                 self._note(type(instance).__qualname__, instance)
+            for each in (code, *_setters_of(code, frame.f_globals, instance)):
+                self._assigned |= _assigned_by(each)
+
+    def is_assigned(self, value: object) -> bool:
+        """Return whether only variables that the running code assigns hold it: `state.current = item`."""
+        names = self.names_of(value) if self._assigned and not _home_of(value) else ()
+        return bool(names) and all(map(self._is_assigned, names))
+
+    def _is_assigned(self, dotted: str) -> bool:
+        owner, _, name = dotted.rpartition(".")
+        if id(self._namespaces.get(owner)) in self._modules:
+            return ("", name.removesuffix("()")) in self._assigned  # `adopts` adds those.
+        places = ("self", name), (owner.rpartition(".")[2], name)
+        return not self._assigned.isdisjoint(places) or (bool(owner) and self._is_assigned(owner))
 
     def note_globals(self, names: Mapping[str, object]) -> None:
         """Note the globals of a module."""
@@ -72,6 +90,13 @@ class Lasting:
                     self._note_all(f"{names.get('__name__')}.{name}()", {"value": value})
                     return True
         return False
+
+    def lists(self, value: object) -> bool:
+        """Return whether an object is an item of a list or a tuple that outlives the attempt."""
+        if self._listed is None:
+            tables = (each for each in self._objects.values() if type(each) is list or type(each) is tuple)
+            self._listed = {id(each): each for table in tables for each in table[:_MAX_ITEMS]}
+        return id(value) in self._listed
 
     def names_of(self, value: object) -> tuple[str, ...]:
         """Return the shortest few of the dotted names of an object."""
@@ -115,20 +140,21 @@ class Held:
     """The lasting objects and the functions that one call holds."""
 
     def __init__(self, lasting: Lasting) -> None:
-        self.variables: Variables = {}
-        """What its record keeps of them."""
+        self.variables: Variables | None = None
+        """What its record keeps of them, if there are any."""
         self._lasting = lasting
         self._objects: dict[str, tuple[object, str]] = {}
 
     def add(self, place: str, value: object, name: str = "") -> None:
         """Note what is at a place. A function that no variable holds is known by its `name`."""
         if names := self._lasting.names_of(value) or ((f"{name}()",) if name else ()):
-            self.variables[place], self._objects[place] = names, (value, f"{name}()")
+            self.variables = (self.variables or {}) | {place: names}
+            self._objects[place] = value, f"{name}()"
 
     def difference(self, recorded: Mapping[str, tuple[str, ...]] | None) -> str:
         """Return which other object a record is for, such as "for app.eu, and not for app.us", or nothing."""
         for place, names in (recorded or {}).items():
-            if place not in self.variables:
+            if not self.variables or place not in self.variables:
                 continue
             own, (value, name) = self.variables[place], self._objects[place]
             if {*own, name}.isdisjoint(names):
@@ -136,6 +162,44 @@ class Held:
                 if any(each is not None for each in found) and not any(each is value for each in found):
                     return f"for {names[0]}, and not for {own[0]}"
         return ""
+
+
+def _setters_of(code: CodeType, names: Mapping[str, object], instance: object) -> Iterator[CodeType]:
+    """Yield the global functions, and the methods of globals and of `instance`, that a function may call."""
+    called, kinds = _called_by(code), {type(instance), *(type(names.get(name)) for name in code.co_names)}
+    methods = (vars(kind).get(name) for kind in kinds for name in called)
+    for implicit, functions in enumerate((map(names.get, called), methods)):
+        for each in functions:  # Without an argument, it cannot be given an item.
+            if type(each) is FunctionType and each.__code__.co_argcount > implicit:
+                yield each.__code__
+
+
+@lru_cache(maxsize=1024)
+def _called_by(code: CodeType) -> set[str]:
+    """Return the names of the globals and methods that a function calls, and does not merely pass on."""
+    return {
+        str(each.argval)
+        for before, each in pairwise(dis.get_instructions(code))
+        if each.opname == "LOAD_METHOD"
+        or "NULL" in each.argrepr
+        or (each.opname == "LOAD_ATTR" and "NULL" in before.argrepr)
+    }
+
+
+@lru_cache(maxsize=1024)
+def _assigned_by(code: CodeType) -> set[tuple[str, str]]:
+    """Return what a function assigns: `("state", "current")`, or `("", "current")` for a global.
+
+    Not what it reads first: that is a client or a cache which it makes if there is none.
+    """
+    assigned, read = set[tuple[str, str]](), set[str]()
+    for before, each in pairwise(dis.get_instructions(code)):
+        if each.opname in {"LOAD_ATTR", "LOAD_CONST", "LOAD_GLOBAL"}:  # A constant may be for `getattr`.
+            read.add(str(each.argval))
+        elif each.opname in {"STORE_ATTR", "STORE_GLOBAL"} and each.argval not in read:
+            owner = before.argval[-1] if type(before.argval) is tuple and before.argval else before.argval
+            assigned.add((str(owner) if each.opname == "STORE_ATTR" else "", each.argval))
+    return assigned
 
 
 def _home_of(value: Any) -> str:
@@ -171,7 +235,7 @@ def _closures_in(values: Mapping[str, Any]) -> Iterator[tuple[str, FunctionType]
             yield name, value
         elif type(value) is dict or type(value) is list:
             items = value.items() if type(value) is dict else enumerate(value)
-            for key, item in [*islice(items, _MAX_HANDLERS)]:
+            for key, item in [*islice(items, _MAX_ITEMS)]:
                 if type(item) is FunctionType and item.__closure__:
                     yield f"{name}[{crc32(repr(key).encode()):x}]", item  # The key may be secret.
 

@@ -200,7 +200,7 @@ class RecordedStep(Step):
         name, digest, keys, held = msgspec.structs.astuple(ask or self.ask)
         marked = keys.mark(digest) if keys is not None and digest else digest
         record = Record(kind, name, marked, sealed(answer, keys), self._branch.name)
-        record.in_handler, record.variables = self._in_handler, (held and held.variables) or None
+        record.in_handler, record.variables = self._in_handler, held.variables if held else None
         return record
 
     def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> Awaitable[int]:

@@ -439,7 +439,7 @@ async def _drafted(step: Step, txn: Transaction, run: Callable[[Transaction], Aw
 
 def _ended(draft: Draft, value: bytes, captured: Captured | None, *, raised: bool = False) -> bytes:
     source, keys = (draft.encrypted.name, draft.encrypted.encrypt) if draft.encrypted else ("", None)
-    known_by = (b"", None) if captured is None else (captured.digest, captured.held.variables or None)
+    known_by = (b"", None) if captured is None else (captured.digest, captured.held.variables)
     return _encode(_Ended(sealed(value, keys), source, raised, *known_by))
 
 

@@ -1,25 +1,32 @@
 """`Playback`: gives the body of a workflow its records, and checks that they match its calls. No I/O.
 
-A step must have the name and the arguments of its record. The state of an object that it is bound to may
-differ, since that may be a client. But if a *fingerprint* of the record then turns up at another step,
-the objects are items, and the body has come to them in another order.
+A step must have the name and the arguments of its record. Its `Fingerprints` may differ, since the object
+that it is bound to may be a client. But in two cases it is another item, and the run is parked:
+
+- The look of the record turns up at another step. So the body has come to the items in another order.
+- The body has put other data into it. A second play shows that: it makes the object anew, with the same data.
+  A shared client would be the very same object, and a fresh token or a time would differ once more.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from ...calls.services import ErrorRegistry
 from ...errors import InvalidArgument
 from ...kernel import StepRecord
+from ...kernel.executions import Entry
 from .body import PlayedBody, Stuck
 from .branches import Branches, last_first
 from .payloads import Seals
 from .records import UNDO, Detail, Head, number_of, read_detail
 from .steps import Recorded, StepCall, UndoCall, WaitCall
 
-__all__ = ["Playback"]
+__all__ = ["Playback", "played", "shortened"]
+
+_SHORT = 4
+"""How many bytes a record keeps of each digest in a state."""
 
 
 class Playback:
@@ -46,13 +53,15 @@ class Playback:
         """The positions of the steps that were undone after the body had ended."""
         self.last: int = 0
         """The highest number of a record."""
+        self.changed: dict[tuple[str, Entry], Mapping[int, object]] = {}
+        """By the position of a step, the entries of its state that were different when it ran."""
         self._errors = errors
         self._head = head
         self._seals = seals
         self._records = records
-        self._fingerprints = body.calls.fingerprints
+        self._looks = body.calls.looks
         self._displaced: dict[bytes, list[str]] = {}
-        """By their fingerprint, the positions of the records whose step has another one now."""
+        """By their look, the positions of the records whose step has another one now."""
         self._stopped: set[str] = set()
         details = {position: read_detail(record.detail) for position, record in records.items()}
         for position in sorted(details, key=lambda each: (details[each].until, details[each].number)):
@@ -83,6 +92,13 @@ class Playback:
         if self.divergence is not None:
             raise self.divergence
 
+    def compare_with(self, earlier: Playback) -> None:
+        """Note the steps whose objects both plays have made alike, but not as they once were."""
+        for (position, entry), objects in self.changed.items():
+            others = earlier.changed.get((position, entry))
+            if others is not None and objects.keys().isdisjoint(others):
+                self._note_other_object(position, "the body makes it from other data now")
+
     def _deliver(self, call: Recorded, record: StepRecord, detail: Detail, *, matches: bool) -> None:
         if isinstance(call, UndoCall):
             del self.done[call.position]
@@ -107,7 +123,7 @@ class Playback:
         if difference := self._difference(call, record, detail):
             self._note_difference(position, difference)
         elif isinstance(call, StepCall):
-            self._note_displaced(call, detail.fingerprint)
+            self._compare_fingerprints(call, detail)
         if call is None or call.name != record.name:
             self._stopped.add(position)
         elif not detail.until:
@@ -117,24 +133,31 @@ class Playback:
                 self._stopped.add(position)
                 self._diverge(stuck)
 
-    def _note_displaced(self, call: StepCall, recorded: bytes) -> None:
-        """Note the fingerprints of a record that its step no longer has: see `BoundObjects.fingerprints`."""
-        marks = [recorded[at * len(each) :][: len(each)] for at, each in enumerate(call.fingerprints)]
-        same = [*map(self._seals.is_mark, marks, call.fingerprints)]
-        # If other fields have changed than before, a step had assigned some, which it does not in a replay.
-        for at in (0, 2) if same[1:2] == [True] else (0,) if marks else ():
-            if marks[at] and not same[at]:
-                self._displaced.setdefault(marks[at], []).append(call.position)
+    def _compare_fingerprints(self, call: StepCall, detail: Detail) -> None:
+        look, state = call.fingerprints
+        if (mark := detail.fingerprint[: len(look)]) and not self._seals.is_mark(mark, look):
+            self._displaced.setdefault(mark, []).append(call.position)
+        recorded = _by_place(detail.state)
+        for place, values in _by_place(state).items():
+            for key, mark in enumerate(self._seals.marks(place)):
+                marks = {self._seals.marks(each)[key][:_SHORT] for each in values}
+                before = recorded.get(mark[:_SHORT], marks)
+                # What only one of them has is new in the code, or a step had already put it there.
+                if not (before <= marks or marks <= before):
+                    self.changed |= {(call.position, (place, each)): state[place, each] for each in values}
 
     def _note_mistaken(self) -> None:
         """Note the steps that have got the record of an object which the body now uses at another step."""
-        fingerprints = self._fingerprints if self._displaced else ()
-        for mark in (mark for each in fingerprints for mark in self._seals.marks(each)):
+        looks = self._looks if self._displaced else ()
+        for mark in (mark for each in looks for mark in self._seals.marks(each)):
             for position in self._displaced.pop(mark, ()):
-                self.done.pop(position, None)  # Its undo is for the wrong object, too.
-                difference = "was for another object when it ran: the body comes to them in another order now"
-                self._note_difference(position, f", {self._records[position].name!r}, {difference}")
-        self._fingerprints.clear()
+                self._note_other_object(position, "the body comes to them in another order now")
+        self._looks.clear()
+
+    def _note_other_object(self, position: str, why: str) -> None:
+        self.done.pop(position, None)  # Its undo is for the wrong object, too.
+        name = self._records[position].name
+        self._note_difference(position, f", {name!r}, was for another object when it ran: {why}")
 
     def _note_difference(self, position: str, difference: str) -> None:
         step, head, record = f"step {number_of(position)}", self._head, self._records[position]
@@ -146,8 +169,9 @@ class Playback:
             )
         )
         detail = read_detail(record.detail)
-        if detail.needs_undo and not detail.copied and position + UNDO not in self._records:
-            self.stranded.append(f"{step}, {record.name!r}")
+        is_stranded = detail.needs_undo and not detail.copied and position + UNDO not in self._records
+        if is_stranded and (described := f"{step}, {record.name!r}") not in self.stranded:
+            self.stranded.append(described)
 
     def _diverge(self, stuck: Stuck) -> None:
         self.divergence = self.divergence or self.branches.mistake or stuck
@@ -165,6 +189,36 @@ class Playback:
         if detail.interrupted and not self.branches.is_doomed(call):
             return f", {call.name!r}, was cancelled, but the body waits for it now"
         return ""
+
+
+def played(
+    body: Callable[[], PlayedBody],
+    errors: ErrorRegistry,
+    head: Head,
+    seals: Seals,
+    records: Mapping[str, StepRecord],
+) -> Playback:
+    """Return a new `body` that has got its records. If its objects have changed, it is the second one."""
+    first = Playback(made := body(), errors, head, seals, records)
+    if not first.changed:
+        return first
+    first.branches.close()  # Two at a time would disturb each other.
+    made.calls.answers.clear()
+    second = Playback(body(), errors, head, seals, records)
+    second.compare_with(first)
+    return second
+
+
+def shortened(state: Iterable[Entry], seals: Seals) -> tuple[Entry, ...]:
+    """Return the state of a step as its record keeps it."""
+    return tuple((seals.mark(place)[:_SHORT], seals.mark(value)[:_SHORT]) for place, value in state)
+
+
+def _by_place(entries: Iterable[Entry]) -> dict[bytes, set[bytes]]:
+    values: dict[bytes, set[bytes]] = {}
+    for place, value in entries:
+        values.setdefault(place, set()).add(value)
+    return values
 
 
 def _result(call: Recorded, record: StepRecord) -> Any:

@@ -14,7 +14,7 @@ import msgspec
 
 from ...errors import InvalidArgument, Outcome, RemoteError
 from ...kernel import StepRecord
-from ...kernel.executions import Variables
+from ...kernel.executions import Entry, Variables
 from ...kernel.names import quoted
 from ...ports.codec import record_decoder
 from ...ports.context import Principal
@@ -139,9 +139,11 @@ class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     until: float = 0.0
     """In a record that only says that a wait has begun: when it ends at the latest."""
     fingerprint: bytes = b""
-    """Those of the function of the step and of its objects, one after the other."""
+    """Its `Fingerprints.look`."""
     variables: Variables | None = None
     """Those of the objects that outlive the run."""
+    state: tuple[Entry, ...] = ()
+    """Its `Fingerprints.state`, shortened."""
 
 
 class Receipt(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -14,7 +15,7 @@ from .body import Stuck
 from .branches import last_first
 from .definition import WorkflowDefinition
 from .payloads import Seals
-from .playback import Playback
+from .playback import Playback, played
 from .records import UNDO, Head, Status, number_of
 from .steps import ContinueCall, StepCall
 from .workflow import Workflow
@@ -49,10 +50,11 @@ def replay(
     try:
         workflow = workflows[head.workflow].of(head)
         workflow.check(head.arguments, head.patches)
-        body = workflow.body("replay", head, head.arguments, {})
+        playback = played(
+            partial(workflow.body, "replay", head, head.arguments, {}), errors, head, seals, records
+        )
     except InvalidArgument as error:
         return Replayed(f"{head.title} cannot continue it: {error}")
-    playback = Playback(body, errors, head, seals, records)
     playback.branches.close()
     calls = playback.unfinished()
     begun = [call for call in calls if isinstance(call, StepCall) and call.undo and not call.is_transaction]

@@ -40,7 +40,7 @@ from .definition import WorkflowDefinition
 from .order import NumberedStep
 from .ownership import OwnedRun
 from .payloads import INLINE_BYTES
-from .playback import Playback
+from .playback import Playback, played, shortened
 from .player import Left, Player
 from .records import UNDO, Cause, Detail, Head, Status, clipped, encode, read_detail
 from .runs import Runs
@@ -172,8 +172,8 @@ class Run(OwnedRun, Player):
             return False
         arguments = await self.answer(partial(self.payloads.read, head.arguments))
         records = dict(await self.history()) if self._adopted else {}
-        body = self._workflow.body(self._runtime.name, head, arguments, self.answers)
-        playback = self._playback = Playback(body, self.runs.errors, head, self.payloads, records)
+        body = partial(self._workflow.body, self._runtime.name, head, arguments, self.answers)
+        playback = self._playback = played(body, self.runs.errors, head, self.payloads, records)
         with closing(playback.branches), self.runs.operations.begin("play", self._workflow.name) as operation:
             if cause is not None:
                 await self._go_back(cause, playback)
@@ -510,7 +510,7 @@ class Run(OwnedRun, Player):
         interrupted: bool = False,
     ) -> bytes:
         """Return the detail of a record that is about to be committed. Later records wait for it."""
-        now = self.runs.clock.time()
+        now, (look, state) = self.runs.clock.time(), call.fingerprints
         detail = Detail(
             now,
             b"".join(map(self.payloads.mark, call.digests)),
@@ -521,8 +521,9 @@ class Run(OwnedRun, Player):
             number=self.order.number(call.position),
             needs_undo=call.undo is not None and call.may_have_acted(cause),
             interrupted=interrupted,
-            fingerprint=b"".join(map(self.payloads.mark, call.fingerprints)),
-            variables=(call.held and call.held.variables) or None,
+            fingerprint=look and self.payloads.mark(look),
+            variables=call.held.variables if call.held else None,
+            state=shortened(state, self.payloads),
         )
         return encode(detail)
 

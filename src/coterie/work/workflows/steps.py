@@ -32,7 +32,7 @@ from ...calls.resilience import Retry
 from ...calls.services.client import called_by
 from ...errors import InvalidArgument, InvalidConfiguration, Outcome
 from ...kernel import SelfRecording
-from ...kernel.executions import BoundObjects, Captured, Held, digest_of
+from ...kernel.executions import BoundObjects, Captured, Fingerprints, Held, digest_of
 from ...ports.annotations import signature_of
 from ...ports.codec import (
     ENCODER,
@@ -126,8 +126,8 @@ class Body:
         self.pending: dict[str, str] = {}
         """The names of calls that were not awaited yet, by position."""
         self.objects: BoundObjects = BoundObjects(function)
-        self.fingerprints: list[bytes] = []
-        """Those of the latest steps of any branch. `Playback` takes them."""
+        self.looks: list[bytes] = []
+        """The `Fingerprints.look` of the latest steps of any branch. `Playback` takes them."""
         self.prefix: str = ""
         """The prefix of positions; empty outside a `gather`."""
         self._calls = 0
@@ -136,7 +136,7 @@ class Body:
         """Return the context for one branch of the `gather` at `position`."""
         branch = Body(self.function, self.patches, self.now, self.names, self.answers)
         branch.prefix = f"{position}.{number:04}."
-        branch.objects, branch.fingerprints = self.objects, self.fingerprints
+        branch.objects, branch.looks = self.objects, self.looks
         return branch
 
     def scope(self) -> NoReturn:
@@ -219,7 +219,7 @@ class StepCall(msgspec.Struct, frozen=True, eq=False):
     timeout_s: float | None
     pivot: bool
     repeatable: bool
-    fingerprints: tuple[bytes, ...] = ()
+    fingerprints: Fingerprints = Fingerprints()
     """Of its function and of the objects that it is bound to: see `Playback`."""
     held: Held | None = None
     """Those of the objects that outlive the run."""
@@ -441,20 +441,26 @@ def step(  # type: ignore[misc] # it takes them all
             hint="after a pivot, nothing is undone: make it a step of its own",
         )
     is_bound = _is_made_by(body, fn) and not bound_to
-    captured = body.objects.begin() if is_bound or given.clients else None
+    captured = body.objects.begin() if is_bound or given.clients or _is_made_by(body, undo) else None
     if captured is not None and is_bound:
         bound_to = tuple(filter(None, [body.objects.digest(fn, "", captured)]))
     known_by = given.comparable(body.objects, captured)
     recognized = _digests(name, (bound_to, known_by) if bound_to else known_by)
     given = given.isolated() if body.prefix else given  # Another branch may change them before the step runs.
+    held, fingerprints = None, _of_a_function(default_name, getattr(fn, "__module__", ""))
     if captured is not None:
-        held, fingerprints = captured.held, body.objects.fingerprints(default_name, captured)
-    else:  # Two modules may have a function of this name.
-        held, fingerprints = None, (digest_of((default_name, getattr(fn, "__module__", ""))),)
-    body.fingerprints += fingerprints
+        if is_bound or given.clients:
+            held, fingerprints = captured.held, body.objects.fingerprints(default_name, captured)
+        body.objects.touch(fn, undo, *given.clients)
+    body.looks.append(fingerprints.look)
     rest = retry, timeout_s, pivot, repeatable, fingerprints, held
     call = StepCall(body, body.number(name), name, fn, given, recognized, result, undo, for_undo, *rest)
     return ask(call) if captured is None else _ask_with(call, captured)
+
+
+@functools.lru_cache(maxsize=4096)
+def _of_a_function(name: str, module: str) -> Fingerprints:
+    return Fingerprints(digest_of((name, module)))  # Two modules may have a function of this name.
 
 
 @coroutine
@@ -462,6 +468,7 @@ def _ask_with(call: StepCall, captured: Captured) -> Generator[Any, Any, Any]:
     try:
         return (yield from ask(call))
     finally:
+        call.body.objects.touch(call.function, *call.arguments.clients)  # They may hold more by now.
         call.body.objects.end(captured)
 
 
