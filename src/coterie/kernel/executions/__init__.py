@@ -22,6 +22,7 @@ from .bound import BoundObjects, Entry, Fingerprints
 from .branches import follow_branches
 from .captures import Captured
 from .execution import Execution, Section, ownership_lost
+from .items import ItemMarks, variable_at
 from .journal import GlobalTransactions, Journal, Owner, Payloads, SelfRecording, StepRecord, read_record
 from .lasting import Held, Variables
 from .once import once
@@ -71,6 +72,7 @@ __all__ = [
     "GlobalTransactions",
     "Held",
     "Intent",
+    "ItemMarks",
     "Journal",
     "NoEffects",
     "Owner",
@@ -110,5 +112,6 @@ __all__ = [
     "revive",
     "sealed",
     "unsealed",
+    "variable_at",
     "within_scope",
 ]

@@ -19,7 +19,7 @@ from itertools import chain, repeat
 from types import CodeType, FunctionType, MemberDescriptorType
 from typing import NamedTuple, TypeAlias
 
-__all__ = ["Attributes", "attributes_of"]
+__all__ = ["Attributes", "attributes_of", "called_by"]
 
 _PURE_FUNCTIONS = {
     "Decimal",
@@ -164,7 +164,7 @@ def _assignments_of(method: FunctionType, owner: type) -> Iterator[_Assignment]:
     for target, value, is_added in _assignments(tree):
         used = [ast.unparse(each) for each in ast.walk(value) if isinstance(each, ast.Name | ast.Attribute)]
         origins = {each for name in used for each in sources.get(name, parameters * (name in variables))}
-        if not isinstance(value, ast.Dict) and any(map(_NOISE.fullmatch, map(_called_by, ast.walk(value)))):
+        if not isinstance(value, ast.Dict) and any(map(_NOISE.fullmatch, map(called_by, ast.walk(value)))):
             origins.clear()
         is_derived, text = _is_derived(value, is_given), ast.unparse(target)
         sources[text] = sources.get(text, set()) | origins
@@ -187,14 +187,14 @@ def _methods_in(path: str) -> dict[tuple[str, str], list[_Function]]:
     return found
 
 
-def _called_by(node: ast.AST) -> str:
+def called_by(node: ast.AST) -> str:
     """Return the last part of the name that an expression calls, if it is a call."""
     return ast.unparse(node.func).partition("[")[0].rpartition(".")[2] if isinstance(node, ast.Call) else ""
 
 
 def _is_collection(value: ast.expr) -> bool:
     """Return whether an expression makes a collection, into which anything may be put."""
-    return bool(_COLLECTIONS.fullmatch(_called_by(value))) or ast.unparse(value) in {"[]", "{}"}
+    return bool(_COLLECTIONS.fullmatch(called_by(value))) or ast.unparse(value) in {"[]", "{}"}
 
 
 def _is_blank(value: ast.expr) -> bool:

@@ -29,7 +29,9 @@ from typing import Any, NamedTuple, TypeAlias, cast
 from .attributes import attributes_of
 from .captures import Captured, Captures, Seen, digest_of_outline
 from .fields import carried_by, fields_of, given_to, is_fixed, primary_key
+from .items import Items, items_of, texts_in
 from .lasting import Held
+from .loops import arguments_of, loop_variables_in, program_frames
 from .outlines import COLLECTIONS, GLANCE, Contents, Outliner
 from .records import classes_in, digest_of
 
@@ -58,6 +60,8 @@ class Fingerprints(NamedTuple):
 
     With each entry come some objects, by `id`. If two plays share one of them, the entry says nothing.
     """
+    items: Items = Items()
+    """What the loops around it are at."""
 
 
 class BoundObjects(Captures):
@@ -89,7 +93,9 @@ class BoundObjects(Captures):
         self._owner = part.__self__ if isinstance(part, MethodType | BuiltinMethodType) else part
         return self._digest(part, place, captured, ())
 
-    def fingerprints(self, name: str, captured: Captured) -> Fingerprints:
+    def fingerprints(
+        self, name: str, captured: Captured, arguments: object, *, in_branch: bool
+    ) -> Fingerprints:
         """Return the fingerprints of a step, once it has its digests."""
         used, state = captured.used, dict[Entry, Mapping[int, object]]()
         for number, seen in enumerate(used):
@@ -99,7 +105,25 @@ class BoundObjects(Captures):
                 entries |= {each: {id(seen.value): seen.value} for each in changes}
             state |= {(digest_of((number, at)), held): each for (at, held), each in entries.items()}
         looks = [self._first[seen].look for seen in used]
-        return Fingerprints(digest_of((name, looks)), {} if self._has_lost_track else state)
+        items = self._items(captured, arguments, in_branch=in_branch) if used else Items()
+        return Fingerprints(digest_of((name, looks)), {} if self._has_lost_track else state, items)
+
+    def _items(self, captured: Captured, arguments: object, *, in_branch: bool) -> Items:
+        """Return what the code around a step is working on, unless the step is known by a part of that.
+
+        That is in the variables of its loops, or in the first argument of its branch.
+        """
+        frames = program_frames()
+        given = arguments_of(frames[-1])[:1] if in_branch and frames else []
+        variables = [
+            each
+            for each in (*loop_variables_in(frames), *given)
+            if is_fixed(each.value) or not (self._has_lost_track or id(each.value) in self)
+        ]
+        shown = arguments, captured.fixed, *(given_to(seen.value) for seen in captured.used)
+        if any(texts_in(each) & texts_in(variable.value) for variable in variables for each in shown):
+            return Items()
+        return items_of(variables, self)
 
     def touch(self, *held: object) -> None:
         """Note that a step may change all that it can reach from some functions and objects."""

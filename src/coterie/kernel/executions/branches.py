@@ -19,6 +19,7 @@ from typing import Any
 from weakref import ref
 
 from ...ports.context import CURRENT
+from .loops import of_the_program, program_frames
 
 __all__ = ["Branch", "Branches", "follow_branches"]
 
@@ -53,6 +54,17 @@ class Branch:
         return self.children > 0 and (
             is_join or any(vars(each)["_exiting"] and _has_tasks(each) for each in self.groups)
         )
+
+    def stacks(self) -> list[list[FrameType]]:
+        """Return the program's frames in the running branch, and in each that waits for it."""
+        stacks, waiting = [program_frames()], self.parent
+        while waiting is not None:
+            frames = waiting.waiting_frames()
+            if not (waiting.joins or any(each.f_code is asyncio.wait_for.__code__ for each in frames)):
+                break  # It goes on with its loop at its own pace.
+            stacks.append(of_the_program(frames))
+            waiting = waiting.parent
+        return stacks
 
     def waiting_frames(self) -> list[FrameType]:
         """Return the frames in which it waits, the innermost first. There are none while it runs."""

@@ -7,6 +7,7 @@ a cache or a service differs from one attempt to the next, and must not count. T
 - Of an object that outlives the code, such as a global, only its variable counts: see `Lasting`.
 - Any other object counts as the code has left it. What the functions do to it does not: a replay skips them.
 - Objects that hide what they hold are refused, as soon as one could be taken for another.
+- Equal calls of `once` are told apart by the code around them: see `Items`.
 - A class can say what its objects are known by, with a method `__coterie_identity__`.
 """
 
@@ -65,8 +66,10 @@ class Captured:
 
     held: Held
     used: list[Seen] = field(default_factory=list)
+    fixed: list[object] = field(default_factory=list)
+    """Its values that cannot change."""
     digest: bytes = b""
-    """Of its values and of `used`. Empty if it has none."""
+    """Of `fixed` and of `used`. Empty if it has none."""
 
 
 class Captures:
@@ -124,6 +127,7 @@ class Captures:
         if (identity := getattr(type(value), "__coterie_identity__", None)) is not None:
             return digest_of(identity(value))
         if is_fixed(value):
+            captured.fixed.append(value)
             return digest_of((classes_in(value), value))
         if issubclass(type(value), _Function) and id(value) not in self._lasting:
             captured.held.add(place, value, _name_of(value) if within else "")

@@ -37,6 +37,7 @@ from ...ports.threads import STARTED, Started
 from ..contention import Overtaken
 from .branches import Branch, Branches
 from .captures import Captured, Captures
+from .items import Repeats
 from .journal import Journal, Payloads
 from .outages import is_cancelled, is_outage, is_panic
 from .pages import Pages, Send
@@ -298,6 +299,11 @@ class Execution:
     @cached_property
     def _captures(self) -> Captures:
         return Captures()
+
+    @cached_property
+    def repeats(self) -> Repeats:
+        """Its equal calls of `once`."""
+        return Repeats()
 
     def running(self, function: object) -> AbstractContextManager[Captured]:
         """Return a context in which a function of the code may run. It gives what that has captured."""

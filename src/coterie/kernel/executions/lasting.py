@@ -9,17 +9,19 @@ from __future__ import annotations
 
 import dis
 import inspect
+import math
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
-from itertools import dropwhile, islice, pairwise, takewhile
+from itertools import islice, pairwise
 from traceback import walk_stack
 from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, ModuleType
 from typing import Any, TypeAlias, TypeGuard
 from zlib import crc32
 
 from .branches import Branch
+from .loops import of_the_program
 
 __all__ = ["Held", "Lasting", "Variables", "closure_of"]
 
@@ -51,8 +53,8 @@ class Lasting:
     def note_frames(self, root: Branch | None) -> None:
         """Note what outlives the running code, which began in the outermost frame of `root`."""
         self._note("the code", self._function)
-        stack = _of_the_program(frame for frame, _ in walk_stack(inspect.currentframe()))
-        outermost = [] if root is None else (_of_the_program(root.waiting_frames()) or stack)[-1:]
+        stack = _coroutines_in(frame for frame, _ in walk_stack(inspect.currentframe()))
+        outermost = [] if root is None else (_coroutines_in(root.waiting_frames()) or stack)[-1:]
         self._assigned = set()
         for frame in (*outermost, *stack):
             self.note_globals(frame.f_globals)
@@ -142,12 +144,12 @@ class Held:
     def __init__(self, lasting: Lasting) -> None:
         self.variables: Variables | None = None
         """What its record keeps of them, if there are any."""
-        self._lasting = lasting
+        self.lasting: Lasting = lasting
         self._objects: dict[str, tuple[object, str]] = {}
 
     def add(self, place: str, value: object, name: str = "") -> None:
         """Note what is at a place. A function that no variable holds is known by its `name`."""
-        if names := self._lasting.names_of(value) or ((f"{name}()",) if name else ()):
+        if names := self.lasting.names_of(value) or ((f"{name}()",) if name else ()):
             self.variables = (self.variables or {}) | {place: names}
             self._objects[place] = value, f"{name}()"
 
@@ -158,7 +160,7 @@ class Held:
                 continue
             own, (value, name) = self.variables[place], self._objects[place]
             if {*own, name}.isdisjoint(names):
-                found = [each if each.endswith("()") else self._lasting.find(each) for each in names]
+                found = [each if each.endswith("()") else self.lasting.find(each) for each in names]
                 if any(each is not None for each in found) and not any(each is value for each in found):
                     return f"for {names[0]}, and not for {own[0]}"
         return ""
@@ -166,16 +168,18 @@ class Held:
 
 def _setters_of(code: CodeType, names: Mapping[str, object], instance: object) -> Iterator[CodeType]:
     """Yield the global functions, and the methods of globals and of `instance`, that a function may call."""
-    called, kinds = _called_by(code), {type(instance), *(type(names.get(name)) for name in code.co_names)}
+    called, kinds = _calls_of(code), {type(instance), *(type(names.get(name)) for name in code.co_names)}
     methods = (vars(kind).get(name) for kind in kinds for name in called)
     for implicit, functions in enumerate((map(names.get, called), methods)):
-        for each in functions:  # Without an argument, it cannot be given an item.
-            if type(each) is FunctionType and each.__code__.co_argcount > implicit:
+        for each in (inspect.unwrap(each) for each in functions if type(each) is FunctionType):
+            if (
+                type(each) is FunctionType and each.__code__.co_argcount > implicit
+            ):  # It may be given an item.
                 yield each.__code__
 
 
 @lru_cache(maxsize=1024)
-def _called_by(code: CodeType) -> set[str]:
+def _calls_of(code: CodeType) -> set[str]:
     """Return the names of the globals and methods that a function calls, and does not merely pass on."""
     return {
         str(each.argval)
@@ -190,13 +194,19 @@ def _called_by(code: CodeType) -> set[str]:
 def _assigned_by(code: CodeType) -> set[tuple[str, str]]:
     """Return what a function assigns: `("state", "current")`, or `("", "current")` for a global.
 
-    Not what it reads first: that is a client or a cache which it makes if there is none.
+    Not what it reads first, to assign it only if there is none: that is a client or a cache.
     """
-    assigned, read = set[tuple[str, str]](), set[str]()
+    assigned, read = set[tuple[str, str]](), dict[str, int]()
+    jumps: dict[int, float] = {}  # From where to where it may skip ahead.
     for before, each in pairwise(dis.get_instructions(code)):
         if each.opname in {"LOAD_ATTR", "LOAD_CONST", "LOAD_GLOBAL"}:  # A constant may be for `getattr`.
-            read.add(str(each.argval))
-        elif each.opname in {"STORE_ATTR", "STORE_GLOBAL"} and each.argval not in read:
+            read.setdefault(str(each.argval), each.offset)
+        elif "JUMP" in each.opname or each.opname in {"RETURN_CONST", "RETURN_VALUE"}:
+            jumps[each.offset] = each.argval if "JUMP" in each.opname else math.inf
+        elif each.opname in {"STORE_ATTR", "STORE_GLOBAL"}:
+            first_read = read.get(each.argval, math.inf)
+            if any(first_read < at and before.offset <= to for at, to in jumps.items()):
+                continue
             owner = before.argval[-1] if type(before.argval) is tuple and before.argval else before.argval
             assigned.add((str(owner) if each.opname == "STORE_ATTR" else "", each.argval))
     return assigned
@@ -246,12 +256,5 @@ def _is_singleton(value: Any) -> TypeGuard[Callable[[], object]]:
     return value.cache_info().currsize == 1 and not inspect.signature(value).parameters
 
 
-def _of_the_program(frames: Iterable[FrameType]) -> list[FrameType]:
-    """Return the program's coroutines that lie between two frames of Coterie. The innermost comes first."""
-
-    def is_ours(frame: FrameType) -> bool:
-        return str(frame.f_globals.get("__name__")).startswith("coterie.")
-
-    frames = (frame for frame in frames if frame.f_globals.get("__name__") != "contextlib")
-    between = takewhile(lambda frame: not is_ours(frame), dropwhile(is_ours, frames))
-    return [frame for frame in between if frame.f_code.co_flags & inspect.CO_COROUTINE]
+def _coroutines_in(frames: Iterable[FrameType]) -> list[FrameType]:
+    return [frame for frame in of_the_program(frames) if frame.f_code.co_flags & inspect.CO_COROUTINE]

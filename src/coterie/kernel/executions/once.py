@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any, TypeVar, overload
 from uuid import UUID
 
@@ -18,8 +19,11 @@ from ...ports.codec import UNENCODABLE, Codec, codec_for
 from ...ports.store import Commit
 from .captures import Captured, words_of
 from .execution import Execution
+from .items import items_of
+from .loops import variables_in
 from .raised import preserve, revive
-from .records import Ask, RecordKind, digest_of
+from .records import VALUE_OF, Ask, RecordKind, digest_of
+from .replay import for_another_item
 from .steps import OUTLIVED, RecordedStep, current_scope, recording, within_scope
 
 __all__ = ["once"]
@@ -28,6 +32,8 @@ T = TypeVar("T")
 
 _KNOWN = {each.__name__: each for each in (date, datetime, Decimal, UUID)}
 """The types that need no annotation although MessagePack does not know them: `once(uuid4)` has none."""
+_SOURCES = {"datetime", "django.utils.timezone", "random", "secrets", "time", "uuid"}
+"""The modules that tell the time or draw ids."""
 
 
 @overload
@@ -67,13 +73,25 @@ async def _recorded(function: Callable[[], Any], captured: Captured, execution: 
     commit, keys = execution.pages.journal.store.commit, execution.pages.journal.encrypt
     uses = words_of(plain.__code__) if name == "once <lambda>" else []  # In place of a name.
     digest = digest_of((uses, captured.digest))
-    # What the function is given may come from earlier reads, so those are final before it runs.
-    async with RecordedStep(execution, Ask(name, digest, keys, captured.held)) as step:
-        if step.record is None and not execution.pages.is_final:
+    stacks = [] if _only_makes_up(function) else execution.branches.current().stacks()
+    lasting = captured.held.lasting
+    items = items_of(variables_in(stacks, lasting), lasting)
+    ask, repeats = Ask(name, digest, keys, captured.held), execution.repeats
+    call = name, ask.digest, repr(captured.held.variables)
+    telling = repeats.note(call, items)
+    ask.items = items._replace(telling=telling)
+    # What the function is given may come from earlier reads, so those are final before it runs. And so is
+    # the fact that it is repeated for another item: without that, no replay would compare the items.
+    async with RecordedStep(execution, ask) as step:
+        if step.record is None and (telling or not execution.pages.is_final):
             await step.commit(Commit(), commit)
         elif step.record is None:
             await step.saw(b"")
-    async with RecordedStep(execution, Ask(f"the value of {name}", digest, keys, captured.held)) as step:
+    async with RecordedStep(execution, Ask(VALUE_OF + name, digest, keys, captured.held, items)) as step:
+        if places := repeats.mistaken(call, items):
+            raise for_another_item(name, places)
+        if step.record is not None:
+            repeats.doubt(call, items, ask.other_items(step.record))
         if step.record is not None and step.record.kind is RecordKind.EFFECT:
             return _decoded(returns, step.answer)
     if step.record is not None:
@@ -87,6 +105,21 @@ async def _recorded(function: Callable[[], Any], captured: Captured, execution: 
     async with step:
         await step.commit(Commit(), commit, encoded)
     return _decoded(returns, encoded)
+
+
+def _only_makes_up(value: Any, levels: int = 2) -> bool:
+    """Return whether a function only tells the time or draws an id. Any item may have that value."""
+    kind: type = type(value)
+    if issubclass(kind, BuiltinFunctionType | MethodType):
+        return _only_makes_up(value.__self__, 0)  # Its module, or its class or object.
+    if issubclass(kind, ModuleType):
+        return value.__name__ in _SOURCES
+    if (value if issubclass(kind, FunctionType | type) else kind).__module__ in _SOURCES:
+        return True
+    if kind is not FunctionType or not levels or value.__closure__ or value.__defaults__:
+        return False
+    used = [value.__globals__[name] for name in value.__code__.co_names if name in value.__globals__]
+    return bool(used) and all(_only_makes_up(each, levels - 1) for each in used)
 
 
 async def _called(function: Callable[[], Any]) -> Any:

@@ -10,11 +10,13 @@ import msgspec
 from ...ports.codec import UNENCODABLE, canonical_digest
 from ...ports.codec.encryption import EncryptionKeys
 from ...ports.context import CURRENT
+from .items import ItemMarks, Items
 from .lasting import Held, Variables
 
 __all__ = [
     "FINAL_READS",
     "REPLY_TO",
+    "VALUE_OF",
     "Ask",
     "Record",
     "RecordKind",
@@ -26,6 +28,8 @@ __all__ = [
 
 FINAL_READS = "the end of what was read"
 """The name of a record that makes earlier ones final, and that no replay asks for."""
+VALUE_OF = "the value of "
+"""With the name of a `once`, that of the record of its value."""
 REPLY_TO = "the reply to "
 """With the key of an intent, the name of the record of its reply."""
 
@@ -63,6 +67,10 @@ class Record(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     """The number and the version of its page, once it is stored."""
     variables: Variables | None = None
     """Those of the lasting objects that its function held."""
+    items: ItemMarks | None = None
+    """Of what the code around it was working on."""
+    telling: tuple[str, ...] = ()
+    """As in `Items`."""
 
 
 class Ask(msgspec.Struct, eq=False, gc=False):
@@ -76,6 +84,8 @@ class Ask(msgspec.Struct, eq=False, gc=False):
     """Those of the data that it is about. They protect its digest and its answer in the journal."""
     held: Held | None = None
     """The lasting objects that its function holds."""
+    items: Items | None = None
+    """What the code around it is working on."""
 
     def __post_init__(self) -> None:
         here = CURRENT.get(None)
@@ -89,6 +99,11 @@ class Ask(msgspec.Struct, eq=False, gc=False):
         if self.keys is None or not self.digest:
             return record.digest == self.digest
         return self.keys.is_mark(record.digest, self.digest)
+
+    def other_items(self, record: Record) -> list[str]:
+        """Return the places in which its items differ from those of `record`."""
+        marks = self.keys.marks if self.keys is not None else lambda digest: [digest]
+        return self.items.differing(record.items, marks) if self.items is not None else []
 
 
 def running_tenant() -> str:

@@ -12,12 +12,15 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from ...errors import Diverged
 from ...ports.background import wait_at_most
 from .branches import Branch, Branches
-from .records import FINAL_READS, REPLY_TO, Ask, Record, RecordKind
+from .items import variable_at
+from .records import FINAL_READS, REPLY_TO, VALUE_OF, Ask, Record, RecordKind
 
-__all__ = ["END", "Replay", "diverged"]
+__all__ = ["END", "Replay", "diverged", "for_another_item"]
 
 END = Ask("end")
 """What the code asks for when it returns."""
@@ -55,6 +58,11 @@ class Replay:
             if (key := name.removeprefix(REPLY_TO)) not in changed
         }
         """The replies of the calls that have changed nothing, by key."""
+        self._telling: dict[object, set[str]] = {}
+        """For each call that was repeated, the places by which its records can be told apart."""
+        for each in self.unmatched:
+            if each.telling:
+                self._telling.setdefault(_call_of(each), set()).update(each.telling)
         self._latest: dict[str, _Waiter] = {}
         """By the name of a branch, what it has asked for last."""
         self._branches = branches
@@ -111,12 +119,12 @@ class Replay:
                 return True
             self._changed.clear()
             usual = self._latest.get(record.branch)
-            if usual is not None and not usual.answer.done() and usual.ask.matches(record):
+            if usual is not None and not usual.answer.done() and self._fits(usual.ask, record):
                 usual.answer.set_result(record)
                 break
             waiters = [each for each in self._waiters.values() if not each.answer.done()]
             waiting = {each.branch for each in waiters}
-            takers = [each for each in waiters if each.ask.matches(record)]
+            takers = [each for each in waiters if self._fits(each.ask, record)]
             own = self._branches.responsible_for(record.branch)
             may_come = patient and own is not None and own not in waiting
             taker = next((each for each in takers if each.branch is own), None)
@@ -137,6 +145,13 @@ class Replay:
         self.unmatched.popleft()
         return True
 
+    def _fits(self, ask: Ask, record: Record) -> bool:
+        return ask.matches(record) and not self._other_items(ask, record)
+
+    def _other_items(self, ask: Ask, record: Record) -> list[str]:
+        telling = self._telling.get(_call_of(record)) if record.items else None
+        return [place for place in ask.other_items(record) if place in telling] if telling else []
+
     def _pass_over(self, record: Record) -> bool:
         """Return whether the code may do without a record: that of a read, for which it may have a cache."""
         if record.kind is RecordKind.INTENT and (reply := self._mere_replies.get(record.answer.decode())):
@@ -150,6 +165,13 @@ class Replay:
 
     def _divergence(self) -> Diverged:
         record = self.unmatched[0]
+        asks = [each.ask for each in self._waiters.values()]
+        own = [each.ask for each in self._waiters.values() if each.branch.name == record.branch]
+        ask = next((each for each in asks if each.name == record.name), (own or asks or [END])[0])
+        is_same_call = ask.name in {record.name, record.name.removeprefix(VALUE_OF)}
+        is_equal = is_same_call and ask.matches(replace(record, name=ask.name))
+        if is_equal and (places := self._other_items(ask, record)):
+            return for_another_item(ask.name, places)
         if record.in_handler:
             return Diverged(
                 f"an earlier attempt has done {record.name!r} in an `except` or `finally` after an error, "
@@ -157,16 +179,26 @@ class Replay:
                 hint="what follows a passing error is final once it has an effect. Let the error leave the "
                 "code first; to clean up after a step, give it an `undo`",
             )
-        asks = [each.ask for each in self._waiters.values()]
-        own = [each.ask for each in self._waiters.values() if each.branch.name == record.branch]
-        ask = next((each for each in asks if each.name == record.name), (own or asks or [END])[0])
         if ask is END:
             return diverged(f"the code ends without {record.name!r}, which an earlier attempt has done")
-        if record.name in {ask.name, f"the value of {ask.name}"}:
+        if is_same_call:
             if ask.held is not None and (other := ask.held.difference(record.variables)):
                 return diverged(f"an earlier attempt has done {ask.name!r} {other}")
             return diverged(f"the code repeats {ask.name!r} of an earlier attempt, but with other values")
         return diverged(f"the code asks for {ask.name!r}, where an earlier attempt has done {record.name!r}")
+
+
+def _call_of(record: Record) -> object:
+    return record.name.removeprefix(VALUE_OF), record.digest, repr(record.variables)
+
+
+def for_another_item(name: str, places: list[str]) -> Diverged:
+    """Return the error for a call that is like its record, but whose items differ in some `places`."""
+    return Diverged(
+        f"an earlier attempt has done {name!r} when `{variable_at(places[0])}` was another item",
+        hint="each attempt must come to the same items in the same order: sort sets, "
+        "and take lists, random values and times with `await once(function)`",
+    )
 
 
 def diverged(what: str) -> Diverged:

@@ -197,10 +197,12 @@ class RecordedStep(Step):
 
     def new_record(self, kind: RecordKind, answer: bytes = b"", ask: Ask | None = None) -> Record:
         """Return a record of this step, or of a further part of it that is known as `ask`."""
-        name, digest, keys, held = msgspec.structs.astuple(ask or self.ask)
+        name, digest, keys, held, items = msgspec.structs.astuple(ask or self.ask)
         marked = keys.mark(digest) if keys is not None and digest else digest
         record = Record(kind, name, marked, sealed(answer, keys), self._branch.name)
         record.in_handler, record.variables = self._in_handler, held.variables if held else None
+        if items is not None:
+            record.items, record.telling = items.marked(keys.mark if keys else bytes), items.telling
         return record
 
     def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> Awaitable[int]:

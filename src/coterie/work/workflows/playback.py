@@ -1,11 +1,12 @@
 """`Playback`: gives the body of a workflow its records, and checks that they match its calls. No I/O.
 
 A step must have the name and the arguments of its record. Its `Fingerprints` may differ, since the object
-that it is bound to may be a client. But in two cases it is another item, and the run is parked:
+that it is bound to may be a client. But in three cases it is another item, and the run is parked:
 
 - The look of the record turns up at another step. So the body has come to the items in another order.
 - The body has put other data into it. A second play shows that: it makes the object anew, with the same data.
   A shared client would be the very same object, and a fresh token or a time would differ once more.
+- It looks different, and a loop around the step is at another item.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any
 from ...calls.services import ErrorRegistry
 from ...errors import InvalidArgument
 from ...kernel import StepRecord
-from ...kernel.executions import Entry
+from ...kernel.executions import Entry, variable_at
 from .body import PlayedBody, Stuck
 from .branches import Branches, last_first
 from .payloads import Seals
@@ -55,6 +56,8 @@ class Playback:
         """The highest number of a record."""
         self.changed: dict[tuple[str, Entry], Mapping[int, object]] = {}
         """By the position of a step, the entries of its state that were different when it ran."""
+        self._strayed: dict[str, str] = {}
+        """By the position of a step, the variable of a loop that held another item when it ran."""
         self._errors = errors
         self._head = head
         self._seals = seals
@@ -99,6 +102,12 @@ class Playback:
             if others is not None and objects.keys().isdisjoint(others):
                 self._note_other_object(position, "the body makes it from other data now")
 
+    def note_strayed(self) -> Playback:
+        """Note the steps whose loop has come to another item, and return itself."""
+        for position, variable in self._strayed.items():
+            self._note_wrong_step(position, f"ran when `{variable}` was another item")
+        return self
+
     def _deliver(self, call: Recorded, record: StepRecord, detail: Detail, *, matches: bool) -> None:
         if isinstance(call, UndoCall):
             del self.done[call.position]
@@ -134,9 +143,11 @@ class Playback:
                 self._diverge(stuck)
 
     def _compare_fingerprints(self, call: StepCall, detail: Detail) -> None:
-        look, state = call.fingerprints
+        look, state, items = call.fingerprints
         if (mark := detail.fingerprint[: len(look)]) and not self._seals.is_mark(mark, look):
             self._displaced.setdefault(mark, []).append(call.position)
+            if places := items.differing(detail.items, self._seals.marks):
+                self._strayed[call.position] = variable_at(places[0])
         recorded = _by_place(detail.state)
         for place, values in _by_place(state).items():
             for key, mark in enumerate(self._seals.marks(place)):
@@ -155,9 +166,11 @@ class Playback:
         self._looks.clear()
 
     def _note_other_object(self, position: str, why: str) -> None:
+        self._note_wrong_step(position, f"was for another object when it ran: {why}")
+
+    def _note_wrong_step(self, position: str, how: str) -> None:
         self.done.pop(position, None)  # Its undo is for the wrong object, too.
-        name = self._records[position].name
-        self._note_difference(position, f", {name!r}, was for another object when it ran: {why}")
+        self._note_difference(position, f", {self._records[position].name!r}, {how}")
 
     def _note_difference(self, position: str, difference: str) -> None:
         step, head, record = f"step {number_of(position)}", self._head, self._records[position]
@@ -201,12 +214,12 @@ def played(
     """Return a new `body` that has got its records. If its objects have changed, it is the second one."""
     first = Playback(made := body(), errors, head, seals, records)
     if not first.changed:
-        return first
+        return first.note_strayed()
     first.branches.close()  # Two at a time would disturb each other.
     made.calls.answers.clear()
     second = Playback(body(), errors, head, seals, records)
     second.compare_with(first)
-    return second
+    return second.note_strayed()
 
 
 def shortened(state: Iterable[Entry], seals: Seals) -> tuple[Entry, ...]:

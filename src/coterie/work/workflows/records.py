@@ -14,7 +14,7 @@ import msgspec
 
 from ...errors import InvalidArgument, Outcome, RemoteError
 from ...kernel import StepRecord
-from ...kernel.executions import Entry, Variables
+from ...kernel.executions import Entry, ItemMarks, Variables
 from ...kernel.names import quoted
 from ...ports.codec import record_decoder
 from ...ports.context import Principal
@@ -144,6 +144,8 @@ class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     """Those of the objects that outlive the run."""
     state: tuple[Entry, ...] = ()
     """Its `Fingerprints.state`, shortened."""
+    items: ItemMarks | None = None
+    """Its `Fingerprints.items`."""
 
 
 class Receipt(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):

@@ -510,7 +510,7 @@ class Run(OwnedRun, Player):
         interrupted: bool = False,
     ) -> bytes:
         """Return the detail of a record that is about to be committed. Later records wait for it."""
-        now, (look, state) = self.runs.clock.time(), call.fingerprints
+        now, (look, state, items) = self.runs.clock.time(), call.fingerprints
         detail = Detail(
             now,
             b"".join(map(self.payloads.mark, call.digests)),
@@ -524,6 +524,7 @@ class Run(OwnedRun, Player):
             fingerprint=look and self.payloads.mark(look),
             variables=call.held.variables if call.held else None,
             state=shortened(state, self.payloads),
+            items=items.marked(self.payloads.mark),
         )
         return encode(detail)
 

@@ -450,7 +450,10 @@ def step(  # type: ignore[misc] # it takes them all
     held, fingerprints = None, _of_a_function(default_name, getattr(fn, "__module__", ""))
     if captured is not None:
         if is_bound or given.clients:
-            held, fingerprints = captured.held, body.objects.fingerprints(default_name, captured)
+            held, arguments = captured.held, (given.positional, given.keywords)
+            fingerprints = body.objects.fingerprints(
+                default_name, captured, arguments, in_branch=bool(body.prefix)
+            )
         body.objects.touch(fn, undo, *given.clients)
     body.looks.append(fingerprints.look)
     rest = retry, timeout_s, pivot, repeatable, fingerprints, held
