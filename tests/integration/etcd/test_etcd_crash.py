@@ -131,11 +131,14 @@ async def test_nothing_is_applied_where_nobody_listens_and_all_goes_on_after_a_r
         async with store.watch("") as watch:
             await anext(watch)
             await cluster.kill(0)
-            # A connection is refused, so the commit was not sent, and is tried until a member is there.
-            late = asyncio.create_task(store.commit(create("late")))
+            # The read goes first: the client may not have noticed yet that its connection is gone.
             reading = asyncio.create_task(store.get("long"))
             await asyncio.sleep(0.3)
+            # A connection is refused, so the commit was not sent, and is tried until a member is there.
+            late = asyncio.create_task(store.commit(create("late")))
+            await asyncio.sleep(0.3)
             assert not late.done()
+            assert not reading.done()
             await cluster.restart(0)
             assert (await reading) is not None
             replay = Replay()
