@@ -185,12 +185,12 @@ class _Adapting:
 
 
 def _dispatcher(answer: Answer, original: Any) -> Any:
-    @functools.wraps(original, updated=())
     def simulated(*args: Any, **options: Any) -> Any:
         here = current_environment()
         return original(*args, **options) if here is None else answer(here, original, *args, **options)
 
-    return simulated
+    simulated.__annotations__ = {}  # A C function has none to put in their place.
+    return functools.update_wrapper(simulated, original, updated=())
 
 
 def _dispatching_class(make: Callable[..., object], made: type, always: bool, original: Any) -> Any:
