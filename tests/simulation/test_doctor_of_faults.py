@@ -140,6 +140,16 @@ def test_only_a_majority_can_tell_which_nodes_flap(some: str, others: str, named
     in_a_busy_shop(scenario, others + some)
 
 
+@pytest.mark.parametrize(("some", "others"), [("b", "a"), ("cd", "ab")])
+def test_without_a_majority_the_link_between_them_is_named(some: str, others: str) -> None:
+    async def scenario(world: World, examine: Examine) -> None:
+        await cut_thrice(world, some, others)
+        found = [(each.check, each.subjects) for each in await examine()]
+        assert found == [("link_flapping", (*others, *some))]
+
+    in_a_busy_shop(scenario, others + some)
+
+
 def test_a_node_that_has_stopped_flapping_is_not_blamed_for_the_fault_of_another() -> None:
     async def scenario(world: World, examine: Examine) -> None:
         await cut_thrice(world, "b", "ac")

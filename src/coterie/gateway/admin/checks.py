@@ -114,6 +114,11 @@ CHECKS: Mapping[str, Check] = {
         "Each time, its work waits or moves to other nodes. Look for a blocked event loop, a machine that "
         "pauses, or a bad network.",
     ),
+    "link_flapping": Check(
+        "warning", "nodes", "coterie top TARGET --history",
+        "Each time, the calls between them fail. No majority can tell which side is at fault: look at the "
+        "network between them.",
+    ),
     "engine_slow": Check(
         "warning", "engine", "coterie trace TARGET --slowest",
         "Each read and write takes that long. Look at the load of the engine's servers, and at the network.",
@@ -326,6 +331,7 @@ EXPLAINS: Mapping[str, set[str]] = {
     "partition": _CALLS,
     "crash_loop": {"calls_failing"},
     "node_flapping": _CALLS,
+    "link_flapping": _CALLS,
     "node_dead": {"calls_failing"},
     "node_restarted": {"calls_failing"},
     "engine_slow": _WORK,

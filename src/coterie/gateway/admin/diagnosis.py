@@ -219,7 +219,7 @@ def _over_for_s(cause: Finding, facts: Facts) -> float:
         return min(each.absence.ago_s for each in health if each.absence)
     if cause.check in {"crash_loop", "node_dead", "node_restarted"}:
         return min(death.ago_s for each in health for death in each.deaths if death.name in cause.subjects)
-    if cause.check == "node_flapping":
+    if cause.check in {"link_flapping", "node_flapping"}:
         ids = {member.id for member in facts.members if member.name in cause.subjects}
         noticed = ([*each.silences, *((death.id, death.ago_s) for death in each.deaths)] for each in health)
         ages = ([ago_s for id_, ago_s in each if id_ in ids] for each in noticed)
@@ -338,7 +338,7 @@ def _deaths(facts: Facts) -> Iterator[Finding]:
         each.name for each in (facts.replication.nodes if facts.replication else ()) if each.state == "up"
     }
     flapping = {each.subjects[0]: each for each in _flapping(facts)}
-    yield from flapping.values()
+    yield from flapping.values() or _flapping_links(facts)
     for name, count in sorted(Counter(death.name for death in deaths).items()):
         ago = span(min(death.ago_s for death in deaths if death.name == name))
         if count >= _OFTEN:
@@ -359,13 +359,10 @@ def _deaths(facts: Facts) -> Iterator[Finding]:
 
 def _flapping(facts: Facts) -> Iterator[Finding]:
     """Find the nodes that come back without a restart, and so under the same id, again and again."""
-    lost, doubters = Counter[str](), defaultdict[str, list[str]](list)
-    for observer, health in facts.health.items():
+    lost, doubters = Counter[str](), _doubters(facts)
+    for health in facts.health.values():
         # For no longer than an absence of the engine is remembered, which would explain it.
         lost |= Counter(death.id for death in health.deaths if death.ago_s < RECENT_S)
-        for id_, count in Counter(id_ for id_, _ in health.silences).items():
-            if count >= _OFTEN:
-                doubters[id_].append(observer.name)
     for member in facts.members:
         if lost[member.id] >= _OFTEN:
             summary = f"{member.name} has lost its lease {lost[member.id]} times within {span(RECENT_S)}"
@@ -373,6 +370,24 @@ def _flapping(facts: Facts) -> Iterator[Finding]:
         elif 2 * len(doubters[member.id]) > len(facts.health):  # Those who are cut off suspect all others.
             summary = f"Again and again, {member.name} has not answered {listed(doubters[member.id])}"
             yield finding("node_flapping", summary, member.name)
+
+
+def _flapping_links(facts: Facts) -> Iterator[Finding]:
+    """Find the nodes that keep losing each other, as the two halves of a cluster may."""
+    doubters = _doubters(facts)
+    doubts = {(member.name, other) for member in facts.members for other in doubters[member.id]}
+    if names := sorted({name for name, other in doubts if (other, name) in doubts}):
+        yield finding("link_flapping", f"Again and again, {listed(names)} have lost each other", *names)
+
+
+def _doubters(facts: Facts) -> defaultdict[str, list[str]]:
+    """Return, by the id of a node, the names of those that it has often not answered."""
+    doubters = defaultdict[str, list[str]](list)
+    for observer, health in facts.health.items():
+        for id_, count in Counter(id_ for id_, _ in health.silences).items():
+            if count >= _OFTEN:
+                doubters[id_].append(observer.name)
+    return doubters
 
 
 def _clocks(facts: Facts) -> Iterator[Finding]:
