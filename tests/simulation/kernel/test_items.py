@@ -226,7 +226,7 @@ async def test_once_is_known_by_the_item_of_its_loop(name: str, again: str) -> N
 
 
 @virtual
-async def test_a_crash_between_two_items_shows_at_the_second_call() -> None:
+async def test_a_crash_between_two_items_shows_too() -> None:
     @code
     async def slowly() -> None:
         for name in [*names]:
@@ -236,6 +236,20 @@ async def test_a_crash_between_two_items_shows_at_the_second_call() -> None:
 
     with pytest.raises(Parked, match=r"when `name` was another\s+item"):
         await interrupted(task, slowly, "ba")
+    assert sent == ["a"]
+
+
+@virtual
+async def test_if_the_function_has_a_shared_part_of_them_it_shows_at_the_second_call() -> None:
+    @code
+    async def in_one_month() -> None:
+        for name, month in [(name, "May") for name in names]:
+            with acting_for(name):
+                await once(partial(report, month))
+            await asyncio.sleep(10)
+
+    with pytest.raises(Parked, match=r"when `name` was another\s+item"):
+        await interrupted(task, in_one_month, "ba")
     assert sent == ["a"]
 
 
@@ -451,7 +465,21 @@ async def named_workers() -> None:
     await asyncio.gather(work(uuid4().hex), work(uuid4().hex))
 
 
-@pytest.mark.parametrize("name", [*CODE][[*CODE].index(rows_that_change) :])
+AMBIGUOUS = [rows_that_change, such_rows_in_pages, a_value_for_later, the_mirror_that_answers]
+"""If what differs were the customer, and the value a key, these would look the same and lose a payment."""
+
+
+@pytest.mark.parametrize("name", AMBIGUOUS)
+@virtual
+async def test_what_may_say_which_item_it_is_must_not_differ(name: str) -> None:
+    with pytest.raises(Parked, match=r"when `(row|trace|mirror)` was another\s+item"):
+        await interrupted(task, name, "ab")
+    assert sent == ["a"]
+
+
+@pytest.mark.parametrize(
+    "name", [each for each in [*CODE][[*CODE].index(rows_that_change) :] if each not in AMBIGUOUS]
+)
 @virtual
 async def test_what_does_not_say_which_item_it_is_may_differ(name: str) -> None:
     await interrupted(task, name, "ab")

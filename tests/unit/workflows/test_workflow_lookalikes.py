@@ -280,7 +280,8 @@ async def test_the_next_one_is_not_undone_in_its_place() -> None:
         with pytest.raises(Parked, match=r"from other data"):
             await run.result()
         await run.cancel()
-        with pytest.raises(Parked, match=r"all is undone except for step 1, '[\w.]+'\. "):
+        # The second step had begun, and the body has no undo for it any more.
+        with pytest.raises(Parked, match=r"all is undone except for step 1, '[\w.]+'; step 2, '[\w.]+'\. "):
             await run.result()
     assert "not b" not in sent
 

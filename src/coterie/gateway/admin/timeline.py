@@ -55,6 +55,7 @@ class _Ends:
 
 def steps_of(head: Head, records: Mapping[str, StepRecord], replayed: Replayed, now: float) -> list[Step]:
     """Return the steps of a run: those that were done, then those that were undone, then what is next."""
+    records = {at: each for at, each in records.items() if not read_detail(each.detail).is_start}
     ends = _Ends(head.began)
     steps: list[Step] = []
     undone: list[Step] = []

@@ -22,6 +22,7 @@ from .bound import BoundObjects, Entry, Fingerprints
 from .branches import follow_branches
 from .captures import Captured
 from .execution import Execution, Section, ownership_lost
+from .frames import is_in_a_loop
 from .items import ItemMarks, variable_at
 from .journal import GlobalTransactions, Journal, Owner, Payloads, SelfRecording, StepRecord, read_record
 from .lasting import Held, Variables
@@ -96,6 +97,7 @@ __all__ = [
     "diverged",
     "follow_branches",
     "is_cancelled",
+    "is_in_a_loop",
     "is_outage",
     "is_panic",
     "keep_reads",

@@ -61,6 +61,8 @@ class Attributes:
     """A method assigns them."""
     built: set[str] = field(default_factory=set)
     """They are all that is left of a parameter: `self.url = urljoin(BASE, path)`."""
+    copied: set[str] = field(default_factory=set)
+    """Those of the `built` ones that are only taken out of it: `self.name = row["name"]`."""
     filled: set[str] = field(default_factory=set)
     """A method puts something into them: `self.message["To"] = address`."""
     own: set[str] = field(default_factory=set)
@@ -122,6 +124,8 @@ def _classify(at_first: list[_Assignment], later: list[_Assignment], found: Attr
             (found.given if is_derived else found.made_up).add(name)
         if parameters - kept:
             found.built.add(name)
+            if {*map(called_by, ast.walk(value))} <= {"", "get", *_PURE_FUNCTIONS, *_PURE_ATTRIBUTES}:
+                found.copied.add(name)
         elif not is_derived and not _is_collection(value):
             try:
                 found.constants.setdefault(name, ast.literal_eval(value))

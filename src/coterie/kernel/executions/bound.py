@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
-from itertools import compress, islice
+from itertools import chain, compress, islice
 from types import (
     BuiltinMethodType,
     CodeType,
@@ -29,9 +29,9 @@ from typing import Any, NamedTuple, TypeAlias, cast
 from .attributes import attributes_of
 from .captures import Captured, Captures, Seen, digest_of_outline
 from .fields import carried_by, fields_of, given_to, is_fixed, primary_key
+from .frames import arguments_of, loops_around, program_frames
 from .items import Items, items_of, texts_in
 from .lasting import Held
-from .loops import arguments_of, loop_variables_in, program_frames
 from .outlines import COLLECTIONS, GLANCE, Contents, Outliner
 from .records import classes_in, digest_of
 
@@ -117,11 +117,12 @@ class BoundObjects(Captures):
         given = arguments_of(frames[-1])[:1] if in_branch and frames else []
         variables = [
             each
-            for each in (*loop_variables_in(frames), *given)
+            for each in chain(*loops_around(frames), given)
             if is_fixed(each.value) or not (self._has_lost_track or id(each.value) in self)
         ]
         shown = arguments, captured.fixed, *(given_to(seen.value) for seen in captured.used)
-        if any(texts_in(each) & texts_in(variable.value) for variable in variables for each in shown):
+        texts = set[object]().union(*(texts_in(each.value) for each in variables))
+        if texts and any(texts & texts_in(each) for each in shown):
             return Items()
         return items_of(variables, self)
 

@@ -10,16 +10,16 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
 from itertools import islice
 from traceback import walk_stack
-from types import FrameType
+from types import CoroutineType, FrameType
 from typing import Any
 from weakref import ref
 
 from ...ports.context import CURRENT
-from .loops import of_the_program, program_frames
+from .frames import Variable, arguments_of, of_the_program, program_frames
 
 __all__ = ["Branch", "Branches", "follow_branches"]
 
@@ -93,6 +93,16 @@ class Branches:
             self.root.task = ref(task)
         return self._of_task.get(task, self.root)
 
+    def next_arguments(self) -> Iterator[Variable]:
+        """Yield the arguments of the tasks that were created after the running one, and after its parents."""
+        branch = self.current()
+        while branch.parent is not None:
+            parent, _, number = branch.name.rpartition(".")
+            following = self.running.get(f"{parent}.{int(number) + 1}")
+            if isinstance(task := following and following.task and following.task(), asyncio.Task):
+                yield from _given_to(task.get_coro())
+            branch = branch.parent
+
     def interrupt(self) -> None:
         """Raise `CancelledError` where the root waits, without asking its task to end."""
         if isinstance(task := self.root.task and self.root.task(), asyncio.Task) and task.cancel():
@@ -138,6 +148,13 @@ class Branches:
             number = int(last)
         branch = self.running[name]
         return branch if number < 0 or number >= branch.created else None
+
+
+def _given_to(coroutine: object) -> Iterator[Variable]:
+    """Yield the arguments of a coroutine, and of those that it wraps, even if they have not begun."""
+    if type(coroutine) is CoroutineType and coroutine.cr_frame is not None:
+        for each in arguments_of(coroutine.cr_frame):
+            yield from (each, *_given_to(each.value))
 
 
 def _creating_group() -> Any:

@@ -7,7 +7,7 @@ a cache or a service differs from one attempt to the next, and must not count. T
 - Of an object that outlives the code, such as a global, only its variable counts: see `Lasting`.
 - Any other object counts as the code has left it. What the functions do to it does not: a replay skips them.
 - Objects that hide what they hold are refused, as soon as one could be taken for another.
-- Equal calls of `once` are told apart by the code around them: see `Items`.
+- A call of `once` is also known by the code around it: see `Items`.
 - A class can say what its objects are known by, with a method `__coterie_identity__`.
 """
 
@@ -27,6 +27,7 @@ from typing import Any, TypeAlias, TypeGuard
 from ...errors import InvalidArgument
 from .branches import Branch
 from .fields import fields_of, given_fields, given_to, is_fixed, is_resource, kept_by, plain_form
+from .items import texts_in
 from .lasting import Held, Lasting, closure_of
 from .outlines import GLANCE, OPAQUE, Contents, Met, Outliner
 from .records import classes_in, digest_of
@@ -70,6 +71,13 @@ class Captured:
     """Its values that cannot change."""
     digest: bytes = b""
     """Of `fixed` and of `used`. Empty if it has none."""
+
+    def shows(self, item: object) -> bool:
+        """Return whether the call has captured an item, or a part of it."""
+        values = [*self.fixed, *(seen.value for seen in self.used)]
+        if item in self.held or any(each is item and not is_fixed(item) for each in values):
+            return True
+        return bool(values) and not all(map(texts_in(item).isdisjoint, map(texts_in, values)))
 
 
 class Captures:

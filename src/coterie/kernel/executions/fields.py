@@ -22,6 +22,7 @@ __all__ = [
     "is_resource",
     "is_shown",
     "kept_by",
+    "package_of",
     "plain_form",
     "primary_key",
 ]
@@ -48,7 +49,7 @@ def carried_by(value: object, *, since_made: bool) -> dict[str, object]:
     One that still has its first constant is given as None, since a deployment may add or change that.
     """
     kind: type = type(value)
-    if _package_of(kind) in _PLUMBING:
+    if package_of(kind.__module__) in _PLUMBING:
         return {}
     attributes, fields, given = attributes_of(kind), fields_of(value), given_fields(value)
     since_made = since_made and not any(map(_is_for_io, map(type, fields.values())))
@@ -149,13 +150,14 @@ def fields_of(value: object) -> dict[str, object]:
         with suppress(AttributeError):  # Not `getattr`: for an empty slot, a class may compute anything.
             fields[name] = object.__getattribute__(value, name)
     fields = dict(fields.pop("__dict__", {})) | fields
-    for name in _VOLATILE.get(_package_of(kind), ()):
+    for name in _VOLATILE.get(package_of(kind.__module__), ()):
         fields.pop(name, None)
     return fields
 
 
-def _package_of(kind: type) -> str:
-    return str(kind.__module__).partition(".")[0]
+def package_of(module: object) -> str:
+    """Return the first part of the name of a module."""
+    return str(module).partition(".")[0]
 
 
 @lru_cache(maxsize=1024)

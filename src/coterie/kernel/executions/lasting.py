@@ -15,13 +15,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from itertools import islice, pairwise
-from traceback import walk_stack
 from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, ModuleType
 from typing import Any, TypeAlias, TypeGuard
 from zlib import crc32
 
 from .branches import Branch
-from .loops import of_the_program
+from .frames import of_the_program, program_frames
 
 __all__ = ["Held", "Lasting", "Variables", "closure_of"]
 
@@ -53,8 +52,8 @@ class Lasting:
     def note_frames(self, root: Branch | None) -> None:
         """Note what outlives the running code, which began in the outermost frame of `root`."""
         self._note("the code", self._function)
-        stack = _coroutines_in(frame for frame, _ in walk_stack(inspect.currentframe()))
-        outermost = [] if root is None else (_coroutines_in(root.waiting_frames()) or stack)[-1:]
+        stack = _coroutines_in(program_frames())
+        outermost = (_coroutines_in(of_the_program(root.waiting_frames())) or stack)[-1:] if root else []
         self._assigned = set()
         for frame in (*outermost, *stack):
             self.note_globals(frame.f_globals)
@@ -146,6 +145,9 @@ class Held:
         """What its record keeps of them, if there are any."""
         self.lasting: Lasting = lasting
         self._objects: dict[str, tuple[object, str]] = {}
+
+    def __contains__(self, value: object) -> bool:
+        return any(each is value for each, _ in self._objects.values())
 
     def add(self, place: str, value: object, name: str = "") -> None:
         """Note what is at a place. A function that no variable holds is known by its `name`."""
@@ -257,4 +259,4 @@ def _is_singleton(value: Any) -> TypeGuard[Callable[[], object]]:
 
 
 def _coroutines_in(frames: Iterable[FrameType]) -> list[FrameType]:
-    return [frame for frame in of_the_program(frames) if frame.f_code.co_flags & inspect.CO_COROUTINE]
+    return [frame for frame in frames if frame.f_code.co_flags & inspect.CO_COROUTINE]

@@ -1,155 +1,138 @@
-"""The variables that may hold the item which the running code is at: those of loops, and arguments."""
+"""The loops around an instruction and where each has its item, judged by the source of the program."""
 
 from __future__ import annotations
 
 import ast
-import inspect
 import linecache
 from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
-from itertools import dropwhile, islice, takewhile
-from traceback import walk_stack
-from types import CodeType, FrameType
+from itertools import islice
+from types import CodeType
 from typing import NamedTuple, TypeAlias
 
 from .attributes import called_by
-from .fields import is_fixed
 
-__all__ = [
-    "Variable",
-    "arguments_of",
-    "loop_variables_in",
-    "of_the_program",
-    "program_frames",
-    "variables_in",
-]
+__all__ = ["Loop", "loops_at", "may_have_items"]
 
-_Position: TypeAlias = tuple[int, int]
+_LoopNode: TypeAlias = (
+    ast.While | ast.For | ast.AsyncFor | ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
+)
+_Use: TypeAlias = tuple[str, ast.expr | None]
+"""A variable that is read, and the key or the attribute if only that is."""
 
 _TAKERS = {"anext", "fetchone", "get_nowait", "heappop", "next", "pop", "popitem", "popleft"}
 """The calls by which a `while` loop gets its next item, beside `await queue.get()`."""
-_RESUMABLE = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 
-class Variable(NamedTuple):
-    """A local variable, as it is now."""
+class Loop(NamedTuple):
+    """A `for`, a `while` or a comprehension."""
 
-    function: str
-    name: str
-    value: object
-
-
-class _Loop(NamedTuple):
-    line: int
-    counts: bool
-    """Whether it is a `while`, or goes through numbers. Then its body takes the items, if there are any."""
-    takes: bool
-    """Whether its body does that anywhere."""
-    begin: _Position
-    end: _Position
-    """Of what it repeats."""
-    first_uses: dict[str, _Position]
-    """Where the body first uses each variable that holds the item."""
-
-
-def program_frames() -> list[FrameType]:
-    """Return the frames of the program that has called Coterie, the innermost first."""
-    return of_the_program(frame for frame, _ in walk_stack(inspect.currentframe()))
-
-
-def of_the_program(frames: Iterable[FrameType]) -> list[FrameType]:
-    """Return the program's frames that lie between two of Coterie, the innermost first."""
-    frames = (frame for frame in frames if _package_of(frame) not in {"asyncio", "contextlib"})
-    between = [*takewhile(lambda frame: not _is_ours(frame), dropwhile(_is_ours, frames))]
-    while between and not between[-1].f_code.co_flags & _RESUMABLE:  # These run the event loop.
-        between.pop()
-    return between
-
-
-def variables_in(stacks: list[list[FrameType]], lasting: Container[int]) -> Iterator[Variable]:
-    """Yield the variables of the loops in some stacks, and then the arguments that may be an item."""
-    for frames in stacks:
-        yield from loop_variables_in(frames)
-    for frames in stacks:
-        for frame in reversed(frames):
-            loops = _loops_at(frame.f_code, frame.f_lasti)
-            if not any(loop.counts and names for loop, names in loops):  # A worker takes any item that comes.
-                own = arguments_of(frame)
-                yield from (each for each in own if id(each.value) not in lasting or is_fixed(each.value))
-            if loops and not any(loop.counts and loop.takes and not names for loop, names in loops):
-                break  # The loop has the item, or it polls. What else it passes on may differ each time.
-
-
-def loop_variables_in(frames: Iterable[FrameType]) -> Iterator[Variable]:
-    """Yield the variables of the loops that some frames are in, if they were used in this round.
-
-    One that is only used further down cannot have reached the call that is being made.
-    """
-    for frame in frames:
-        for _, names in _loops_at(frame.f_code, frame.f_lasti):
-            yield from _variables(frame, names)
-
-
-def arguments_of(frame: FrameType) -> list[Variable]:
-    """Return the named parameters of a frame."""
-    code = frame.f_code
-    return _variables(frame, code.co_varnames[: code.co_argcount + code.co_kwonlyargcount])
-
-
-def _variables(frame: FrameType, names: Iterable[str]) -> list[Variable]:
-    values = frame.f_locals
-    return [Variable(frame.f_code.co_name, name, values[name]) for name in names if name in values]
-
-
-def _is_ours(frame: FrameType) -> bool:
-    return _package_of(frame) == "coterie"
-
-
-def _package_of(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__")).partition(".")[0]
+    names: dict[str, frozenset[str]]
+    """The variables that hold its item, each with its `Variable.fields`."""
+    has_items: bool
+    """False if it only makes rounds, as a retry or a poll does."""
+    counts: bool = False
+    """Whether it is a `while`, or goes through numbers or futures. Then its body takes the items, if any."""
+    is_while: bool = False
+    indexed: tuple[tuple[str, str], ...] = ()
+    """The two names in each `items[at]`."""
+    passes: tuple[int, ...] = ()
+    """The line of each call such as `await pay(todo.pop())`."""
 
 
 @lru_cache(maxsize=4096)
-def _loops_at(code: CodeType, offset: int) -> list[tuple[_Loop, list[str]]]:
-    line, end_line, column, end_column = next(islice(code.co_positions(), max(offset, 0) // 2, None))
-    begin, end = (line or 0, column or 0), (end_line or 0, end_column or 0)
-    return [
-        (loop, [name for name, use in loop.first_uses.items() if use < end])
-        for loop in _loops_in(code.co_filename)
-        if loop.begin <= begin < loop.end and loop.line >= code.co_firstlineno
-    ]
+def may_have_items(code: CodeType, offset: int) -> bool:
+    """Return False if the source shows that an instruction is in no loop, or only in those over numbers."""
+    is_unknown = _loops_in(code.co_filename) is None
+    return is_unknown or any(loop.has_items or loop.is_while for loop in loops_at(code, offset))
 
 
-@lru_cache(maxsize=256)
-def _loops_in(path: str) -> list[_Loop]:
-    with suppress(Exception):  # A deployment may be replacing the file, or its syntax be too deep to walk.
-        return [loop for node in ast.walk(ast.parse("".join(linecache.getlines(path)))) for loop in _of(node)]
+@lru_cache(maxsize=4096)
+def loops_at(code: CodeType, offset: int) -> list[Loop]:
+    """Return the loops around an instruction, the innermost first."""
+    line, _, column, _ = next(islice(code.co_positions(), max(offset, 0) // 2, None))
+    own = (node for node in _loops_in(code.co_filename) or () if node.lineno >= code.co_firstlineno)
+    around = [node for node in own if _repeats(node, (line or 0, column or 0))]
+    with suppress(RecursionError):
+        return [_loop(node, around) for node in reversed(around)]
     return []
 
 
-def _of(node: ast.AST) -> Iterator[_Loop]:
-    """Yield the loop that a node is, if any."""
-    match node:
+@lru_cache(maxsize=256)
+def _loops_in(path: str) -> list[_LoopNode] | None:
+    """Return the loops in a file, the outermost first, or None if it cannot be read."""
+    with suppress(Exception):  # A deployment may be replacing the file.
+        if source := "".join(linecache.getlines(path)):
+            return [node for node in ast.walk(ast.parse(source)) if isinstance(node, _LoopNode)]
+    return None
+
+
+def _body_of(loop: _LoopNode) -> list[ast.stmt] | list[ast.expr]:
+    if isinstance(loop, ast.DictComp):
+        return [loop.key, loop.value]
+    return loop.body if isinstance(loop, ast.While | ast.For | ast.AsyncFor) else [loop.elt]
+
+
+def _repeats(loop: _LoopNode, position: tuple[int, int]) -> bool:
+    """Return whether a loop repeats what is at a line and a column."""
+    body = _body_of(loop)
+    first, last = loop.test if isinstance(loop, ast.While) else body[0], body[-1]
+    return (first.lineno, first.col_offset) <= position < (last.end_lineno or 0, last.end_col_offset or 0)
+
+
+def _loop(node: _LoopNode, around: list[_LoopNode]) -> Loop:
+    """Describe one of the loops `around` a call. The item of an inner one stands for its source."""
+    sources = [each.iter for each in around if isinstance(each, ast.For | ast.AsyncFor)]
+    assigned = _names_in(_targets_of(node), ast.Store)
+    uses = [use for part in _body_of(node) for use in _uses_in(part, sources)]
+    names = {name: _fields_read(name, uses) for name in dict(uses) if name in assigned}
+    if not _counts(node):
+        if assigned.isdisjoint(_names_in(_body_of(node), ast.Load)):
+            names = dict.fromkeys(sorted(assigned), frozenset())  # `zip` may join its results to the items.
+        return Loop(names, has_items=not _only_numbers(node))
+    starts = ((name, key.lower if isinstance(key, ast.Slice) else key) for name, key in uses)
+    return Loop(
+        names,
+        has_items=bool(names) or any(map(_takes_an_item, ast.walk(node))),
+        counts=True,
+        is_while=isinstance(node, ast.While),
+        indexed=tuple((name, at.id) for name, at in starts if isinstance(at, ast.Name)),
+        passes=tuple(_passes_in(node)),
+    )
+
+
+def _names_in(nodes: Iterable[ast.AST], context: type[ast.expr_context]) -> set[str]:
+    parts = (each for node in nodes for each in ast.walk(node))
+    return {each.id for each in parts if isinstance(each, ast.Name) and type(each.ctx) is context}
+
+
+def _targets_of(loop: _LoopNode) -> Iterable[ast.expr]:
+    """Return what a loop assigns its item to."""
+    match loop:
         case ast.While(ast.NamedExpr(item) | ast.Compare(ast.NamedExpr(item), [ast.IsNot()])):
-            yield _loop(node, [item], node.body)
-        case ast.While() | ast.For() if _counts(node):
-            yield _loop(node, _taken_in(node), node.body)
+            return [item]
+        case ast.While():
+            return _taken_in(loop)
         case ast.For() | ast.AsyncFor():
-            yield _loop(node, [_item_of(node)], node.body)
-        case ast.ListComp() | ast.SetComp() | ast.GeneratorExp():
-            yield _loop(node, map(_item_of, node.generators), [node.elt])
-        case ast.DictComp():
-            yield _loop(node, map(_item_of, node.generators), [node.key, node.value])
+            return _taken_in(loop) if _counts(loop) else [_item_of(loop)]
         case _:
-            pass
+            return map(_item_of, loop.generators)
+
+
+def _only_numbers(loop: _LoopNode) -> bool:
+    """Return whether a comprehension goes through numbers, and takes no items by them."""
+    if isinstance(loop, ast.While | ast.For | ast.AsyncFor):
+        return False
+    return all(map(_counts, loop.generators)) and not any(map(_takes_an_item, ast.walk(loop)))
 
 
 def _counts(loop: ast.AST) -> bool:
-    """Return whether a loop only makes rounds. A `range` that begins at a variable goes through items."""
+    """Return whether a loop has no item in its own variable. A `range` that begins at a variable has."""
     match loop:
-        case ast.For(iter=ast.Call(args=[] | [_] | [ast.Constant(), *_]) as numbers):
-            return called_by(numbers) in {"count", "range"}
+        case ast.For(iter=ast.Call() as numbers) | ast.comprehension(iter=ast.Call() as numbers):
+            has_fixed_start = not numbers.args[1:] or isinstance(numbers.args[0], ast.Constant)
+            return has_fixed_start and called_by(numbers) in {"as_completed", "count", "range"}
         case _:
             return isinstance(loop, ast.While)
 
@@ -161,14 +144,43 @@ def _item_of(loop: ast.For | ast.AsyncFor | ast.comprehension) -> ast.expr:
     return loop.target
 
 
-def _taken_in(loop: ast.While | ast.For) -> Iterator[ast.expr]:
+def _taken_in(loop: ast.stmt) -> Iterator[ast.expr]:
     """Yield the variables into which a loop takes its items, as in `item = todo.pop()` or `items[at]`."""
+    ends_without = {*_needed_by(loop)}
     for node in ast.walk(loop):
         match node:
-            case ast.Assign([target, *_], value) | ast.NamedExpr(target, value) if _takes_an_item(value):
-                yield target
-            case ast.AnnAssign(target, value=ast.expr() as value) if _takes_an_item(value):
-                yield target
+            case (
+                ast.Assign([target, *_], value)
+                | ast.NamedExpr(target, value)
+                | ast.AnnAssign(target, value=ast.expr() as value)
+            ):
+                is_fetched = isinstance(value, ast.Call | ast.Await) and ast.unparse(target) in ends_without
+                if is_fetched or _takes_an_item(value):
+                    yield target
+            case _:
+                pass
+
+
+def _passes_in(loop: ast.AST) -> Iterator[int]:
+    for node in ast.walk(loop):
+        match node:
+            case ast.Await(ast.Call(args=arguments)) if any(map(_takes_an_item, arguments)):
+                yield node.lineno
+            case _:
+                pass
+
+
+def _needed_by(loop: ast.stmt) -> Iterator[str]:
+    """Yield the variables without which a loop ends: `while item:`, or `if item is None: break`."""
+    for node in (loop, *ast.iter_child_nodes(loop)):
+        match node:
+            case ast.While(ast.Name(name) | ast.Compare(ast.Name(name), [ast.IsNot()])):
+                yield name
+            case ast.If(
+                ast.UnaryOp(ast.Not(), ast.Name(name)) | ast.Compare(ast.Name(name), [ast.Is()]),
+                [*_, ast.Break() | ast.Return()],
+            ):
+                yield name
             case _:
                 pass
 
@@ -176,33 +188,36 @@ def _taken_in(loop: ast.While | ast.For) -> Iterator[ast.expr]:
 def _takes_an_item(value: ast.AST) -> bool:
     match value:
         case ast.Await(awaited):
-            return _takes_an_item(awaited) or ".get()" in ast.unparse(awaited)
+            return (
+                isinstance(awaited, ast.Name) or _takes_an_item(awaited) or ".get()" in ast.unparse(awaited)
+            )
         case ast.Subscript(slice=index):
             return not isinstance(index, ast.Constant)
         case _:
             return called_by(value) in _TAKERS
 
 
-def _loop(
-    node: ast.stmt | ast.expr, targets: Iterable[ast.expr], body: list[ast.stmt] | list[ast.expr]
-) -> _Loop:
-    names = {each.id for target in targets for each in _names_in(target) if type(each.ctx) is ast.Store}
-    uses: dict[str, _Position] = {}
-    for each in (each for part in body for each in _names_in(part)):
-        if each.id in names and type(each.ctx) is ast.Load:
-            here = each.lineno, each.col_offset
-            uses[each.id] = min(here, uses.get(each.id, here))
-    first = node.test if isinstance(node, ast.While) else body[0]
-    begin = first.lineno, first.col_offset
-    end = body[-1].end_lineno or 0, body[-1].end_col_offset or 0
-    return _Loop(node.lineno, _counts(node), any(map(_takes_an_item, ast.walk(node))), begin, end, uses)
+def _uses_in(node: ast.AST, skipped: Container[ast.AST]) -> Iterator[_Use]:
+    """Yield what a node reads. The length of a pause is no item."""
+    if node in skipped or called_by(node) == "sleep":
+        return
+    match node:
+        case ast.Name(name, ast.Load()):
+            yield name, None
+        case ast.Call(ast.Attribute(ast.Name(name), "get"), [ast.Constant() as key]):
+            yield name, key
+        case ast.Attribute(ast.Name(name), attribute, ast.Load()):
+            yield name, ast.Constant(attribute)
+        case ast.Subscript(ast.Name(name), key, ast.Load()):
+            yield from ((name, key), *_uses_in(key, skipped))
+        case ast.UnaryOp(ast.Not(), ast.Name()) | ast.Compare(ast.Name(), [ast.Is()], [ast.Constant()]):
+            pass  # This only asks whether there is one.
+        case _:
+            for child in ast.iter_child_nodes(node):
+                yield from _uses_in(child, skipped)
 
 
-def _names_in(node: ast.AST) -> Iterator[ast.Name]:
-    """Yield the names in a node. A pause is no item, and those of an inner loop stand for their source."""
-    if isinstance(node, ast.Name):
-        yield node
-    elif called_by(node) != "sleep":
-        for child in ast.iter_child_nodes(node):
-            if not (isinstance(node, ast.For | ast.AsyncFor) and child is node.iter):
-                yield from _names_in(child)
+def _fields_read(variable: str, uses: list[_Use]) -> frozenset[str]:
+    keys = [key for name, key in uses if name == variable]
+    fields = [str(key.value) for key in keys if isinstance(key, ast.Constant)]
+    return frozenset(fields if len(fields) == len(keys) else ())

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
-from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
+from itertools import chain, takewhile
+from types import FunctionType, MethodType
 from typing import Any, TypeVar, overload
 from uuid import UUID
 
@@ -19,8 +21,8 @@ from ...ports.codec import UNENCODABLE, Codec, codec_for
 from ...ports.store import Commit
 from .captures import Captured, words_of
 from .execution import Execution
-from .items import items_of
-from .loops import variables_in
+from .frames import Variable, arguments_in, loops_around
+from .items import Items, items_of
 from .raised import preserve, revive
 from .records import VALUE_OF, Ask, RecordKind, digest_of
 from .replay import for_another_item
@@ -32,8 +34,10 @@ T = TypeVar("T")
 
 _KNOWN = {each.__name__: each for each in (date, datetime, Decimal, UUID)}
 """The types that need no annotation although MessagePack does not know them: `once(uuid4)` has none."""
-_SOURCES = {"datetime", "django.utils.timezone", "random", "secrets", "time", "uuid"}
-"""The modules that tell the time or draw ids."""
+_DRAWS = re.compile(
+    r"uuid\d?|ulid|nanoid|u?random|secrets|token_(bytes|hex|urlsafe)|get_random_string", re.IGNORECASE
+)
+"""The modules and the functions that draw ids."""
 
 
 @overload
@@ -45,7 +49,9 @@ async def once(function: Callable[[], Any], /) -> Any:
 
     Use it for what comes from outside of Coterie, such as a time, a random id or another system's answer:
 
-        key = await once(lambda: uuid4().hex)
+        batch = await once(uuid4)
+        for customer in customers:
+            await bank.charge(customer, key=f"{batch}/{customer}")
 
     The value is stored before it is returned. Its type is what the function is annotated to return; without
     an annotation it must be a plain value, a date, a `Decimal` or a `UUID`, or else `InvalidArgument` is
@@ -73,12 +79,10 @@ async def _recorded(function: Callable[[], Any], captured: Captured, execution: 
     commit, keys = execution.pages.journal.store.commit, execution.pages.journal.encrypt
     uses = words_of(plain.__code__) if name == "once <lambda>" else []  # In place of a name.
     digest = digest_of((uses, captured.digest))
-    stacks = [] if _only_makes_up(function) else execution.branches.current().stacks()
-    lasting = captured.held.lasting
-    items = items_of(variables_in(stacks, lasting), lasting)
+    variables, items = _surroundings(plain, captured, execution)
     ask, repeats = Ask(name, digest, keys, captured.held), execution.repeats
     call = name, ask.digest, repr(captured.held.variables)
-    telling = repeats.note(call, items)
+    telling = repeats.note(call, items, lambda: _expected(variables, captured, execution))
     ask.items = items._replace(telling=telling)
     # What the function is given may come from earlier reads, so those are final before it runs. And so is
     # the fact that it is repeated for another item: without that, no replay would compare the items.
@@ -96,8 +100,9 @@ async def _recorded(function: Callable[[], Any], captured: Captured, execution: 
             return _decoded(returns, step.answer)
     if step.record is not None:
         raise revive(step.answer, execution)
+    variables += [Variable(name, "", seen.value) for seen in captured.used]
     try:
-        with within_scope(None):
+        with within_scope(None), repeats.watching(variables, captured.held.lasting):
             encoded = _encoded(function, returns, await _called(function))
     except Exception as error:
         await step.saw(preserve(error))  # Like any read, that is final only if an effect follows.
@@ -107,19 +112,34 @@ async def _recorded(function: Callable[[], Any], captured: Captured, execution: 
     return _decoded(returns, encoded)
 
 
-def _only_makes_up(value: Any, levels: int = 2) -> bool:
-    """Return whether a function only tells the time or draws an id. Any item may have that value."""
-    kind: type = type(value)
-    if issubclass(kind, BuiltinFunctionType | MethodType):
-        return _only_makes_up(value.__self__, 0)  # Its module, or its class or object.
-    if issubclass(kind, ModuleType):
-        return value.__name__ in _SOURCES
-    if (value if issubclass(kind, FunctionType | type) else kind).__module__ in _SOURCES:
-        return True
-    if kind is not FunctionType or not levels or value.__closure__ or value.__defaults__:
+def _surroundings(function: object, captured: Captured, execution: Execution) -> tuple[list[Variable], Items]:
+    """Return the variables that may hold the item of a call, and what is in them."""
+    stacks, lasting = execution.branches.current().stacks(), captured.held.lasting
+    loops = [*loops_around(chain(*stacks))]
+    variables = [*chain(*loops, *(arguments_in(frames, lasting) for frames in stacks))]
+    items = items_of(variables, lasting, execution.repeats.changed)
+    if not execution.is_replaying:
+        return variables, items
+    if not _draws_an_id(function):  # What such a function has of an item may only be a prefix.
+        loops = [*takewhile(lambda loop: not any(captured.shows(each.value) for each in loop), loops)]
+    return variables, items._replace(binding=items_of(chain(*loops), lasting).digests)
+
+
+def _expected(variables: list[Variable], captured: Captured, execution: Execution) -> Items:
+    """Return the items with which the next task will make an equal call, if it will."""
+    others = {(each.function, each.name): each for each in execution.branches.next_arguments()}
+    own = (each.value for each in variables if others.get(each[:2], each).value is not each.value)
+    return Items() if any(map(captured.shows, own)) else items_of(others.values(), captured.held.lasting)
+
+
+def _draws_an_id(function: object, levels: int = 2) -> bool:
+    """Return whether a function names a source of ids, or a global function that does."""
+    function = function.__func__ if type(function) is MethodType else function
+    if type(function) is not FunctionType or not levels:
         return False
-    used = [value.__globals__[name] for name in value.__code__.co_names if name in value.__globals__]
-    return bool(used) and all(_only_makes_up(each, levels - 1) for each in used)
+    names = function.__code__.co_names
+    called = map(function.__globals__.get, names)
+    return any(map(_DRAWS.fullmatch, names)) or any(_draws_an_id(each, levels - 1) for each in called)
 
 
 async def _called(function: Callable[[], Any]) -> Any:

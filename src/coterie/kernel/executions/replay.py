@@ -149,8 +149,10 @@ class Replay:
         return ask.matches(record) and not self._other_items(ask, record)
 
     def _other_items(self, ask: Ask, record: Record) -> list[str]:
-        telling = self._telling.get(_call_of(record)) if record.items else None
-        return [place for place in ask.other_items(record) if place in telling] if telling else []
+        if ask.items is None or not record.items:
+            return []
+        telling = self._telling.get(_call_of(record), ())
+        return [place for place in ask.other_items(record) if place in ask.items.binding or place in telling]
 
     def _pass_over(self, record: Record) -> bool:
         """Return whether the code may do without a record: that of a read, for which it may have a cache."""

@@ -23,6 +23,7 @@ from .ownership import OwnedRun
 from .records import (
     FOREVER_S,
     UNDO,
+    UNTIL,
     Cause,
     Head,
     Status,
@@ -199,7 +200,8 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
     head, records = await read_run(runs, path)
     if head.chunk is not None:
         raise InvalidArgument(f"the run {path} is a chunk of a batch", hint="map its inputs with a new id")
-    steps = {position: record.name for position, record in records.items() if position.isdigit()}
+    details = {position: read_detail(record.detail) for position, record in records.items()}
+    steps = {at: record.name for at, record in records.items() if at.isdigit() and not details[at].is_start}
     found = [position for position, name in steps.items() if step in {name, str(int(position))}]
     if len(found) != 1:
         there = ", ".join(f"{int(position)} {name}" for position, name in steps.items())
@@ -207,7 +209,6 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
             f"the run {path} has {len(found) or 'no'} steps {step!r}",
             hint=f"name one by its number: {there or 'it has done none'}",
         )
-    details = {position: read_detail(record.detail) for position, record in records.items()}
     before = [each for each in records.items() if each[0][:6] < found[0] and not details[each[0]].until]
     fork_at = details[found[0]].number or math.inf  # What `first` has undone before that is part of the past.
     if undone := [
@@ -267,8 +268,13 @@ async def restart(runs: Runs, path: str) -> bool:
     if head.status is not Status.PARKED:
         return False
     prefix = runs.keys.journal(path, head.turn)
-    names = {entry.key[len(prefix) :] for entry in await read_all(runs.store, prefix)}
-    unfinished = [prefix + name for name in names if name.partition("/")[0] not in names]
+    entries = {entry.key[len(prefix) :]: entry.value for entry in await read_all(runs.store, prefix)}
+    unfinished = [
+        prefix + name
+        for name, value in entries.items()
+        if name.partition("/")[0] not in entries
+        or (name.endswith(UNTIL) and read_detail(read_record(value).detail).is_start)
+    ]
     # From the end, so that an interruption leaves no gap.
     await erase(runs.store, sorted(unfinished, reverse=True), (Check(runs.keys.head(path), version),))
     return await runs.resume(path)

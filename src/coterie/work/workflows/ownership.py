@@ -97,17 +97,23 @@ class OwnedRun:
         except InvalidArgument as error:
             raise Stuck(f"the result of the step {record.name!r} cannot be stored: {error}") from error
 
-    async def write(self, key: str, record: StepRecord) -> None:
-        """Write a record that no transaction competes for; raise `Lost` if this node is not the owner."""
-        journal = self.journal
-        put = (
-            Put(key, encode(record)) if self.payloads.is_plain(record.result) else await self.put(key, record)
-        )
+    async def write(self, key: str, record: StepRecord, start: tuple[str, StepRecord] | None = None) -> None:
+        """Write a record that no transaction competes for; raise `Lost` if this node is not the owner.
+
+        The `start` of the next step goes into the same commit.
+        """
+        journal, before = self.journal, len(self.journal.keys)
+        is_plain = self.payloads.is_plain(record.result)
+        puts = [Put(key, encode(record)) if is_plain else await self.put(key, record)]
         journal.keys.add(key)
-        if await self.claim.insist(Commit((put,), (), journal.conditions(key).checks)) is None:
+        if start is not None:
+            puts.append(await self.put(*start))
+        if await self.claim.insist(Commit(tuple(puts), (), journal.conditions(key).checks)) is None:
             raise Lost
         journal.add(key, record)
-        if len(journal.keys) == _MANY_RECORDS:
+        if start is not None:
+            journal.add(*start)
+        if before < _MANY_RECORDS <= before + len(puts):
             _log.warning(
                 "the run %s has %d records: continue_as_new would speed up its recovery",
                 self.path,
@@ -119,10 +125,10 @@ class OwnedRun:
         self.deferred = key, record
         self.journal.add(key, record)
 
-    async def write_deferred(self) -> None:
-        """Store the record that was deferred, if there is one."""
+    async def write_deferred(self, start: tuple[str, StepRecord] | None = None) -> None:
+        """Store the record that was deferred, if there is one, and with it the `start` of the next step."""
         if self.deferred is not None:
-            await self.write(*self.deferred)
+            await self.write(*self.deferred, start)
             self.deferred = None
 
     async def store_answers(self, *extra: Put) -> None:

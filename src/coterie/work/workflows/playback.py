@@ -28,6 +28,11 @@ __all__ = ["Playback", "played", "shortened"]
 
 _SHORT = 4
 """How many bytes a record keeps of each digest in a state."""
+_UNFINISHED = (
+    "It had only begun. If it is still for the same item, `coterie workflows restart` runs it as it is now. "
+    "If not, that would give its step_key() to another: bring back the order of the items and resume, or "
+    "cancel the run. Sort sets, and read lists in a step"
+)
 
 
 class Playback:
@@ -48,8 +53,8 @@ class Playback:
         """Whether a pivot has succeeded."""
         self.divergence: Stuck | None = None
         """Why some records do not match the body. Then no new call may begin."""
-        self.stranded: list[str] = []
-        """The recorded steps that need an undo, which the body does not give any more."""
+        self.stranded: dict[str, str] = {}
+        """By position, the recorded steps that need an undo, which the body does not give any more."""
         self.undone: list[str] = []
         """The positions of the steps that were undone after the body had ended."""
         self.last: int = 0
@@ -67,7 +72,9 @@ class Playback:
         """By their look, the positions of the records whose step has another one now."""
         self._stopped: set[str] = set()
         details = {position: read_detail(record.detail) for position, record in records.items()}
-        for position in sorted(details, key=lambda each: (details[each].until, details[each].number)):
+        self._order = {position: (each.until, each.number) for position, each in details.items()}
+        self._diverged_at = ""
+        for position in sorted(details, key=self._order.__getitem__):
             self._match(position, records[position], details[position])
         self._note_mistaken()
 
@@ -140,7 +147,7 @@ class Playback:
                 self._deliver(call, record, detail, matches=not difference)
             except Stuck as stuck:
                 self._stopped.add(position)
-                self._diverge(stuck)
+                self._diverge(position, stuck)
 
     def _compare_fingerprints(self, call: StepCall, detail: Detail) -> None:
         look, state, items = call.fingerprints
@@ -174,20 +181,19 @@ class Playback:
 
     def _note_difference(self, position: str, difference: str) -> None:
         step, head, record = f"step {number_of(position)}", self._head, self._records[position]
-        self._diverge(
-            Stuck(
-                f"{step}{difference}. If the code of {head.title} has changed, restore it and declare "
-                f"the new code with version={head.version + 1}. Otherwise move clocks, random numbers "
-                "and reads into steps"
-            )
-        )
         detail = read_detail(record.detail)
-        is_stranded = detail.needs_undo and not detail.copied and position + UNDO not in self._records
-        if is_stranded and (described := f"{step}, {record.name!r}") not in self.stranded:
-            self.stranded.append(described)
+        remedy = (
+            f"If the code of {head.title} has changed, restore it and declare the new code with "
+            f"version={head.version + 1}. Otherwise move clocks, random numbers and reads into steps"
+        )
+        self._diverge(position, Stuck(f"{step}{difference}. {_UNFINISHED if detail.is_start else remedy}"))
+        if detail.needs_undo and not detail.copied and position + UNDO not in self._records:
+            self.stranded[position] = f"{step}, {record.name!r}"
 
-    def _diverge(self, stuck: Stuck) -> None:
-        self.divergence = self.divergence or self.branches.mistake or stuck
+    def _diverge(self, position: str, stuck: Stuck) -> None:
+        """Keep the difference of the earliest record: the others may only follow from it."""
+        if self.divergence is None or self._order[position] < self._order[self._diverged_at]:
+            self.divergence, self._diverged_at = self.branches.mistake or stuck, position
 
     def _difference(self, call: Recorded | None, record: StepRecord, detail: Detail) -> str:
         """Return how a record differs from the open call at its position, to follow "step 3", or nothing."""

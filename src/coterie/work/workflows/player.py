@@ -53,8 +53,8 @@ class Player:
         """Record that a call was interrupted, and return its record. If `unsure`, it may have begun."""
         raise NotImplementedError
 
-    async def write_deferred(self) -> None:
-        """Store the record that `act` has returned without storing it, as it may while `is_alone`."""
+    async def prepare(self, calls: list[Recorded]) -> None:
+        """Before some calls begin, store the record that `act` may have left unstored while `is_alone`."""
         raise NotImplementedError
 
     async def take_turn(self, call: Recorded) -> None:
@@ -78,8 +78,8 @@ class Player:
                     await self._halt()
                 if branches.ended is not None:
                     return branches.ended
-                await self.write_deferred()
                 self.branches, calls = len(branches), branches.take_changes()
+                await self.prepare(calls)
                 if self.is_alone:  # The usual case needs no task.
                     call = calls[0]
                     record = await (self.interrupt if branches.is_doomed(call) else self.act)(

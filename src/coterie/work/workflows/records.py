@@ -54,7 +54,7 @@ LATEST = 10**10
 SEEN = "~seen"
 """The entry of a mailbox that holds the causal context of its signals. No signal has this name."""
 UNTIL = "-until"
-"""The suffix of the key of a record that only says until when the run waits."""
+"""The suffix of the key of a record that only says that a call has begun, and until when it may last."""
 UNDO = "-undo"
 """The suffix of the key of a record that says that a step was undone."""
 
@@ -137,7 +137,7 @@ class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     interrupted: bool = False
     """Whether the call did not end by itself, because its branch was cancelled."""
     until: float = 0.0
-    """In a record that only says that a wait has begun: when it ends at the latest."""
+    """In a record that only says that a wait or a step has begun: when it ends at the latest."""
     fingerprint: bytes = b""
     """Its `Fingerprints.look`."""
     variables: Variables | None = None
@@ -146,6 +146,11 @@ class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     """Its `Fingerprints.state`, shortened."""
     items: ItemMarks | None = None
     """Its `Fingerprints.items`."""
+
+    @property
+    def is_start(self) -> bool:
+        """Whether the record only says that a step has begun, and for which item."""
+        return bool(self.until and self.arguments)
 
 
 class Receipt(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):

@@ -42,7 +42,7 @@ from .ownership import OwnedRun
 from .payloads import INLINE_BYTES
 from .playback import Playback, played, shortened
 from .player import Left, Player
-from .records import UNDO, Cause, Detail, Head, Status, clipped, encode, read_detail
+from .records import FOREVER_S, UNDO, UNTIL, Cause, Detail, Head, Status, clipped, encode, read_detail
 from .runs import Runs
 from .steps import (
     Arguments,
@@ -199,8 +199,9 @@ class Run(OwnedRun, Player):
         if playback.stranded:
             for step in playback.to_undo():
                 await self._do(step, undoes=True)
+            stranded = "; ".join(step for _, step in sorted(playback.stranded.items()))
             raise Stuck(
-                f"all is undone except for {'; '.join(playback.stranded)}. Restore the code and resume the "
+                f"all is undone except for {stranded}. Restore the code and resume the "
                 f"run, or undo the rest by hand and terminate it. The reason: {playback.divergence}"
             )
         if (stuck := playback.divergence or playback.branches.mistake) is not None:
@@ -270,6 +271,26 @@ class Run(OwnedRun, Player):
         CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
         return await Child(self, self.waits, call, self.key_of(call)).cancel()
 
+    async def prepare(self, calls: list[Recorded]) -> None:
+        """Store the record of the last step. In a loop, that commit has the start of the next one as well."""
+        if self.deferred is not None:
+            await self.write_deferred(self._start_of(calls[0]) if calls and not self.is_leaving else None)
+
+    def _start_of(self, call: Recorded) -> tuple[str, StepRecord] | None:
+        """Return the record that must be stored before a step begins, with its key, if one is missing.
+
+        What an unfinished step leaves is known by its position: its `step_key()`, its child, its row in
+        another database. Without this record, a replay in another order would give all that to another item.
+        """
+        if not isinstance(call, StepCall) or call.is_transaction or self._playback is None:
+            return None
+        key = self.key_of(call) + UNTIL
+        if key in self.journal.keys or not (call.is_one_of_many or self._playback.branches.is_gathered(call)):
+            return None
+        now = self.runs.clock.time()
+        detail = self._identified(call, now, until=now + FOREVER_S, needs_undo=call.undo is not None)
+        return key, StepRecord(call.name, b"", detail)
+
     def act(self, call: Recorded, *, unsure: bool) -> Coro[StepRecord]:
         """Execute a step or its undo, sleep, or wait for a signal; return the record."""
         if isinstance(call, StepCall):
@@ -312,6 +333,8 @@ class Run(OwnedRun, Player):
                 return await self._concluded(found[0])
             if self.is_leaving:
                 raise Left
+            if not undoes and (start := self._start_of(call)) is not None:
+                await self.write(*start)
             execution = Execution(
                 self.journal,
                 f"{key}/",
@@ -510,21 +533,30 @@ class Run(OwnedRun, Player):
         interrupted: bool = False,
     ) -> bytes:
         """Return the detail of a record that is about to be committed. Later records wait for it."""
-        now, (look, state, items) = self.runs.clock.time(), call.fingerprints
-        detail = Detail(
+        now = self.runs.clock.time()
+        return self._identified(
+            call,
             now,
-            b"".join(map(self.payloads.mark, call.digests)),
-            cause,
-            attempts,
-            now - began if now > began else 0.0,
+            cause=cause,
+            attempts=attempts,
+            took_s=max(now - began, 0.0),
             seen=self.seen,
             number=self.order.number(call.position),
             needs_undo=call.undo is not None and call.may_have_acted(cause),
             interrupted=interrupted,
+        )
+
+    def _identified(self, call: StepCall, at: float, **fields: Any) -> bytes:
+        """Return a detail with some `fields`, and with all that a replay knows the step by."""
+        look, state, items = call.fingerprints
+        detail = Detail(
+            at,
+            b"".join(map(self.payloads.mark, call.digests)),
             fingerprint=look and self.payloads.mark(look),
             variables=call.held.variables if call.held else None,
             state=shortened(state, self.payloads),
             items=items.marked(self.payloads.mark),
+            **fields,
         )
         return encode(detail)
 
