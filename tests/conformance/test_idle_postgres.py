@@ -14,6 +14,7 @@ import asyncpg
 import pytest
 
 from coterie.engines.postgres.engine import PostgresEngine, open_engine
+from coterie.engines.postgres.hints import checksum
 from coterie.errors import NotFound
 from coterie.ports.log import Record
 from coterie.ports.store import Commit, Put, Watch
@@ -155,6 +156,33 @@ async def test_busy_clients_share_a_ration_of_hints(place: Place) -> None:
     await asyncio.gather(*(write(engine, f"key{number}") for number, engine in enumerate(writers)))
     sent = sum(int(engine.statistics()["hints_sent"]) for engine in writers)
     assert sent <= 30 + 100 * (time() - began)
+
+
+async def test_the_last_change_of_a_busy_folder_reaches_even_a_new_client(place: Place) -> None:
+    writer, hints = await place.client(), list[str]()
+    await place.sql.add_listener(place.name, lambda *told: hints.append(told[-1]))
+    while not any(checksum("meters/") in each.partition("+")[2] for each in hints):
+        await place.sql.execute("SELECT pg_notify($1, n::text) FROM generate_series(1, 30) n", place.name)
+        await asyncio.gather(*(writer.store.commit(put(f"meters/{n}")) for n in range(100)))
+    late = await place.client()  # It has not heard that the folder is busy.
+    watch = await place.watch(late, "meters/last")
+    await at_rest(late)
+    await writer.store.commit(put("meters/last"))
+    assert await next_keys(watch) == ["meters/last"]
+
+
+async def test_only_those_whom_a_busy_folder_concerns_poll_and_only_for_a_while(place: Place) -> None:
+    concerned, other = await place.client(), await place.client()
+    await place.watch(concerned, "meters/")
+    await place.watch(other, "orders/")
+    await at_rest(other)
+    before, for_one_hint = polls(other), 0
+    while for_one_hint < 5:  # A loaded machine may need several tries.
+        start = polls(concerned)
+        await place.sql.execute("SELECT pg_notify($1, $2)", place.name, f"writer + {checksum('meters/')}")
+        await at_rest(concerned)
+        for_one_hint = polls(concerned) - start
+    assert polls(other) - before < 5
 
 
 async def test_a_client_that_has_lost_its_connections_listens_again(place: Place) -> None:

@@ -132,7 +132,7 @@ class Poller:
     def expect_news(self) -> None:
         """A watch begins. What it waits for is likely to happen soon."""
         self._news_at = self._loop.time()
-        if self._idle and not self._hints.prompt:
+        if self._idle and (self._hints.busy or not self._hints.prompt):
             self._woken.set()
 
     async def wait_record(self, place: Place, topic: int, offset: int) -> None:
@@ -157,13 +157,16 @@ class Poller:
         await self._background.stop()
 
     def _heed(self, checksums: set[str]) -> None:
-        watches = self._feed.watches if self._feed else ()
-        if (
+        if self._is_concerned(checksums):
+            self._woken.set()
+
+    def _is_concerned(self, checksums: set[str]) -> bool:
+        watches = self._feed.watches if self._feed and checksums else ()
+        return (
             EVERYWHERE in checksums
             or not self._readers.keys().isdisjoint(checksums)
             or any(checksum(watch.prefix) in checksums for watch in watches)
-        ):
-            self._woken.set()
+        )
 
     async def _run(self, changes: Changes, end_lease: Callable[[int], Awaitable[None]]) -> None:
         while True:
@@ -184,7 +187,7 @@ class Poller:
         config, now = self._config, self._loop.time()
         shortest_s = min(max(config.poll_s, _PAUSE_PER_POLL * poll_took_s), config.idle_poll_s)
         await wait_at_most(self._woken, min(shortest_s, due_at - now))
-        if self._new:
+        if self._is_concerned(self._hints.busy) or self._new:
             return
         if self._hints.prompt:
             pause_s = 2 * config.idle_poll_s
