@@ -159,11 +159,12 @@ async def test_busy_clients_share_a_ration_of_hints(place: Place) -> None:
 
 
 async def test_the_last_change_of_a_busy_folder_reaches_even_a_new_client(place: Place) -> None:
-    writer, hints = await place.client(), list[str]()
-    await place.sql.add_listener(place.name, lambda *told: hints.append(told[-1]))
-    while not any(checksum("meters/") in each.partition("+")[2] for each in hints):
-        await place.sql.execute("SELECT pg_notify($1, n::text) FROM generate_series(1, 30) n", place.name)
-        await asyncio.gather(*(writer.store.commit(put(f"meters/{n}")) for n in range(100)))
+    writer, busy = await place.client(f"{place.url}&poll_s=0.25"), list[str]()
+    await place.sql.add_listener(place.name, lambda *told: busy.extend(told[-1].partition("+")[2].split()))
+    while checksum("meters/") not in busy:
+        # The hints of others use up the ration.
+        await place.sql.execute("SELECT pg_notify($1, n::text) FROM generate_series(1, 100) n", place.name)
+        await writer.store.commit(put("meters/first"))
     late = await place.client()  # It has not heard that the folder is busy.
     watch = await place.watch(late, "meters/last")
     await at_rest(late)

@@ -9,8 +9,8 @@ every user of the database may listen. Each hint wakes a process of the server f
 clients share one ration of hints, and what changes while a client waits for its turn goes into one hint.
 
 If turns come so rarely that polls would be quicker, a hint calls the folders that keep changing *busy*. For a
-second, those whom they concern then poll without hints, and the others are left in peace. Another hint
-follows then, also for those who have missed the first.
+second, those whom they concern then poll without hints, and the others are left in peace. What has
+changed meanwhile goes into the next hint, for those who have missed the first.
 """
 
 from __future__ import annotations
