@@ -12,13 +12,14 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
+from types import MappingProxyType
 from typing import Any, TypeAlias
 from uuid import uuid4
 
 import pytest
 from virtual import FaultyCluster, entries, simulate, virtual
 
-from coterie import App, gather, once, step, step_key
+from coterie import App, Transaction, gather, once, step, step_key
 from coterie.errors import Parked
 from coterie.work.workflows.history import restart
 from coterie.work.workflows.runs import Runs
@@ -235,6 +236,23 @@ async def as_they_are_fetched() -> None:
     for fetching in asyncio.as_completed([asyncio.sleep(at, name) for at, name in enumerate(customers)]):
         customer = await fetching
         await pay(customer)
+
+
+@in_a_task
+async def for_mappings() -> None:
+    for row in map(MappingProxyType, rows()):
+        await pay(row["name"])
+
+
+@app.transactional
+async def due(txn: Transaction) -> list[Any]:
+    return [(name, 10) for name in "abc"]
+
+
+@in_a_task
+async def for_tuples_that_are_replayed_as_lists() -> None:
+    for row in await due():
+        await pay(row[0])
 
 
 @in_a_task

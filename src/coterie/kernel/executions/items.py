@@ -52,8 +52,8 @@ _MAX_TEXT = 512
 """How much of each end of a text counts."""
 _MARK_BYTES = 2
 """Few, so that nobody can tell a secret from its mark."""
-_ROWS = {"Record", "Row"}
-"""What the drivers of databases call their tuples."""
+_ROWS = {"Record", "Row", "RowMapping", "mappingproxy"}
+"""What the drivers of databases call their rows. Other sequences and mappings may be lazy."""
 _NO_NAMES = NoneType, bool, float, datetime, timedelta, Set
 """Such values do not say which item it is."""
 
@@ -174,7 +174,8 @@ def _digests_of(
     values = _values_of(variable, skipped)
     values = {path: each for path, each in values.items() if (id(variable.value), path) not in changed}
     for path in _paths_that_count(variable, values):
-        if (value := values.get(path)) is not None:
+        value = values.get(path)
+        if value is not None and value not in {dict, list, tuple}:  # A stored tuple may come back as a list.
             text = value.__name__ if isinstance(value, type) else value
             digest = hashlib.blake2b(ascii((text[:_MAX_TEXT], text[-_MAX_TEXT:])).encode(), digest_size=16)
             yield f"{variable.name} {crc32(ascii((variable.function, path)).encode()):x}", digest.digest()
@@ -219,7 +220,9 @@ def _members_of(value: Any, most: int = _MAX_VALUES) -> list[tuple[object, objec
     kind: type = type(value)
     if issubclass(kind, dict):
         return [(key, each) for key, each in islice(dict.items(value), most) if type(key) in {str, int}]
-    if kind in {list, deque} or _is_row(kind):  # Other sequences may be lazy.
+    if kind in {list, deque} or _is_row(kind):
+        if issubclass(kind, Mapping):
+            return _members_of(dict(islice(value.items(), most)), most)
         names = getattr(value, "_fields", None) or (value.keys() if hasattr(kind, "keys") else count())
         return [*islice(zip(names, value, strict=False), most)]
     if kind is SimpleNamespace or issubclass(kind, msgspec.Struct):
