@@ -6,12 +6,14 @@ The oracle is a bank that drops a charge whose key it has seen.
 from __future__ import annotations
 
 import asyncio
+import runpy
 import sqlite3
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from types import MappingProxyType
 from typing import Any, TypeAlias
 from uuid import uuid4
@@ -328,6 +330,35 @@ def test_each_is_charged_once_or_the_work_is_parked(name: str, after_s: int, aga
     assert not bank.dropped
     assert len(charged) == len({*charged})
     assert {*again} <= {*charged} if is_done else again != "abc"
+
+
+DEPLOYED = """
+async def in_a_task():
+    for number, customer in enumerate([*customers]):
+        await bank.charge(customer, await once(uuid4))
+
+async def in_a_workflow():
+    for customer in [*customers]:
+        await step(charge, customer)
+"""
+
+
+@pytest.mark.parametrize("again", ["abc", "bac"])
+@pytest.mark.parametrize("source", ["", f"import os\n{DEPLOYED}"], ids=["gone", "shifted"])
+@virtual
+async def test_that_holds_if_a_deployment_has_replaced_the_file(replaced: None, again: str) -> None:
+    for work in task, workflow:
+        assert await succeeds(work, "deployed", killed_after_s=5, again=again) == (again == "abc")
+        assert not bank.dropped
+
+
+@pytest.fixture
+def replaced(source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (file := tmp_path / "program.py").write_text(DEPLOYED)
+    program = runpy.run_path(str(file), globals())
+    monkeypatch.setitem(IN_TASKS, "deployed", program["in_a_task"])
+    monkeypatch.setitem(IN_WORKFLOWS, "deployed", program["in_a_workflow"])
+    file.write_text(source)
 
 
 @pytest.mark.parametrize("remedy", ["resume", "restart"])

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import ast
+import dis
 import linecache
 from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
-from itertools import islice
+from itertools import islice, takewhile
 from types import CodeType
 from typing import NamedTuple, TypeAlias
 
@@ -21,6 +22,7 @@ _LoopNode: TypeAlias = (
 _Use: TypeAlias = tuple[str, ast.expr | None]
 """A variable that is read, and the key or the attribute if only that is."""
 
+_ASSIGNING = "STORE_FAST", "STORE_DEREF", "UNPACK_"
 _TAKERS = {"anext", "fetchone", "get_nowait", "heappop", "next", "pop", "popitem", "popleft"}
 """The calls by which a `while` loop gets its next item, beside `await queue.get()`."""
 
@@ -41,31 +43,65 @@ class Loop(NamedTuple):
     """The line of each call such as `await pay(todo.pop())`."""
 
 
+class _Source(NamedTuple):
+    loops: list[_LoopNode]
+    """The outermost first."""
+    functions: set[tuple[str, int]]
+    """The name and the first line of each."""
+    ends: set[tuple[int | None, int | None]]
+    """Where a statement or an expression ends."""
+
+
 @lru_cache(maxsize=4096)
 def may_have_items(code: CodeType, offset: int) -> bool:
     """Return False if the source shows that an instruction is in no loop, or only in those over numbers."""
-    is_unknown = _loops_in(code.co_filename) is None
+    is_unknown = _nodes_around(code, offset) is None
     return is_unknown or any(loop.has_items or loop.is_while for loop in loops_at(code, offset))
 
 
 @lru_cache(maxsize=4096)
 def loops_at(code: CodeType, offset: int) -> list[Loop]:
     """Return the loops around an instruction, the innermost first."""
-    line, _, column, _ = next(islice(code.co_positions(), max(offset, 0) // 2, None))
-    own = (node for node in _loops_in(code.co_filename) or () if node.lineno >= code.co_firstlineno)
-    around = [node for node in own if _repeats(node, (line or 0, column or 0))]
-    with suppress(RecursionError):
-        return [_loop(node, around) for node in reversed(around)]
-    return []
+    if (around := _nodes_around(code, offset)) is not None:
+        with suppress(RecursionError):
+            return [_loop(node, around) for node in reversed(around)]
+    return [*_compiled_loops(code, offset)][::-1]
 
 
-@lru_cache(maxsize=256)
-def _loops_in(path: str) -> list[_LoopNode] | None:
-    """Return the loops in a file, the outermost first, or None if it cannot be read."""
+def _nodes_around(code: CodeType, offset: int) -> list[_LoopNode] | None:
+    """Return the loops around an instruction; None if its file is gone, or a deployment has changed it."""
+    line, end_line, column, end_column = next(islice(code.co_positions(), max(offset, 0) // 2, None))
+    source = _source_of(code.co_filename)
+    is_defined = code.co_name.startswith("<") or (code.co_name, code.co_firstlineno) in source.functions
+    if not is_defined or (end_line, end_column) not in source.ends:
+        return None
+    own = (node for node in source.loops if node.lineno >= code.co_firstlineno)
+    return [node for node in own if _repeats(node, (line or 0, column or 0))]
+
+
+@lru_cache(maxsize=64)
+def _source_of(path: str) -> _Source:
+    nodes: list[ast.AST] = []
     with suppress(Exception):  # A deployment may be replacing the file.
-        if source := "".join(linecache.getlines(path)):
-            return [node for node in ast.walk(ast.parse(source)) if isinstance(node, _LoopNode)]
-    return None
+        nodes = [*ast.walk(ast.parse("".join(linecache.getlines(path))))]
+    functions = (each for each in nodes if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef))
+    return _Source(
+        [each for each in nodes if isinstance(each, _LoopNode)],
+        {(each.name, (each.decorator_list[0] if each.decorator_list else each).lineno) for each in functions},
+        {(each.end_lineno, each.end_col_offset) for each in nodes if isinstance(each, ast.stmt | ast.expr)},
+    )
+
+
+def _compiled_loops(code: CodeType, offset: int) -> Iterator[Loop]:
+    """Yield the plain `for` loops around an instruction, which show even without the source."""
+    instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+    for after, head in enumerate(instructions, 1):
+        if head.opname == "FOR_ITER" and head.offset < offset < head.argval:
+            names: list[str] = []
+            for store in takewhile(lambda each: each.opname.startswith(_ASSIGNING), instructions[after:]):
+                operands = store.argval if type(store.argval) is tuple else (store.argval,)
+                names += operands[: store.opname.count("STORE")]  # Python 3.13 joins two instructions.
+            yield Loop(dict.fromkeys(names, frozenset()), has_items=True)
 
 
 def _body_of(loop: _LoopNode) -> list[ast.stmt] | list[ast.expr]:
