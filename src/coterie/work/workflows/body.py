@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from contextvars import Context
@@ -53,11 +54,13 @@ class PlayedBody:
         self._coroutine: Any = coroutine
         self._context = context
         self._has_begun = False
+        self._awaits_a_call = False
         context.run(CURRENT.set, Call(node, _NoHandles(), execution=calls))
 
     def resume(self, value: Any, error: BaseException | None) -> Asked | Ended:
         """Give the body the result of what it awaits, and return what it awaits next, or how it has ended."""
         answer, self._has_begun = (value, error) if self._has_begun else None, True
+        self._awaits_a_call = False
         try:
             asked = self._context.run(self._coroutine.send, answer)
         except StopIteration as stop:
@@ -76,6 +79,7 @@ class PlayedBody:
                 )
             )
         asked.call.body.pending.pop(asked.call.position, None)
+        self._awaits_a_call = True
         return asked
 
     def next_branch(self, position: str, number: int, rest: Iterator[Any]) -> PlayedBody | Ended | None:
@@ -97,9 +101,25 @@ class PlayedBody:
 
     def close(self) -> None:
         """End the body. Its `finally` blocks run, but cannot await anything."""
+        if self._awaits_a_call:
+            self._awaits_a_call = False
+            with suppress(Exception, Stuck, GeneratorExit):
+                self._unwind()
         for _ in range(_STUBBORN):
             with suppress(Exception, Stuck):  # A `finally` may miss the result that the body waits for.
                 self._context.run(self._coroutine.close)
                 return
         # It catches everything. If it were collected elsewhere, `step` would raise, and it might never stop.
         self._context.run(setattr, self, "_coroutine", None)
+
+    def _unwind(self) -> None:
+        """Raise `GeneratorExit` from each call that the body awaits, until it ends or swallows that.
+
+        Python's own `close` would drop a helper that awaits in a `finally`, and raise a `RuntimeError` in
+        its caller.
+        """
+        for _ in range(_STUBBORN):
+            self.calls.names = set()  # A loop that tries a named step again must get as far as its `await`.
+            asked = self._context.run(self._coroutine.send, (None, GeneratorExit()))
+            if not isinstance(asked, Asked) or asked.handling is sys.exception():
+                return

@@ -204,7 +204,7 @@ class Branches(Mapping[str, Recorded]):
             return False
         call, cancel = asked.call, branch.cancel
         is_endless = isinstance(call, WaitCall) and call.timeout_s is None
-        if cancel is None or (_stems_from(asked.handling, cancel) and not is_endless):
+        if cancel is None or (_is_cleanup(asked.handling, cancel) and not is_endless):
             return True
         self._ready.append((branch, None, cancel.with_traceback(None)))
         return False
@@ -261,9 +261,14 @@ class Branches(Mapping[str, Recorded]):
         error, is_cancelled = ended.error, branch.cancelled() is not None
         if error is None:
             forgotten = ", ".join(map(repr, branch.body.calls.pending.values()))
-            if forgotten and not is_cancelled:
-                return Stuck(f"the body called {forgotten} without awaiting it")
-            return None
+            if not forgotten or is_cancelled:
+                return None
+            if isinstance(ended.value, ContinueCall):
+                return Stuck(
+                    f"continue_as_new would skip {forgotten}: call it when all steps have been awaited, "
+                    "and outside of any `try` or `async with` that cleans up in a step"
+                )
+            return Stuck(f"the body called {forgotten} without awaiting it")
         if isinstance(error, Stuck):
             return error
         if id(error) in self._failures or self._errors.find(error) is not None:
@@ -288,11 +293,11 @@ def _cancel_groups(branch: _Branch) -> None:
         group.rest = None
 
 
-def _stems_from(error: BaseException | None, origin: BaseException) -> bool:
-    """Return whether `error` is `origin`, or was raised while that was being handled."""
-    while error is not None and error is not origin:
-        error = error.__context__
-    return error is origin
+def _is_cleanup(handling: BaseException | None, cancel: BaseException) -> bool:
+    """Return whether an error stems from `cancel`, or from closing a generator, which hides its cause."""
+    while handling is not None and handling is not cancel and not isinstance(handling, GeneratorExit):
+        handling = handling.__context__
+    return handling is not None
 
 
 def last_first(steps: Iterable[StepCall]) -> list[StepCall]:

@@ -1,0 +1,168 @@
+"""A body that leaves the memory of its node is unwound quietly, however its cleanup is written."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+
+import pytest
+from virtual import FaultyCluster, virtual
+
+from coterie import App, gather, sleep, step
+from coterie.errors import Cancelled, Parked
+
+app = App("rentals")
+effects: list[str] = []
+caught: list[Exception] = []
+
+RENTAL_S = 600
+"""Long enough for a sleeping run to be suspended."""
+
+
+@pytest.fixture(autouse=True)
+def _nothing_yet() -> None:
+    effects.clear()
+    caught.clear()
+
+
+async def give_back(what: str) -> None:
+    effects.append(what)
+
+
+async def nested_blocks() -> None:
+    try:
+        try:
+            await sleep(RENTAL_S)
+        finally:
+            await step(give_back, "key")
+    finally:
+        await step(give_back, "car")
+
+
+async def cleanup_with_cleanup() -> None:
+    try:
+        await sleep(RENTAL_S)
+    finally:
+        try:
+            await step(give_back, "key")
+        finally:
+            await step(give_back, "car")
+
+
+@asynccontextmanager
+async def rented(what: str) -> AsyncIterator[None]:
+    try:
+        yield
+    finally:
+        await step(give_back, what)
+
+
+async def context_managers() -> None:
+    async with rented("car"), rented("key"):
+        await sleep(RENTAL_S)
+
+
+async def exit_stack() -> None:
+    async with AsyncExitStack() as stack:
+        for what in ("car", "key"):
+            await stack.enter_async_context(rented(what))
+        await sleep(RENTAL_S)
+
+
+async def branches() -> None:
+    async def drive() -> None:
+        async with rented("key"):
+            await sleep(RENTAL_S)
+
+    async with rented("car"):
+        await gather(drive(), sleep(RENTAL_S))
+
+
+async def generator() -> None:
+    async def trips() -> AsyncGenerator[int, None]:
+        async with rented("car"), rented("key"):
+            yield RENTAL_S
+
+    async with aclosing(trips()) as each:
+        async for seconds in each:
+            await sleep(seconds)
+
+
+HELPERS = {
+    helper.__name__: helper
+    for helper in (nested_blocks, cleanup_with_cleanup, context_managers, exit_stack, branches, generator)
+}
+
+
+@app.workflow
+async def rent(helper: str) -> None:
+    try:
+        await HELPERS[helper]()
+    except Exception as error:
+        caught.append(error)
+        raise
+
+
+@pytest.mark.parametrize("killed", [False, True], ids=["suspended", "killed"])
+@pytest.mark.parametrize("helper", HELPERS)
+@virtual
+async def test_a_body_sees_no_error_and_cleans_up_once(helper: str, killed: bool) -> None:
+    async with FaultyCluster(app) as cluster, cluster.caller(store=cluster.store):
+        if killed:
+            cluster.once("/log/rent/", ("killed", 0))
+        run = await rent.start(helper)
+        await asyncio.sleep(RENTAL_S / 2)
+        assert effects == []
+        await run.result()
+    assert (effects, caught) == (["key", "car"], [])
+
+
+@pytest.mark.parametrize("helper", HELPERS)
+@virtual
+async def test_the_same_cleanup_runs_at_a_cancel(helper: str) -> None:
+    async with FaultyCluster(app):
+        run = await rent.start(helper)
+        await asyncio.sleep(RENTAL_S / 2)
+        await run.cancel()
+        with pytest.raises(Cancelled):
+            await run.result()
+    assert (effects, caught) == (["key", "car"], [])
+
+
+async def swallows_everything() -> bool:
+    with suppress(BaseException):
+        await step(asyncio.sleep, 10, name="drive")
+        return True
+    return False
+
+
+@app.workflow
+async def insist() -> None:
+    for _ in range(50):
+        if await swallows_everything():
+            return
+    effects.append("without a bound, this loop would have blocked the node")
+
+
+@virtual
+async def test_a_helper_that_catches_everything_does_not_keep_the_body_going() -> None:
+    async with FaultyCluster(app) as cluster:
+        run = await insist.start()
+        await asyncio.sleep(5)
+        await cluster.replace()
+        await run.result()
+    assert effects == []
+
+
+@app.workflow
+async def rent_again() -> None:
+    async with rented("car"):
+        await rent_again.continue_as_new()
+
+
+@virtual
+async def test_continue_as_new_says_that_it_would_skip_a_cleanup() -> None:
+    async with FaultyCluster(app):
+        with pytest.raises(Parked, match="continue_as_new would skip 'give_back'"):
+            await rent_again()
