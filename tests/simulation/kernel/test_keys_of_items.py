@@ -22,7 +22,7 @@ import pytest
 from virtual import FaultyCluster, entries, simulate, virtual
 
 from coterie import App, Transaction, gather, once, step, step_key
-from coterie.errors import Parked
+from coterie.errors import Cancelled, Parked
 from coterie.work.workflows.history import restart
 from coterie.work.workflows.runs import Runs
 
@@ -159,6 +159,21 @@ async def drawn_in_advance() -> None:
     keys = [await once(uuid4) for _ in customers]
     for customer, key in [*zip(customers, keys, strict=True)]:
         await bank.charge(customer, key)
+
+
+async def payments(customer: str) -> list[int]:
+    await pay(customer)
+    return [10]
+
+
+@in_a_task
+async def in_a_filter() -> None:
+    _ = [customer for customer in [*customers] if await payments(customer)]
+
+
+@in_a_task
+async def in_a_second_loop() -> None:
+    _ = [amount for customer in [*customers] for amount in await payments(customer)]
 
 
 @in_a_task
@@ -301,6 +316,47 @@ async def with_a_key_from_a_step() -> None:
         await pay_in_steps(customer)
 
 
+async def pay_at(names: list[str], at: int) -> None:
+    await step(charge, names[at])
+
+
+@in_a_workflow
+async def by_an_index_that_a_helper_uses() -> None:
+    for at in range(len(names := [*customers])):
+        await pay_at(names, at)
+
+
+@in_a_workflow
+async def in_steps_that_an_iterator_makes() -> None:
+    for paying in map(partial(step, charge), [*customers]):
+        await paying
+
+
+async def receipts(customer: str) -> list[str]:
+    await charge(customer)
+    return [customer]
+
+
+@in_a_workflow
+async def in_the_filter_of_a_comprehension() -> None:
+    _ = [customer for customer in [*customers] if await step(receipts, customer)]
+
+
+@in_a_workflow
+async def in_the_second_loop_of_a_comprehension() -> None:
+    _ = [each for customer in [*customers] for each in await step(receipts, customer)]
+
+
+@in_a_workflow
+async def by_recursion() -> None:
+    async def pay_all(names: list[str]) -> None:
+        if names:
+            await step(charge, names[0])
+            await pay_all(names[1:])
+
+    await pay_all([*customers])
+
+
 @in_a_workflow
 async def in_children() -> None:
     for customer in [*customers]:
@@ -380,6 +436,41 @@ async def test_a_parked_run_goes_on_with_the_old_order_or_by_a_restart(remedy: s
         await run.result()
         assert [*bank.charged.values()] == ["a", "b", "c"]
         assert not [each.key for each in await entries(cluster.store, app) if "/log/" in each.key]
+
+
+refunded: list[str] = []
+
+
+async def refund(customer: str) -> None:
+    refunded.append(customer)
+
+
+@app.workflow
+async def with_refunds(at_once: int) -> None:
+    await gather((step(charge, each, undo=refund) for each in [*customers]), limit=at_once)
+
+
+@pytest.mark.parametrize(("at_once", "after_s", "left"), [(1, 15, 1), (3, 5, 2)])
+@virtual
+async def test_a_cancel_refunds_nobody_in_place_of_another(at_once: int, after_s: int, left: int) -> None:
+    customers[:], refunded[:] = "abc", []
+    async with FaultyCluster(app, nodes=1) as cluster:
+        run = await with_refunds.start(at_once)
+        await asyncio.sleep(after_s)
+        customers[:] = "acb"
+        await cluster.replace()
+        with pytest.raises(Parked):
+            await run.result()
+        await run.cancel()
+        begun = r"step [\d.]+, 'charge' \(begun[^;]*\)[;.] "
+        with pytest.raises(Parked, match=f"all is undone except for ({begun}){{{left}}}Restore"):
+            await run.result()
+        assert refunded == ["a"]
+        customers[:] = "abc"
+        await run.resume()
+        with pytest.raises(Cancelled):
+            await run.result()
+    assert sorted(refunded) == customers[: 1 + left]
 
 
 @app.workflow

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Container, Iterable, Iterator
-from itertools import dropwhile, takewhile
+from itertools import dropwhile, pairwise, takewhile
 from traceback import walk_stack
-from types import FrameType
+from types import CodeType, FrameType
 from typing import NamedTuple
 
 from .fields import is_fixed, package_of
@@ -51,7 +51,12 @@ def of_the_program(frames: Iterable[FrameType]) -> list[FrameType]:
 
 def is_in_a_loop() -> bool:
     """Return whether the program may be calling Coterie for one of several items."""
-    return any(may_have_items(frame.f_code, frame.f_lasti) for frame in program_frames())
+    frames = program_frames()
+    return any(may_have_items(frame.f_code, frame.f_lasti) for frame in frames) or any(
+        # A helper may turn a number into an item.
+        loops_at(caller.f_code, caller.f_lasti) or _may_recurse(helper.f_code)
+        for helper, caller in pairwise(frames)
+    )
 
 
 def loops_around(frames: Iterable[FrameType]) -> Iterator[list[Variable]]:
@@ -94,6 +99,10 @@ def _indexed_items(frame: FrameType, loop: Loop) -> Iterator[Variable]:
         items, at = frame.f_locals.get(name, frame.f_globals.get(name)), frame.f_locals.get(index)
         if (type(items) is list or type(items) is tuple) and type(at) is int and 0 <= at < len(items):
             yield Variable(frame.f_code.co_name, f"{name}[{index}]", items[at])
+
+
+def _may_recurse(code: CodeType) -> bool:
+    return code.co_name in code.co_names or code.co_name in code.co_freevars
 
 
 def _is_ours(frame: FrameType) -> bool:

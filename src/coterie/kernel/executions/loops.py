@@ -55,8 +55,10 @@ class _Source(NamedTuple):
 @lru_cache(maxsize=4096)
 def may_have_items(code: CodeType, offset: int) -> bool:
     """Return False if the source shows that an instruction is in no loop, or only in those over numbers."""
-    is_unknown = _nodes_around(code, offset) is None
-    return is_unknown or any(loop.has_items or loop.is_while for loop in loops_at(code, offset))
+    asks_an_iterator = code.co_code[offset] == dis.opmap["FOR_ITER"]
+    if asks_an_iterator or _nodes_around(code, offset) is None:
+        return True
+    return any(loop.has_items or loop.is_while for loop in loops_at(code, offset))
 
 
 @lru_cache(maxsize=4096)
@@ -105,16 +107,22 @@ def _compiled_loops(code: CodeType, offset: int) -> Iterator[Loop]:
 
 
 def _body_of(loop: _LoopNode) -> list[ast.stmt] | list[ast.expr]:
-    if isinstance(loop, ast.DictComp):
-        return [loop.key, loop.value]
-    return loop.body if isinstance(loop, ast.While | ast.For | ast.AsyncFor) else [loop.elt]
+    """Return what a loop does for each item. A comprehension may also do that in a clause that awaits."""
+    if isinstance(loop, ast.While | ast.For | ast.AsyncFor):
+        return loop.body
+    _, *clauses = (part for each in loop.generators for part in (each.iter, *each.ifs))
+    awaiting = [part for part in clauses if any(isinstance(each, ast.Await) for each in ast.walk(part))]
+    return [loop.key, loop.value, *awaiting] if isinstance(loop, ast.DictComp) else [loop.elt, *awaiting]
 
 
 def _repeats(loop: _LoopNode, position: tuple[int, int]) -> bool:
     """Return whether a loop repeats what is at a line and a column."""
-    body = _body_of(loop)
-    first, last = loop.test if isinstance(loop, ast.While) else body[0], body[-1]
-    return (first.lineno, first.col_offset) <= position < (last.end_lineno or 0, last.end_col_offset or 0)
+    test = [loop.test] if isinstance(loop, ast.While) else []
+    parts: list[ast.stmt | ast.expr] = [*test, *_body_of(loop)]
+    return any(
+        (part.lineno, part.col_offset) <= position < (part.end_lineno or 0, part.end_col_offset or 0)
+        for part in parts
+    )
 
 
 def _loop(node: _LoopNode, around: list[_LoopNode]) -> Loop:

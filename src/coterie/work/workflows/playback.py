@@ -71,6 +71,7 @@ class Playback:
         self._displaced: dict[bytes, list[str]] = {}
         """By their look, the positions of the records whose step has another one now."""
         self._stopped: set[str] = set()
+        self._differing: set[str] = set()
         details = {position: read_detail(record.detail) for position, record in records.items()}
         self._order = {position: (each.until, each.number) for position, each in details.items()}
         self._diverged_at = ""
@@ -87,8 +88,8 @@ class Playback:
         return last_first(self.done.values())
 
     def note_effect(self, call: StepCall) -> None:
-        """Note that an open step may have had an effect."""
-        if call.undo is not None:
+        """Note that an open step may have had an effect, unless it was another that began in its place."""
+        if call.undo is not None and call.position not in self._differing:
             self.done[call.position] = call
             self.branches.note_effect(call)
 
@@ -186,9 +187,11 @@ class Playback:
             f"If the code of {head.title} has changed, restore it and declare the new code with "
             f"version={head.version + 1}. Otherwise move clocks, random numbers and reads into steps"
         )
+        self._differing.add(position)
         self._diverge(position, Stuck(f"{step}{difference}. {_UNFINISHED if detail.is_start else remedy}"))
         if detail.needs_undo and not detail.copied and position + UNDO not in self._records:
-            self.stranded[position] = f"{step}, {record.name!r}"
+            doubt = " (begun, so it may have had no effect)" if detail.is_start else ""
+            self.stranded[position] = f"{step}, {record.name!r}{doubt}"
 
     def _diverge(self, position: str, stuck: Stuck) -> None:
         """Keep the difference of the earliest record: the others may only follow from it."""
