@@ -3,7 +3,7 @@
     python -m benchmarks.workflows [--quick] [--json]
 
 `five steps`: workflows of five steps that do nothing, one at a time and 64 in flight, on SQLite and on
-PostgreSQL. `raw` makes the same number of commits by hand: six for each five steps, one after the other.
+PostgreSQL. `raw` makes the fewest commits that could do by hand: six for five steps, one after the other.
 `make peers` installs DBOS, Restate and Temporal's development server. The last two keep their own files, so
 they are compared with SQLite. `two nodes`: two processes with 64 workflows in flight each.
 

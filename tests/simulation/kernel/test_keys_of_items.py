@@ -21,7 +21,7 @@ from uuid import uuid4
 import pytest
 from virtual import FaultyCluster, entries, simulate, virtual
 
-from coterie import App, Transaction, gather, once, step, step_key
+from coterie import App, Transaction, first, gather, once, sleep, step, step_key
 from coterie.errors import Cancelled, Parked
 from coterie.work.workflows.history import restart
 from coterie.work.workflows.runs import Runs
@@ -309,6 +309,36 @@ async def with_the_key_of_the_step() -> None:
 
 
 @in_a_workflow
+async def without_a_loop() -> None:
+    one, two, three, *_ = *customers, "d", "e"
+    await step(charge, one)
+    await step(charge, two)
+    await step(charge, three)
+
+
+@in_a_workflow
+async def by_a_number_that_a_function_looks_up() -> None:
+    name_of = dict(enumerate(customers)).__getitem__
+    for number in range(len(customers)):
+        await step(charge, name_of(number))
+
+
+@in_a_workflow
+async def in_steps_that_were_made_before_the_loop() -> None:
+    payments = [*map(partial(step, charge), customers)]
+    for paying in payments:
+        await paying
+
+
+@in_a_workflow
+async def in_a_race_after_a_transaction() -> None:
+    one, *others = customers
+    await step(due)
+    await first(step(charge, one), sleep(600))
+    await gather(step(charge, each) for each in others)
+
+
+@in_a_workflow
 async def with_a_key_from_a_step() -> None:
     todo = [*customers]
     while len(todo) > 0:
@@ -471,23 +501,6 @@ async def test_a_cancel_refunds_nobody_in_place_of_another(at_once: int, after_s
         with pytest.raises(Cancelled):
             await run.result()
     assert sorted(refunded) == customers[: 1 + left]
-
-
-@app.workflow
-async def in_a_row() -> None:
-    await step(charge, "a")
-    await step(charge, "b")
-    await step(charge, "c")
-
-
-@virtual
-async def test_only_the_start_of_the_first_step_of_a_loop_costs_a_commit() -> None:
-    customers[:], commits = "abc", []
-    for work in in_a_row, partial(workflow, "with_the_key_of_the_step"):
-        async with FaultyCluster(app, nodes=1) as cluster:
-            await work()
-            commits.append(sum("/log/" in each for each in cluster.writes))
-    assert commits == [3, 4]
 
 
 @app.task

@@ -7,10 +7,10 @@ import asyncio
 import pytest
 from virtual import FaultyCluster, on_cluster, virtual
 
-from coterie import App, sleep, step, wait_for
+from coterie import App, Transaction, sleep, step, wait_for
 from coterie.errors import Parked
 from coterie.testing import Cluster, run_workflow
-from coterie.work.workflows import Queue
+from coterie.work.workflows import Queue, Workflow
 
 app = App("costs")
 added = app.signal("added", int)
@@ -59,10 +59,32 @@ async def patient() -> int | None:
 
 @pytest.mark.parametrize("steps", [1, 5])
 @virtual
-async def test_a_run_takes_one_commit_more_than_it_has_steps(steps: int) -> None:
+async def test_a_run_takes_a_commit_for_its_start_one_to_begin_and_one_for_each_step(steps: int) -> None:
     async with FaultyCluster(app) as cluster:
         assert await count(steps) == list(range(steps))
-        assert sum("/workflow/" in write for write in cluster.writes) == steps + 1
+        assert sum("/workflow/" in write for write in cluster.writes) == steps + 2
+
+
+@app.transactional
+async def check(txn: Transaction) -> None: ...
+
+
+@app.workflow
+async def check_twice() -> None:
+    await step(check)
+    await step(check)
+
+
+@app.task
+async def job() -> None: ...
+
+
+@pytest.mark.parametrize(("work", "commits"), [(job, 2), (check_twice, 4)], ids=["task", "transactions"])
+@virtual
+async def test_tasks_and_transactions_need_no_commit_to_begin(work: Workflow[[], None], commits: int) -> None:
+    async with FaultyCluster(app) as cluster:
+        await work()
+        assert sum("/workflow/" in write for write in cluster.writes) == commits
 
 
 @pytest.mark.parametrize("queue", [None, line])

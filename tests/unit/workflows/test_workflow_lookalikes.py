@@ -281,7 +281,8 @@ async def test_the_next_one_is_not_undone_in_its_place() -> None:
             await run.result()
         await run.cancel()
         # The second step had begun, and the body has no undo for it any more.
-        with pytest.raises(Parked, match=r"except for step 1, '[\w.]+'; step 2, '[\w.]+' \(begun[^;]*\)\. "):
+        left = r"step 1, '[\w.]+'; step 2, '[\w.]+' \(begun[^;]*\)\. "
+        with pytest.raises(Parked, match=f"all is undone except for {left}"):
             await run.result()
     assert "not b" not in sent
 

@@ -22,7 +22,6 @@ from .bound import BoundObjects, Entry, Fingerprints
 from .branches import follow_branches
 from .captures import Captured
 from .execution import Execution, Section, ownership_lost
-from .frames import is_in_a_loop
 from .items import ItemMarks, variable_at
 from .journal import GlobalTransactions, Journal, Owner, Payloads, SelfRecording, StepRecord, read_record
 from .lasting import Held, Variables
@@ -97,7 +96,6 @@ __all__ = [
     "diverged",
     "follow_branches",
     "is_cancelled",
-    "is_in_a_loop",
     "is_outage",
     "is_panic",
     "keep_reads",

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Container, Iterable, Iterator
-from itertools import dropwhile, pairwise, takewhile
+from itertools import dropwhile, takewhile
 from traceback import walk_stack
-from types import CodeType, FrameType
+from types import FrameType
 from typing import NamedTuple
 
 from .fields import is_fixed, package_of
-from .loops import Loop, loops_at, may_have_items
+from .loops import Loop, loops_at
 
 __all__ = [
     "Variable",
     "arguments_in",
     "arguments_of",
-    "is_in_a_loop",
     "loops_around",
     "of_the_program",
     "program_frames",
@@ -47,16 +46,6 @@ def of_the_program(frames: Iterable[FrameType]) -> list[FrameType]:
     while between and not between[-1].f_code.co_flags & _RESUMABLE:  # These run the event loop.
         between.pop()
     return between
-
-
-def is_in_a_loop() -> bool:
-    """Return whether the program may be calling Coterie for one of several items."""
-    frames = program_frames()
-    return any(may_have_items(frame.f_code, frame.f_lasti) for frame in frames) or any(
-        # A helper may turn a number into an item.
-        loops_at(caller.f_code, caller.f_lasti) or _may_recurse(helper.f_code)
-        for helper, caller in pairwise(frames)
-    )
 
 
 def loops_around(frames: Iterable[FrameType]) -> Iterator[list[Variable]]:
@@ -99,10 +88,6 @@ def _indexed_items(frame: FrameType, loop: Loop) -> Iterator[Variable]:
         items, at = frame.f_locals.get(name, frame.f_globals.get(name)), frame.f_locals.get(index)
         if (type(items) is list or type(items) is tuple) and type(at) is int and 0 <= at < len(items):
             yield Variable(frame.f_code.co_name, f"{name}[{index}]", items[at])
-
-
-def _may_recurse(code: CodeType) -> bool:
-    return code.co_name in code.co_names or code.co_name in code.co_freevars
 
 
 def _is_ours(frame: FrameType) -> bool:

@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeAlias
 
 from .attributes import called_by
 
-__all__ = ["Loop", "loops_at", "may_have_items"]
+__all__ = ["Loop", "loops_at"]
 
 _LoopNode: TypeAlias = (
     ast.While | ast.For | ast.AsyncFor | ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
@@ -36,7 +36,6 @@ class Loop(NamedTuple):
     """False if it only makes rounds, as a retry or a poll does."""
     counts: bool = False
     """Whether it is a `while`, or goes through numbers or futures. Then its body takes the items, if any."""
-    is_while: bool = False
     indexed: tuple[tuple[str, str], ...] = ()
     """The two names in each `items[at]`."""
     passes: tuple[int, ...] = ()
@@ -50,15 +49,6 @@ class _Source(NamedTuple):
     """The name and the first line of each."""
     ends: set[tuple[int | None, int | None]]
     """Where a statement or an expression ends."""
-
-
-@lru_cache(maxsize=4096)
-def may_have_items(code: CodeType, offset: int) -> bool:
-    """Return False if the source shows that an instruction is in no loop, or only in those over numbers."""
-    asks_an_iterator = code.co_code[offset] == dis.opmap["FOR_ITER"]
-    if asks_an_iterator or _nodes_around(code, offset) is None:
-        return True
-    return any(loop.has_items or loop.is_while for loop in loops_at(code, offset))
 
 
 @lru_cache(maxsize=4096)
@@ -140,7 +130,6 @@ def _loop(node: _LoopNode, around: list[_LoopNode]) -> Loop:
         names,
         has_items=bool(names) or any(map(_takes_an_item, ast.walk(node))),
         counts=True,
-        is_while=isinstance(node, ast.While),
         indexed=tuple((name, at.id) for name, at in starts if isinstance(at, ast.Name)),
         passes=tuple(_passes_in(node)),
     )

@@ -135,11 +135,6 @@ class Branches(Mapping[str, Recorded]):
                 return True
         return self.cancelled
 
-    def is_gathered(self, call: Recorded) -> bool:
-        """Return whether an open call is in a branch of `gather`."""
-        group = self._open[call.position][1].group
-        return group is not None and group.call.result is not Race
-
     def note_effect(self, call: StepCall) -> None:
         """Note that an open step is to be undone if its branch loses."""
         self._open[call.position][1].steps.append(call)

@@ -98,7 +98,7 @@ class Playback:
 
         Raises `Stuck` if the result does not fit its type, or if the body now shows that it has diverged.
         """
-        self._deliver(call, record, detail, matches=True)
+        self._deliver(call, record, detail)
         self._note_mistaken()
         if self.divergence is not None:
             raise self.divergence
@@ -116,10 +116,10 @@ class Playback:
             self._note_wrong_step(position, f"ran when `{variable}` was another item")
         return self
 
-    def _deliver(self, call: Recorded, record: StepRecord, detail: Detail, *, matches: bool) -> None:
+    def _deliver(self, call: Recorded, record: StepRecord, detail: Detail) -> None:
         if isinstance(call, UndoCall):
             del self.done[call.position]
-        elif isinstance(call, StepCall) and matches and not detail.copied:
+        elif isinstance(call, StepCall) and call.position not in self._differing and not detail.copied:
             if call.may_have_acted(detail.cause):
                 self.note_effect(call)
             self.past_pivot |= call.pivot and detail.cause is None
@@ -145,7 +145,7 @@ class Playback:
             self._stopped.add(position)
         elif not detail.until:
             try:
-                self._deliver(call, record, detail, matches=not difference)
+                self._deliver(call, record, detail)
             except Stuck as stuck:
                 self._stopped.add(position)
                 self._diverge(position, stuck)

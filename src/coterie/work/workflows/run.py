@@ -272,7 +272,7 @@ class Run(OwnedRun, Player):
         return await Child(self, self.waits, call, self.key_of(call)).cancel()
 
     async def prepare(self, calls: list[Recorded]) -> None:
-        """Store the record of the last step. In a loop, that commit has the start of the next one as well."""
+        """Store the record of the last step, in one commit with the start of the next."""
         if self.deferred is not None:
             await self.write_deferred(self._start_of(calls[0]) if calls and not self.is_leaving else None)
 
@@ -282,10 +282,9 @@ class Run(OwnedRun, Player):
         What an unfinished step leaves is known by its position: its `step_key()`, its child, its row in
         another database. Without this record, a replay in another order would give all that to another item.
         """
-        if not isinstance(call, StepCall) or call.is_transaction or self._playback is None:
+        if not isinstance(call, StepCall) or call.is_transaction or call.is_of_a_task:
             return None
-        key = self.key_of(call) + UNTIL
-        if key in self.journal.keys or not (call.is_one_of_many or self._playback.branches.is_gathered(call)):
+        if (key := self.key_of(call) + UNTIL) in self.journal.keys:
             return None
         now = self.runs.clock.time()
         detail = self._identified(call, now, until=now + FOREVER_S, needs_undo=call.undo is not None)

@@ -32,7 +32,7 @@ from ...calls.resilience import Retry
 from ...calls.services.client import called_by
 from ...errors import InvalidArgument, InvalidConfiguration, Outcome
 from ...kernel import SelfRecording
-from ...kernel.executions import BoundObjects, Captured, Fingerprints, Held, digest_of, is_in_a_loop
+from ...kernel.executions import BoundObjects, Captured, Fingerprints, Held, digest_of
 from ...ports.annotations import signature_of
 from ...ports.codec import (
     ENCODER,
@@ -223,8 +223,8 @@ class StepCall(msgspec.Struct, frozen=True, eq=False):
     """Of its function and of the objects that it is bound to: see `Playback`."""
     held: Held | None = None
     """Those of the objects that outlive the run."""
-    is_one_of_many: bool = False
-    """Whether it is in a loop or a branch, so that a replay may come to its position with another item."""
+    is_of_a_task: bool = False
+    """Whether the body is that of a task, which calls the same steps in every replay."""
 
     @property
     def is_transaction(self) -> bool:
@@ -458,7 +458,7 @@ def step(  # type: ignore[misc] # it takes them all
             )
         body.objects.touch(fn, undo, *given.clients)
     body.looks.append(fingerprints.look)
-    rest = retry, timeout_s, pivot, repeatable, fingerprints, held, bool(body.prefix) or is_in_a_loop()
+    rest = retry, timeout_s, pivot, repeatable, fingerprints, held
     call = StepCall(body, body.number(name), name, fn, given, recognized, result, undo, for_undo, *rest)
     return ask(call) if captured is None else _ask_with(call, captured)
 

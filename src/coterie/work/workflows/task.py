@@ -138,6 +138,7 @@ class Task(Workflow[P, R]):
             timeout_s=self.timeout_s,
             pivot=False,
             repeatable=self.repeatable,
+            is_of_a_task=True,
         )
         return ask(replace(call, **changes) if changes else call)
 
