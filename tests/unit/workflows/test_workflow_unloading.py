@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+import gc
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext, suppress
 
 import pytest
 from virtual import FaultyCluster, virtual
 
 from coterie import App, gather, sleep, step
-from coterie.errors import Cancelled, Parked
+from coterie.errors import Cancelled, InvalidArgument, Parked
 
 app = App("rentals")
 effects: list[str] = []
@@ -79,19 +80,54 @@ async def branches() -> None:
         await gather(drive(), sleep(RENTAL_S))
 
 
-async def generator() -> None:
-    async def trips() -> AsyncGenerator[int, None]:
-        async with rented("car"), rented("key"):
-            yield RENTAL_S
+async def trips(*rentals: str) -> AsyncGenerator[int, None]:
+    async with AsyncExitStack() as stack:
+        for what in rentals:
+            await stack.enter_async_context(rented(what))
+        yield RENTAL_S
+        yield 1
 
-    async with aclosing(trips()) as each:
+
+async def generator() -> None:
+    async with aclosing(trips("car", "key")) as each:
         async for seconds in each:
             await sleep(seconds)
 
 
+async def generator_that_nobody_closes() -> None:
+    async for seconds in trips("car", "key"):
+        await sleep(seconds)
+
+
+async def generators_left_early() -> None:
+    for what in ("key", "car"):
+        async for _ in trips(what):
+            break
+    await sleep(RENTAL_S)
+
+
+async def generator_that_a_branch_begins() -> None:
+    async def drive() -> None:
+        await sleep(await anext(each))
+
+    each = trips("car", "key")
+    await gather(drive(), sleep(1))
+    await drive()
+
+
 HELPERS = {
     helper.__name__: helper
-    for helper in (nested_blocks, cleanup_with_cleanup, context_managers, exit_stack, branches, generator)
+    for helper in (
+        nested_blocks,
+        cleanup_with_cleanup,
+        context_managers,
+        exit_stack,
+        branches,
+        generator,
+        generator_that_nobody_closes,
+        generators_left_early,
+        generator_that_a_branch_begins,
+    )
 }
 
 
@@ -155,14 +191,91 @@ async def test_a_helper_that_catches_everything_does_not_keep_the_body_going() -
     assert effects == []
 
 
+def still_trying(error: BaseException) -> bool:
+    """Return False where a real program would block its node: a call fails before it is awaited."""
+    if isinstance(error, InvalidArgument):
+        caught.append(error)
+    return not caught
+
+
+async def retried(attempt: Callable[[], Awaitable[object]]) -> None:
+    errors: list[BaseException] = []  # A cycle, so that only the garbage collector frees the frame.
+    while all(map(still_trying, errors[-1:])):
+        try:
+            await attempt()
+        except BaseException as error:
+            errors.append(error)
+        else:
+            return
+
+
+async def retried_by_recursion() -> None:
+    try:
+        await sleep(RENTAL_S)
+    except BaseException as error:
+        if still_trying(error):
+            await retried_by_recursion()
+
+
+async def retried_in_a_generator() -> AsyncIterator[None]:
+    await STUBBORN["nested"]()
+    yield
+
+
+STUBBORN: dict[str, Callable[[], Coroutine[None, None, object]]] = {
+    "plain": lambda: retried(lambda: sleep(RENTAL_S)),
+    "nested": lambda: retried(STUBBORN["plain"]),
+    "in branches": lambda: gather(STUBBORN["plain"](), STUBBORN["nested"]()),
+    "around branches": lambda: retried(STUBBORN["in branches"]),
+    "in a generator": lambda: retried(lambda: anext(retried_in_a_generator(), None)),
+    "by recursion": retried_by_recursion,
+    "named": lambda: retried(lambda: step(asyncio.sleep, RENTAL_S, name="drive")),
+}
+
+
 @app.workflow
-async def rent_again() -> None:
-    async with rented("car"):
-        await rent_again.continue_as_new()
+async def never_give_up(how: str) -> None:
+    await STUBBORN[how]()
+
+
+@pytest.mark.parametrize("cancelled", [False, True], ids=["killed", "cancelled"])
+@pytest.mark.parametrize("how", STUBBORN)
+@virtual
+async def test_a_body_that_retries_everything_never_runs_outside_of_its_run(
+    how: str, cancelled: bool
+) -> None:
+    async with FaultyCluster(app) as cluster:
+        run = await never_give_up.start(how)
+        await asyncio.sleep(RENTAL_S / 10)
+        await (run.cancel() if cancelled else cluster.replace())
+        with pytest.raises(Cancelled) if cancelled else nullcontext():
+            await run.result()
+    gc.collect()
+    assert caught == []
+
+
+@app.workflow
+async def retry_by_name() -> None:
+    await retried(lambda: step(int, "no number", name="parse"))
 
 
 @virtual
-async def test_continue_as_new_says_that_it_would_skip_a_cleanup() -> None:
+async def test_a_loop_that_retries_a_named_step_is_parked() -> None:
+    async with FaultyCluster(app):
+        with pytest.raises(Parked, match="two steps of this run are called 'parse'"):
+            await retry_by_name()
+
+
+@app.workflow
+async def rent_again(in_a_generator: bool) -> None:
+    async with AsyncExitStack() as stack:
+        await (anext(trips("car")) if in_a_generator else stack.enter_async_context(rented("car")))
+        await rent_again.continue_as_new(in_a_generator)
+
+
+@pytest.mark.parametrize("in_a_generator", [False, True])
+@virtual
+async def test_continue_as_new_says_that_it_would_skip_a_cleanup(in_a_generator: bool) -> None:
     async with FaultyCluster(app):
         with pytest.raises(Parked, match="continue_as_new would skip 'give_back'"):
-            await rent_again()
+            await rent_again(in_a_generator)

@@ -330,9 +330,8 @@ async def unstorable():  # type: ignore[no-untyped-def]
 async def undeclarable() -> object: ...
 
 
-def two_of_one_name() -> Awaitable[None]:
-    step(tell, "x", name="a")  # type: ignore[unused-coroutine]
-    return step(tell, "y", name="a")
+async def two_of_one_name() -> None:
+    await gather(step(tell, "x", name="a"), step(tell, "y", name="a"))
 
 
 def a_bug() -> Awaitable[None]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from contextvars import Context
 from typing import Any
@@ -13,6 +13,7 @@ import msgspec
 from ...kernel.telemetry.logs import ErrorGroups
 from ...ports.bindings import Bindings, Key
 from ...ports.context import CURRENT, Call
+from .coroutines import Generators, abandon
 from .steps import BRANCHES, Asked, Body, Coro
 
 __all__ = ["Ended", "PlayedBody", "Stuck"]
@@ -46,23 +47,34 @@ class _NoHandles(Bindings):
 
 
 class PlayedBody:
-    """The coroutine of a run, or of a branch of it. It runs in `context`, and changes that."""
+    """The coroutine of a run, or of a branch of it. It runs in `context`, and changes that.
 
-    def __init__(self, node: str, coroutine: Coro[Any], calls: Body, context: Context) -> None:
+    A branch gets the `generators` of its run, since it may begin one that others go on with.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        coroutine: Coro[Any],
+        calls: Body,
+        context: Context,
+        generators: Generators | None = None,
+    ) -> None:
         self.calls: Body = calls
         self._node = node
-        self._coroutine: Any = coroutine
+        self._program = coroutine
+        self._generators = generators or Generators()
+        self._coroutine = coroutine if generators else self._generators.close_after(coroutine)
         self._context = context
-        self._has_begun = False
         self._awaits_a_call = False
         context.run(CURRENT.set, Call(node, _NoHandles(), execution=calls))
 
     def resume(self, value: Any, error: BaseException | None) -> Asked | Ended:
         """Give the body the result of what it awaits, and return what it awaits next, or how it has ended."""
-        answer, self._has_begun = (value, error) if self._has_begun else None, True
+        answer = [value, error] if self._awaits_a_call else None
         self._awaits_a_call = False
         try:
-            asked = self._context.run(self._coroutine.send, answer)
+            asked = self._run(self._coroutine.send, answer)
         except StopIteration as stop:
             return Ended(stop.value)
         except KeyboardInterrupt:
@@ -70,11 +82,12 @@ class PlayedBody:
         except BaseException as left:  # noqa: BLE001 - even `sys.exit()`: nobody has asked the node to end
             return Ended(error=left)
         if not isinstance(asked, Asked):
-            frame = self._coroutine.cr_frame
-            where = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+            frame = getattr(self._program, "cr_frame", None)
+            where = f"at {frame.f_code.co_filename}:{frame.f_lineno}" if frame else "in a generator"
+            self._run(abandon, self._coroutine)
             return Ended(
                 error=Stuck(
-                    f"the body awaits something at {where} that cannot be replayed: do it in a step, "
+                    f"the body awaits something {where} that cannot be replayed: do it in a step, "
                     "or use coterie's own `sleep`, `gather` and `first`"
                 )
             )
@@ -88,7 +101,7 @@ class PlayedBody:
         `rest` may be a generator that calls `step`, so it runs as a part of this body.
         """
         try:
-            coroutine = self._context.run(next, rest)
+            coroutine = self._run(next, rest)
         except StopIteration:
             return None
         except KeyboardInterrupt:
@@ -97,29 +110,24 @@ class PlayedBody:
             return Ended(error=left)
         if not hasattr(coroutine, "send"):
             return Ended(error=Stuck(f"a branch must be {BRANCHES}, not {coroutine!r:.100}"))
-        return PlayedBody(self._node, coroutine, self.calls.branch(position, number), self._context.copy())
+        calls = self.calls.branch(position, number)
+        return PlayedBody(self._node, coroutine, calls, self._context.copy(), self._generators)
 
     def close(self) -> None:
-        """End the body. Its `finally` blocks run, but cannot await anything."""
-        if self._awaits_a_call:
-            self._awaits_a_call = False
-            with suppress(Exception, Stuck, GeneratorExit):
-                self._unwind()
-        for _ in range(_STUBBORN):
-            with suppress(Exception, Stuck):  # A `finally` may miss the result that the body waits for.
-                self._context.run(self._coroutine.close)
-                return
-        # It catches everything. If it were collected elsewhere, `step` would raise, and it might never stop.
-        self._context.run(setattr, self, "_coroutine", None)
+        """End the body. Its `finally` blocks run, but cannot await anything.
 
-    def _unwind(self) -> None:
-        """Raise `GeneratorExit` from each call that the body awaits, until it ends or swallows that.
-
-        Python's own `close` would drop a helper that awaits in a `finally`, and raise a `RuntimeError` in
-        its caller.
+        Each call that it awaits raises `GeneratorExit`. Python's own `close` would drop a helper that awaits
+        in a `finally`, and raise a `RuntimeError` in its caller.
         """
-        for _ in range(_STUBBORN):
-            self.calls.names = set()  # A loop that tries a named step again must get as far as its `await`.
-            asked = self._context.run(self._coroutine.send, (None, GeneratorExit()))
-            if not isinstance(asked, Asked) or asked.handling is sys.exception():
-                return
+        if not self._awaits_a_call:
+            return
+        self._awaits_a_call = False
+        with suppress(Exception, Stuck, GeneratorExit):  # A `finally` may miss the result of the call.
+            for _ in range(_STUBBORN):
+                asked = self._run(self._coroutine.send, [None, GeneratorExit()])
+                if not isinstance(asked, Asked) or asked.handling is sys.exception():
+                    break  # It has swallowed the error.
+            self._run(abandon, self._coroutine)
+
+    def _run(self, function: Callable[[Any], Any], argument: object) -> Any:
+        return self._context.run(self._generators.track, function, argument)

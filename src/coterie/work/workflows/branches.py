@@ -104,6 +104,7 @@ class Branches(Mapping[str, Recorded]):
         self._now = body.calls.now
         self._open: dict[str, tuple[Recorded, _Branch]] = {}
         self._changed: dict[str, None] = {}
+        self._names: set[str] = set()
         self._root = _Branch(body)
         self._ready: deque[tuple[_Branch, Any, BaseException | None]] = deque([(self._root, None, None)])
         self._failures: dict[int, BaseException] = {}
@@ -183,9 +184,19 @@ class Branches(Mapping[str, Recorded]):
             self._fill(branch.awaits)
         elif isinstance(call, ContinueCall):
             self._end(branch, Ended(call))
+        elif isinstance(call, StepCall) and call.is_named and not self._claim(call.name):
+            # If `step` raised this, a loop that retries would never get to an `await` again.
+            stuck = Stuck(f"two steps of this run are called {call.name!r}: give one of them another name")
+            self._end(branch, Ended(error=stuck))
         else:
             branch.awaits, self._open[call.position] = call, (call, branch)
             self._changed[call.position] = None
+
+    def _claim(self, name: str) -> bool:
+        """Note the name of a step, and return whether it was free."""
+        is_free = name not in self._names
+        self._names.add(name)
+        return is_free
 
     def _admits(self, branch: _Branch, asked: Asked) -> bool:
         """Return whether a call may be made. If not, it is answered: no branch outlasts its cancel."""
@@ -261,7 +272,7 @@ class Branches(Mapping[str, Recorded]):
             if isinstance(ended.value, ContinueCall):
                 return Stuck(
                     f"continue_as_new would skip {forgotten}: call it when all steps have been awaited, "
-                    "and outside of any `try` or `async with` that cleans up in a step"
+                    "and no `try`, `async with` or unclosed generator has yet to clean up in a step"
                 )
             return Stuck(f"the body called {forgotten} without awaiting it")
         if isinstance(error, Stuck):

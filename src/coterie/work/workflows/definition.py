@@ -105,7 +105,7 @@ class WorkflowDefinition(Generic[P, R]):
         given = self.arguments.decode(arguments)
         coroutine = self._played({name: getattr(given, name) for name in self._signature.parameters})
         patches = {name: name in head.patches for name in self.patches}
-        calls = Body(self._function, patches, head.began, set(), answers)
+        calls = Body(self._function, patches, head.began, answers)
         return PlayedBody(node, coroutine, calls, copy_context())
 
     def check(self, arguments: bytes, patches: Collection[str] = ()) -> None:

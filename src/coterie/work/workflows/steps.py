@@ -110,7 +110,6 @@ class Body:
         function: Callable[..., object],
         patches: Mapping[str, bool],
         now: float,
-        names: set[str],
         answers: dict[str, bytes],
     ) -> None:
         self.function: Callable[..., object] = function
@@ -119,8 +118,6 @@ class Body:
         """Whether the run began with each patch of the workflow."""
         self.now: float = now
         """When the last call of any branch ended, in seconds since 1970."""
-        self.names: set[str] = names
-        """The names that the program has given to steps of the run."""
         self.answers: dict[str, bytes] = answers
         """The run's answers to queries, by name."""
         self.pending: dict[str, str] = {}
@@ -134,7 +131,7 @@ class Body:
 
     def branch(self, position: str, number: int) -> Body:
         """Return the context for one branch of the `gather` at `position`."""
-        branch = Body(self.function, self.patches, self.now, self.names, self.answers)
+        branch = Body(self.function, self.patches, self.now, self.answers)
         branch.prefix = f"{position}.{number:04}."
         branch.objects, branch.looks = self.objects, self.looks
         return branch
@@ -145,15 +142,6 @@ class Body:
 
     def forked(self, task: object) -> None:
         """Do nothing: a body cannot await a task."""
-
-    def claim(self, name: str) -> str:
-        """Return a name that the program gives to a step; raise `InvalidArgument` if another step has it."""
-        if name in self.names:
-            raise InvalidArgument(
-                f"two steps of this run are called {name!r}", hint="give one of them another name"
-            )
-        self.names.add(name)
-        return name
 
     def number(self, name: str) -> str:
         """Return the position of the call that is being made. Positions sort in the order of the calls."""
@@ -223,6 +211,8 @@ class StepCall(msgspec.Struct, frozen=True, eq=False):
     """Of its function and of the objects that it is bound to: see `Playback`."""
     held: Held | None = None
     """Those of the objects that outlive the run."""
+    is_named: bool = False
+    """Whether the program has given it its name, which no other such step may have."""
     is_of_a_task: bool = False
     """Whether the body is that of a task, which calls the same steps in every replay."""
 
@@ -432,7 +422,7 @@ def step(  # type: ignore[misc] # it takes them all
     if undo is not None:
         _check_fit(undo, len(for_undo.positional), tuple(for_undo.keywords))
         for_undo = for_undo.isolated()  # The body may change them before the undo runs.
-    name = body.claim(name) if name else default_name
+    is_named, name = bool(name), name or default_name
     if not name:
         raise InvalidArgument(f"the step {fn!r} has no name", hint='give it one: step(..., name="...")')
     if timeout_s is not None and not 0 < timeout_s < FOREVER_S:
@@ -458,7 +448,7 @@ def step(  # type: ignore[misc] # it takes them all
             )
         body.objects.touch(fn, undo, *given.clients)
     body.looks.append(fingerprints.look)
-    rest = retry, timeout_s, pivot, repeatable, fingerprints, held
+    rest = retry, timeout_s, pivot, repeatable, fingerprints, held, is_named
     call = StepCall(body, body.number(name), name, fn, given, recognized, result, undo, for_undo, *rest)
     return ask(call) if captured is None else _ask_with(call, captured)
 
@@ -577,7 +567,7 @@ def _branch_out(call: GatherCall) -> Generator[Any, Any, Any]:
         return (yield from ask(call))
     finally:  # Otherwise Python warns of the branches that a cancel has kept from beginning.
         for branch in call.branches if isinstance(call.branches, Collection) else ():
-            if inspect.iscoroutine(branch):
+            if inspect.iscoroutine(branch) and not branch.cr_suspended:
                 branch.close()
 
 
@@ -638,6 +628,7 @@ def step_here(what: str) -> RunningStep:
 def ask(call: Recorded | GatherCall | ContinueCall) -> Generator[Any, Any, Any]:
     """Return what the body awaits to get the result of `call`."""
     # An error is sent, not thrown: after a `throw`, Python hides what the outer coroutines are handling.
+    # The two come as a list, since `anext(generator, default)` would take a tuple for two arguments.
     value, error = yield Asked(call, sys.exception())
     if error is not None:
         raise error
