@@ -468,6 +468,48 @@ async def test_a_parked_run_goes_on_with_the_old_order_or_by_a_restart(remedy: s
         assert not [each.key for each in await entries(cluster.store, app) if "/log/" in each.key]
 
 
+@virtual
+async def test_a_restart_gives_no_child_to_another_item() -> None:
+    customers[:], bank.charged = "abc", {}
+    async with FaultyCluster(app, nodes=1) as cluster:
+        run = await workflow.options(id="it").start("in_children")
+        await asyncio.sleep(5)
+        customers[:] = "bac"
+        await cluster.replace()
+        for order in "bac", "abc":
+            with pytest.raises(Parked, match="only begun"):
+                await run.result()
+            customers[:] = order
+            await restart(cluster.nodes[0].runtime.bindings[Runs], "workflow/it")
+        await run.result()
+    assert [*bank.charged.values()] == ["a", "b", "c"]
+
+
+async def charge_without_an_answer(customer: str) -> None:
+    await charge(customer)
+    raise ConnectionResetError
+
+
+@app.workflow
+async def past_a_pivot() -> None:
+    await step(due, pivot=True)
+    await step(charge_without_an_answer, customers[0])
+
+
+@virtual
+async def test_a_restart_for_another_reason_still_compares_the_item() -> None:
+    customers[:], bank.charged, bank.dropped = "abc", {}, []
+    async with FaultyCluster(app, nodes=1) as cluster:
+        run = await past_a_pivot.options(id="it").start()
+        with pytest.raises(Parked, match="no way back"):
+            await run.result()
+        customers[:] = "bac"
+        await restart(cluster.nodes[0].runtime.bindings[Runs], "past_a_pivot/it")
+        with pytest.raises(Parked, match="other arguments"):
+            await run.result()
+    assert not bank.dropped
+
+
 refunded: list[str] = []
 
 

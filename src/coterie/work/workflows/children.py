@@ -21,7 +21,7 @@ from .body import Stuck
 from .options import Options
 from .ownership import OwnedRun
 from .payloads import pieces_of
-from .records import Head, Parent, Status, path_of, read_head
+from .records import CHILD, Head, Parent, Status, path_of, read_head
 from .runs import Start
 from .steps import Arguments, StepCall, salted
 from .waits import Waits
@@ -39,7 +39,7 @@ class Child:
         self._waits = waits
         self._call = call
         self._id = salted(key, parent.head)
-        self._key = f"{key}-child/"  # With the slash, the journal deletes the entry but does not replay it.
+        self._key = key + CHILD
 
     async def run(self, workflow: Workflow[..., Any], given: Arguments, timeout_s: float | None) -> Any:
         """Start the child unless it has started, and return its result. Any error is final."""

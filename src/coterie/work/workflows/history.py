@@ -20,7 +20,9 @@ from ...ports.store import ABSENT, Check, Commit, Entry, Put
 from ...ports.wire import to_failure
 from .keys import path_in_index
 from .ownership import OwnedRun
+from .playback import UNFINISHED
 from .records import (
+    CHILD,
     FOREVER_S,
     UNDO,
     UNTIL,
@@ -263,7 +265,10 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
 
 
 async def restart(runs: Runs, path: str) -> bool:
-    """Resume a parked run with empty journals for its unfinished steps; return whether it was parked."""
+    """Resume a parked run with empty journals for its unfinished steps; return whether it was parked.
+
+    They may only get other arguments if the run was parked for that. A child stays as it is.
+    """
     head, version = await runs.find(path)
     if head.status is not Status.PARKED:
         return False
@@ -271,10 +276,13 @@ async def restart(runs: Runs, path: str) -> bool:
     entries = {entry.key[len(prefix) :]: entry.value for entry in await read_all(runs.store, prefix)}
     unfinished = [
         prefix + name
-        for name, value in entries.items()
-        if name.partition("/")[0] not in entries
-        or (name.endswith(UNTIL) and read_detail(read_record(value).detail).is_start)
+        for name in entries
+        if name.partition("/")[0] not in entries and not name.endswith(CHILD)
     ]
+    for name, value in entries.items() if UNFINISHED in head.error else ():
+        is_start = name.endswith(UNTIL) and read_detail(read_record(value).detail).is_start
+        if is_start and name.removesuffix(UNTIL) + CHILD not in entries:
+            unfinished.append(prefix + name)
     # From the end, so that an interruption leaves no gap.
     await erase(runs.store, sorted(unfinished, reverse=True), (Check(runs.keys.head(path), version),))
     return await runs.resume(path)

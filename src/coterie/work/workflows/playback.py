@@ -24,15 +24,16 @@ from .payloads import Seals
 from .records import UNDO, Detail, Head, number_of, read_detail
 from .steps import Recorded, StepCall, UndoCall, WaitCall
 
-__all__ = ["Playback", "played", "shortened"]
+__all__ = ["UNFINISHED", "Playback", "played", "shortened"]
 
 _SHORT = 4
 """How many bytes a record keeps of each digest in a state."""
-_UNFINISHED = (
-    "It had only begun. If it is still for the same item, `coterie workflows restart` runs it as it is now. "
-    "If not, that would give its step_key() to another: bring back the order of the items and resume, or "
-    "cancel the run. Sort sets, and read lists in a step"
+UNFINISHED = (
+    "It had only begun, but may have had an effect. Bring back the code, or the order of the items, and "
+    "resume. In a new version, sort sets and read lists in a step. If the step that is now in its place does "
+    "the same for the same item, and is no child, `coterie workflows restart` runs that with its step_key()"
 )
+"""The remedy if the start of a step does not match."""
 
 
 class Playback:
@@ -188,7 +189,7 @@ class Playback:
             f"version={head.version + 1}. Otherwise move clocks, random numbers and reads into steps"
         )
         self._differing.add(position)
-        self._diverge(position, Stuck(f"{step}{difference}. {_UNFINISHED if detail.is_start else remedy}"))
+        self._diverge(position, Stuck(f"{step}{difference}. {UNFINISHED if detail.is_start else remedy}"))
         if detail.needs_undo and not detail.copied and position + UNDO not in self._records:
             doubt = " (begun, so it may have had no effect)" if detail.is_start else ""
             self.stranded[position] = f"{step}, {record.name!r}{doubt}"

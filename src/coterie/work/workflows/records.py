@@ -21,6 +21,7 @@ from ...ports.context import Principal
 from ...ports.wire import Failure
 
 __all__ = [
+    "CHILD",
     "FOREVER_S",
     "LATEST",
     "SEEN",
@@ -55,6 +56,8 @@ SEEN = "~seen"
 """The entry of a mailbox that holds the causal context of its signals. No signal has this name."""
 UNTIL = "-until"
 """The suffix of the key of a record that only says that a call has begun, and until when it may last."""
+CHILD = "-child/"
+"""The suffix of the key that names the child of a step. With the slash, the journal does not replay it."""
 UNDO = "-undo"
 """The suffix of the key of a record that says that a step was undone."""
 
