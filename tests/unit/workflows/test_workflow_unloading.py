@@ -94,25 +94,13 @@ async def generator() -> None:
             await sleep(seconds)
 
 
-async def generator_that_nobody_closes() -> None:
-    async for seconds in trips("car", "key"):
-        await sleep(seconds)
-
-
-async def generators_left_early() -> None:
-    for what in ("key", "car"):
-        async for _ in trips(what):
-            break
-    await sleep(RENTAL_S)
-
-
 async def generator_that_a_branch_begins() -> None:
     async def drive() -> None:
-        await sleep(await anext(each))
+        await sleep(await anext(each, 0))
 
-    each = trips("car", "key")
-    await gather(drive(), sleep(1))
-    await drive()
+    async with aclosing(trips("car", "key")) as each:
+        await gather(drive(), sleep(1))
+        await drive()
 
 
 HELPERS = {
@@ -124,8 +112,6 @@ HELPERS = {
         exit_stack,
         branches,
         generator,
-        generator_that_nobody_closes,
-        generators_left_early,
         generator_that_a_branch_begins,
     )
 }
@@ -267,15 +253,13 @@ async def test_a_loop_that_retries_a_named_step_is_parked() -> None:
 
 
 @app.workflow
-async def rent_again(in_a_generator: bool) -> None:
-    async with AsyncExitStack() as stack:
-        await (anext(trips("car")) if in_a_generator else stack.enter_async_context(rented("car")))
-        await rent_again.continue_as_new(in_a_generator)
+async def rent_again() -> None:
+    async with rented("car"):
+        await rent_again.continue_as_new()
 
 
-@pytest.mark.parametrize("in_a_generator", [False, True])
 @virtual
-async def test_continue_as_new_says_that_it_would_skip_a_cleanup(in_a_generator: bool) -> None:
+async def test_continue_as_new_says_that_it_would_skip_a_cleanup() -> None:
     async with FaultyCluster(app):
         with pytest.raises(Parked, match="continue_as_new would skip 'give_back'"):
-            await rent_again(in_a_generator)
+            await rent_again()

@@ -13,10 +13,10 @@ import msgspec
 from ...kernel.telemetry.logs import ErrorGroups
 from ...ports.bindings import Bindings, Key
 from ...ports.context import CURRENT, Call
-from .coroutines import Generators, abandon
+from .coroutines import abandon, close_at_once
 from .steps import BRANCHES, Asked, Body, Coro
 
-__all__ = ["Ended", "PlayedBody", "Stuck"]
+__all__ = ["Ended", "PlayedBody", "Stuck", "Unclosed"]
 
 _STUBBORN = 100
 """How often `close` tries to end a body that keeps awaiting something in a `finally`."""
@@ -27,6 +27,10 @@ class Stuck(BaseException):
 
     It is not an `Exception`, so a body that catches all errors cannot swallow it.
     """
+
+
+class Unclosed(Stuck):
+    """The body has left a generator with a cleanup. Nothing may be recorded until the code closes it."""
 
 
 class Ended(msgspec.Struct, frozen=True):
@@ -47,24 +51,12 @@ class _NoHandles(Bindings):
 
 
 class PlayedBody:
-    """The coroutine of a run, or of a branch of it. It runs in `context`, and changes that.
+    """The coroutine of a run, or of a branch of it. It runs in `context`, and changes that."""
 
-    A branch gets the `generators` of its run, since it may begin one that others go on with.
-    """
-
-    def __init__(
-        self,
-        node: str,
-        coroutine: Coro[Any],
-        calls: Body,
-        context: Context,
-        generators: Generators | None = None,
-    ) -> None:
+    def __init__(self, node: str, coroutine: Coro[Any], calls: Body, context: Context) -> None:
         self.calls: Body = calls
         self._node = node
-        self._program = coroutine
-        self._generators = generators or Generators()
-        self._coroutine = coroutine if generators else self._generators.close_after(coroutine)
+        self._coroutine = coroutine
         self._context = context
         self._awaits_a_call = False
         context.run(CURRENT.set, Call(node, _NoHandles(), execution=calls))
@@ -82,7 +74,7 @@ class PlayedBody:
         except BaseException as left:  # noqa: BLE001 - even `sys.exit()`: nobody has asked the node to end
             return Ended(error=left)
         if not isinstance(asked, Asked):
-            frame = getattr(self._program, "cr_frame", None)
+            frame = getattr(self._coroutine, "cr_frame", None)
             where = f"at {frame.f_code.co_filename}:{frame.f_lineno}" if frame else "in a generator"
             self._run(abandon, self._coroutine)
             return Ended(
@@ -110,8 +102,7 @@ class PlayedBody:
             return Ended(error=left)
         if not hasattr(coroutine, "send"):
             return Ended(error=Stuck(f"a branch must be {BRANCHES}, not {coroutine!r:.100}"))
-        calls = self.calls.branch(position, number)
-        return PlayedBody(self._node, coroutine, calls, self._context.copy(), self._generators)
+        return PlayedBody(self._node, coroutine, self.calls.branch(position, number), self._context.copy())
 
     def close(self) -> None:
         """End the body. Its `finally` blocks run, but cannot await anything.
@@ -129,5 +120,16 @@ class PlayedBody:
                     break  # It has swallowed the error.
             self._run(abandon, self._coroutine)
 
+    def close_generators(self, *, has_ended: bool) -> Unclosed | None:
+        """Close the generators that the run has left early; return the mistake if one could not clean up."""
+        left = self.calls.generators.take_left(has_ended=has_ended)
+        if not (unclosed := [each for each in left if not self._run(close_at_once, each)]):
+            return None
+        name = getattr(unclosed[0], "__name__", "")
+        return Unclosed(
+            f"the body has left the generator {name!r} early, so that it cannot clean up: write "
+            f"`async with contextlib.aclosing({name}(...)) as items`, and resume the run"
+        )
+
     def _run(self, function: Callable[[Any], Any], argument: object) -> Any:
-        return self._context.run(self._generators.track, function, argument)
+        return self._context.run(self.calls.generators.track, function, argument)

@@ -156,6 +156,7 @@ class Branches(Mapping[str, Recorded]):
         """End the coroutines that have not ended, the innermost first."""
         for branch in self._root.family():
             branch.body.close()
+        self._root.body.close_generators(has_ended=True)
 
     def _take(self, call: Recorded, at: float) -> _Branch:
         self._now = max(self._now, at)
@@ -177,6 +178,8 @@ class Branches(Mapping[str, Recorded]):
         asked = branch.body.resume(value, error)
         if isinstance(asked, Ended):
             self._end(branch, asked)
+        elif (unclosed := branch.body.close_generators(has_ended=False)) is not None:
+            self._end(branch, Ended(error=unclosed))
         elif not self._admits(branch, asked):
             return
         elif isinstance(call := asked.call, GatherCall):
@@ -244,7 +247,10 @@ class Branches(Mapping[str, Recorded]):
 
     def _end(self, branch: _Branch, ended: Ended) -> None:
         branch.body.close()
-        if (mistake := self._mistake_in(branch, ended)) is not None:
+        mistake = self._mistake_in(branch, ended) or branch.body.close_generators(
+            has_ended=branch is self._root
+        )
+        if mistake is not None:
             self.mistake = self.mistake or mistake
             _cancel_groups(branch)
         if (group := branch.group) is None:
@@ -272,7 +278,7 @@ class Branches(Mapping[str, Recorded]):
             if isinstance(ended.value, ContinueCall):
                 return Stuck(
                     f"continue_as_new would skip {forgotten}: call it when all steps have been awaited, "
-                    "and no `try`, `async with` or unclosed generator has yet to clean up in a step"
+                    "and outside of any `try` or `async with` that cleans up in a step"
                 )
             return Stuck(f"the body called {forgotten} without awaiting it")
         if isinstance(error, Stuck):

@@ -10,15 +10,16 @@ import ctypes
 import gc
 import sys
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack
+from collections.abc import AsyncGenerator, Callable, Iterator
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import TypeVar, TypeVarTuple
+from typing import TypeAlias, TypeVar
+from weakref import ref
 
-__all__ = ["Generators", "abandon"]
+__all__ = ["Generators", "abandon", "close_at_once"]
 
 R = TypeVar("R")
-Ts = TypeVarTuple("Ts")
+T = TypeVar("T")
+_Generator: TypeAlias = AsyncGenerator[object, object]
 
 _AWAITED = {CoroutineType: "cr_await", GeneratorType: "gi_yieldfrom", AsyncGeneratorType: "ag_await"}
 """The attribute in which each kind of coroutine has what it waits for."""
@@ -27,35 +28,43 @@ _MAX_FINALIZED = 200
 
 
 class Generators:
-    """The async generators that a body and its branches have begun.
-
-    They are kept until the body ends: when Python would drop one may differ in a replay.
-    """
+    """The async generators that a body and its branches have begun."""
 
     def __init__(self) -> None:
-        self._begun: list[AsyncGenerator[object, object]] = []
+        self._begun: dict[ref[_Generator], None] = {}
+        self._dropped: deque[_Generator] = deque()
 
-    def track(self, function: Callable[[*Ts], R], *arguments: *Ts) -> R:
+    def track(self, function: Callable[[T], R], argument: T) -> R:
         """Call a function, and take charge of the generators that it begins, in place of the event loop."""
         hooks = sys.get_asyncgen_hooks()
-        sys.set_asyncgen_hooks(self._begun.append, _ignore)
+        sys.set_asyncgen_hooks(self._note, self._dropped.append)
         try:
-            return function(*arguments)
+            return function(argument)
         finally:
             sys.set_asyncgen_hooks(*hooks)
 
-    async def close_after(self, body: Awaitable[R]) -> R:
-        """Await a body, and then close the generators that it has left early."""
-        try:
-            return await body
-        finally:
-            if self._begun:
-                await self.close_after(self._close())  # Their cleanup may begin others.
+    def take_left(self, *, has_ended: bool) -> Iterator[_Generator]:
+        """Yield those that the body has dropped. If it `has_ended`, yield all others too."""
+        for alive in [*self._begun] if has_ended else ():
+            if (generator := alive()) is not None:
+                self._dropped.append(generator)
+        while self._dropped:  # Closing one may drop another.
+            yield self._dropped.popleft()
 
-    async def _close(self) -> None:
-        async with AsyncExitStack() as stack:  # The oldest first: it may have to close later ones itself.
-            while self._begun:
-                stack.push_async_callback(self._begun.pop().aclose)
+    def _note(self, generator: _Generator) -> None:
+        self._begun[ref(generator, self._begun.pop)] = None
+
+
+def close_at_once(generator: _Generator) -> bool:
+    """End a generator, and return whether its cleanup was complete without waiting for anything."""
+    try:
+        generator.aclose().send(None)
+    except StopIteration:
+        return True
+    except BaseException:  # noqa: BLE001, S110 - within `aclosing`, the body will get this error
+        pass
+    abandon(generator)
+    return False
 
 
 def abandon(coroutine: object) -> None:
@@ -64,7 +73,7 @@ def abandon(coroutine: object) -> None:
     Python finalizes each object only once (PEP 442), so this does it ahead of the garbage collector.
     """
     pending = deque([coroutine])
-    report, sys.unraisablehook = sys.unraisablehook, _ignore
+    report, sys.unraisablehook = sys.unraisablehook, lambda _: None
     try:
         for _ in range(_MAX_FINALIZED):
             outermost = pending.popleft()
@@ -95,7 +104,3 @@ def _awaited_by(awaitable: object) -> Iterator[object]:
 
 def _can_resume(value: object) -> bool:
     return type(value) in _AWAITED or hasattr(type(value), "__await__")
-
-
-def _ignore(_: object) -> None:
-    pass

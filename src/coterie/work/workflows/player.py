@@ -9,7 +9,7 @@ from typing import NoReturn
 from ...kernel import StepRecord
 from ...kernel.claims import Lost
 from ...ports.background import cancel_and_wait
-from .body import Ended
+from .body import Ended, Unclosed
 from .order import Order
 from .playback import Playback
 from .records import read_detail
@@ -66,15 +66,19 @@ class Player:
             await self.order.changed()
 
     async def play(self, playback: Playback, *, adopted: bool) -> Ended:
-        """Play a body to its end. Raises `Stuck` at a divergence, or at a mistake unless it is cancelled."""
+        """Play a body to its end.
+
+        Raises `Stuck` at a divergence or a mistake. A cancel goes on after any mistake but `Unclosed`.
+        """
         if playback.divergence is not None:
             raise playback.divergence
         branches, unsure = playback.branches, adopted
         self.order = Order(playback.last)
         try:
             while True:
-                if branches.mistake is not None and not branches.cancelled:
-                    self._halts.append(branches.mistake)
+                mistake = branches.mistake
+                if mistake is not None and (isinstance(mistake, Unclosed) or not branches.cancelled):
+                    self._halts.append(mistake)
                     await self._halt()
                 if branches.ended is not None:
                     return branches.ended

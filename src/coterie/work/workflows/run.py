@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, cast
 
@@ -34,7 +34,7 @@ from ...kernel.telemetry.tracing import UNTRACED, Span
 from ...ports.codec import UNENCODABLE
 from ...ports.context import CURRENT, Call
 from ...ports.store import Commit
-from .body import Stuck
+from .body import Stuck, Unclosed
 from .children import Child
 from .definition import WorkflowDefinition
 from .order import NumberedStep
@@ -192,19 +192,23 @@ class Run(OwnedRun, Player):
     async def _go_back(self, cause: Cause, playback: Playback) -> None:
         """End a run that was cancelled, or has failed before. If it has diverged, undo what still matches."""
         if playback.divergence is None:
-            await self.play(playback, adopted=True)
+            with suppress(Unclosed):
+                await self.play(playback, adopted=True)
         for call in playback.unfinished():
             if isinstance(call, StepCall) and await self.interrupted(call, unsure=not call.is_transaction):
                 playback.note_effect(call)
-        if playback.stranded:
+        stuck = playback.divergence or playback.branches.mistake
+        if playback.stranded or isinstance(stuck, Unclosed):
             for step in playback.to_undo():
                 await self._do(step, undoes=True)
+            if not playback.stranded:
+                raise Stuck(f"all is undone, but {stuck}. Or clean up by hand, and terminate it")
             stranded = "; ".join(step for _, step in sorted(playback.stranded.items()))
             raise Stuck(
                 f"all is undone except for {stranded}. Restore the code and resume the "
                 f"run, or undo the rest by hand and terminate it. The reason: {playback.divergence}"
             )
-        if (stuck := playback.divergence or playback.branches.mistake) is not None:
+        if stuck is not None:
             told = f"Its body was stuck, so steps in a `finally` may not have run: {_text(stuck)}"
             _log.warning("the run %s is being undone. %s", self.path, told)
             if cause.code == Cancelled.code:

@@ -45,6 +45,7 @@ from ...ports.codec import (
     written_out,
 )
 from ...ports.context import CURRENT
+from .coroutines import Generators
 from .records import FOREVER_S, UNDO, Cause, Head
 from .signals import Signal
 
@@ -123,6 +124,7 @@ class Body:
         self.pending: dict[str, str] = {}
         """The names of calls that were not awaited yet, by position."""
         self.objects: BoundObjects = BoundObjects(function)
+        self.generators: Generators = Generators()
         self.looks: list[bytes] = []
         """The `Fingerprints.look` of the latest steps of any branch. `Playback` takes them."""
         self.prefix: str = ""
@@ -133,7 +135,7 @@ class Body:
         """Return the context for one branch of the `gather` at `position`."""
         branch = Body(self.function, self.patches, self.now, self.answers)
         branch.prefix = f"{position}.{number:04}."
-        branch.objects, branch.looks = self.objects, self.looks
+        branch.objects, branch.generators, branch.looks = self.objects, self.generators, self.looks
         return branch
 
     def scope(self) -> NoReturn:
