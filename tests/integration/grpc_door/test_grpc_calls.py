@@ -127,7 +127,7 @@ async def test_only_a_call_without_effect_is_unavailable(client: Client) -> None
 
 async def test_the_method_gets_the_deadline_up_to_the_limit(client: Client) -> None:
     assert 0 < await client.value("Shop/Left", timeout=100) <= 101  # grpcio rounds it up.
-    assert 101 < await client.value("Shop/Left", timeout=10_000) <= 300
+    assert 101 < round(await client.value("Shop/Left", timeout=10_000), 6) <= 300  # A difference of floats.
 
 
 async def test_a_call_ends_when_its_client_leaves(client: Client, seen: Seen) -> None:
