@@ -485,6 +485,39 @@ async def test_a_restart_gives_no_child_to_another_item() -> None:
     assert [*bank.charged.values()] == ["a", "b", "c"]
 
 
+points = app.map("points", int)
+greeting = ["Helo"]
+
+
+async def welcome(_greeting: str) -> None:
+    await points.update("new", lambda each: each + 100, default=0)
+    await asyncio.sleep(10)
+
+
+@app.workflow
+async def with_a_greeting() -> None:
+    await gather([step(welcome, *greeting), *(step(charge, each) for each in customers)])
+
+
+@virtual
+async def test_a_restart_accepts_only_the_step_that_was_named_and_keeps_its_effects() -> None:
+    customers[:], greeting[:], bank.charged, bank.dropped = "ab", ["Helo"], {}, []
+    async with FaultyCluster(app, nodes=1) as cluster:
+        run = await with_a_greeting.options(id="it").start()
+        await asyncio.sleep(5)
+        customers[:], greeting[:] = "ba", ["Hello"]
+        await cluster.replace()
+        with pytest.raises(Parked, match="'welcome' now, but had other arguments"):
+            await run.result()
+        await restart(cluster.nodes[0].runtime.bindings[Runs], "with_a_greeting/it")
+        with pytest.raises(Parked, match="'charge' now, but had other arguments"):
+            await run.result()
+        customers[:] = "ab"
+        await run.resume()
+        await run.result()
+        assert (await points.get("new"), bank.dropped) == (100, [])
+
+
 async def charge_without_an_answer(customer: str) -> None:
     await charge(customer)
     raise ConnectionResetError

@@ -685,15 +685,16 @@ async def test_no_fallback_hides_the_write_of_an_earlier_attempt_at_repeatable_c
         assert answers == ["charged", "charged"]
 
 
+@pytest.mark.parametrize(("start", "said"), [(False, "cannot be read"), (True, "is not readable")])
 @virtual
-async def test_a_step_whose_journal_is_damaged_is_parked() -> None:
+async def test_a_step_whose_journal_is_damaged_is_parked(start: bool, said: str) -> None:
     app = App("damaged")
     counts = app.counter("counts")
 
     async def count() -> None:
         await counts.add("times")
         for entry in await entries(cluster.store, app):
-            if "/workflow/log/" in entry.key:
+            if "/workflow/log/" in entry.key and entry.key.endswith("-until") == start:
                 await cluster.store.commit(Commit((Put(entry.key, b"damaged"),)))
         raise ConnectionError
 
@@ -702,7 +703,7 @@ async def test_a_step_whose_journal_is_damaged_is_parked() -> None:
         await step(count)
 
     async with FaultyCluster(app) as cluster:
-        with pytest.raises(Parked, match="cannot be read"):
+        with pytest.raises(Parked, match=said):
             await work()
         assert await counts.get("times") == 1
 

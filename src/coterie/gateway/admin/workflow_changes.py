@@ -301,10 +301,11 @@ restart_runs: Callable[..., Awaitable[Changed]] = _declare(
     "restart",
     _RESTART,
     "Restarted the step of",
-    "The step where each run stopped forgets what it has done so far, and does it again.",
-    """Resume parked runs, and let the step where they stopped begin anew. Its effects so far happen again.
+    "Each unfinished step of these runs begins anew, and may repeat what it has done so far.",
+    """Resume parked runs, and let each unfinished step begin anew. Its effects so far happen again.
 
-    This is for a step that has diverged from its journal. Look at the data first.
+    This is for a step that has diverged from its journal. Look at the data first. If a run is parked because
+    a step had only begun and is different now, that step runs as it is now, and keeps its key and effects.
 
     Examples:
         coterie workflows restart shop:app checkout/order-7

@@ -20,7 +20,6 @@ from ...ports.store import ABSENT, Check, Commit, Entry, Put
 from ...ports.wire import to_failure
 from .keys import path_in_index
 from .ownership import OwnedRun
-from .playback import UNFINISHED
 from .records import (
     CHILD,
     FOREVER_S,
@@ -267,24 +266,20 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
 async def restart(runs: Runs, path: str) -> bool:
     """Resume a parked run with empty journals for its unfinished steps; return whether it was parked.
 
-    They may only get other arguments if the run was parked for that. A child stays as it is.
+    If it was parked for a `Head.mismatch`, only the start of that step is erased. A child stays as it is.
     """
     head, version = await runs.find(path)
     if head.status is not Status.PARKED:
         return False
     prefix = runs.keys.journal(path, head.turn)
-    entries = {entry.key[len(prefix) :]: entry.value for entry in await read_all(runs.store, prefix)}
-    unfinished = [
-        prefix + name
-        for name in entries
-        if name.partition("/")[0] not in entries and not name.endswith(CHILD)
-    ]
-    for name, value in entries.items() if UNFINISHED in head.error else ():
-        is_start = name.endswith(UNTIL) and read_detail(read_record(value).detail).is_start
-        if is_start and name.removesuffix(UNTIL) + CHILD not in entries:
-            unfinished.append(prefix + name)
+    names = {entry.key[len(prefix) :] for entry in await read_all(runs.store, prefix)}
+    if head.mismatch:
+        stale = [] if head.mismatch + CHILD in names else [head.mismatch + UNTIL]
+    else:
+        stale = [name for name in names if name.partition("/")[0] not in names and not name.endswith(CHILD)]
     # From the end, so that an interruption leaves no gap.
-    await erase(runs.store, sorted(unfinished, reverse=True), (Check(runs.keys.head(path), version),))
+    keys = [prefix + name for name in sorted(stale, reverse=True)]
+    await erase(runs.store, keys, (Check(runs.keys.head(path), version),))
     return await runs.resume(path)
 
 

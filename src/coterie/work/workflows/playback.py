@@ -24,11 +24,11 @@ from .payloads import Seals
 from .records import UNDO, Detail, Head, number_of, read_detail
 from .steps import Recorded, StepCall, UndoCall, WaitCall
 
-__all__ = ["UNFINISHED", "Playback", "played", "shortened"]
+__all__ = ["Playback", "played", "shortened"]
 
 _SHORT = 4
 """How many bytes a record keeps of each digest in a state."""
-UNFINISHED = (
+_UNFINISHED = (
     "It had only begun, but may have had an effect. Bring back the code, or the order of the items, and "
     "resume. In a new version, sort sets and read lists in a step. If the step that is now in its place does "
     "the same for the same item, and is no child, `coterie workflows restart` runs that with its step_key()"
@@ -79,6 +79,13 @@ class Playback:
         for position in sorted(details, key=self._order.__getitem__):
             self._match(position, records[position], details[position])
         self._note_mistaken()
+
+    @property
+    def mismatch(self) -> str:
+        """The position of the step that `divergence` names, if that had only begun."""
+        if self.divergence is None or self.divergence is self.branches.mistake:
+            return ""
+        return self._diverged_at if read_detail(self._records[self._diverged_at].detail).is_start else ""
 
     def unfinished(self) -> list[Recorded]:
         """Return the open calls, without those that have stopped at a record that does not match."""
@@ -189,7 +196,7 @@ class Playback:
             f"version={head.version + 1}. Otherwise move clocks, random numbers and reads into steps"
         )
         self._differing.add(position)
-        self._diverge(position, Stuck(f"{step}{difference}. {UNFINISHED if detail.is_start else remedy}"))
+        self._diverge(position, Stuck(f"{step}{difference}. {_UNFINISHED if detail.is_start else remedy}"))
         if detail.needs_undo and not detail.copied and position + UNDO not in self._records:
             doubt = " (begun, so it may have had no effect)" if detail.is_start else ""
             self.stranded[position] = f"{step}, {record.name!r}{doubt}"

@@ -261,6 +261,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Why it is being undone, or was."""
     error: str = ""
     """Why it is parked, or that it was terminated."""
+    mismatch: str = ""
+    """The position of a step that had begun, if it is parked because the body has another one there now."""
     result: bytes = b""
     unread: Mapping[str, int] = {}
     """How many signals of each kind it had not taken when it ended."""
@@ -277,6 +279,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             claim="",
             signals=(),
             error="",
+            mismatch="",
             takeovers=0,
             queued=self.needs_place,
         )

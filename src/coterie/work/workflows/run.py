@@ -131,8 +131,8 @@ class Run(OwnedRun, Player):
             except Lost:
                 raise
             except (Exception, Stuck) as error:  # noqa: BLE001 - whatever it is, a person has to see it
-                why = _text(error)
-                await self.move(status=Status.PARKED, error=why, owner="", place="")
+                why, mismatch = _text(error), self._playback.mismatch if self._playback else ""
+                await self.move(status=Status.PARKED, error=why, mismatch=mismatch, owner="", place="")
                 cause = error.__cause__ if isinstance(error, Stuck) else error
                 _log.error("the run %s is parked: %s", self.path, why, exc_info=cause and unexpected(cause))
         except Lost:
