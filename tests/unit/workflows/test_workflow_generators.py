@@ -119,6 +119,26 @@ async def test_one_that_is_never_dropped_is_found_when_the_body_ends(again: bool
             await peek(again)
 
 
+@app.workflow
+async def glimpse() -> None:
+    each = pages()
+    async with aclosing(each) if world.is_mended else nullcontext():
+        await anext(each)
+        await step(do, "later")
+
+
+@virtual
+async def test_one_that_is_found_late_can_be_closed_after_the_steps_that_have_run() -> None:
+    async with FaultyCluster(app):
+        run = await glimpse.start()
+        with pytest.raises(Parked, match="that block must include them"):
+            await run.result()
+        world.is_mended = True
+        await run.resume()
+        await run.result()
+    assert world.effects == ["later", "close"]
+
+
 async def despite_errors() -> AsyncIterator[None]:
     for name in "abcdef":
         with suppress(BaseException):
@@ -160,6 +180,12 @@ async def skim() -> list[str]:
         await sleep(100)
         return section.get()
 
+    async def linger() -> None:
+        each = within("c")  # The traceback of the cancel keeps it until the run ends.
+        await anext(each)
+        await sleep(100)
+
+    await first(linger(), sleep(1))
     return await gather(map(glance, "ab"))
 
 

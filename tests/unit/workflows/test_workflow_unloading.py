@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontex
 import pytest
 from virtual import FaultyCluster, virtual
 
-from coterie import App, gather, sleep, step
+from coterie import App, first, gather, sleep, step
 from coterie.errors import Cancelled, InvalidArgument, Parked
 
 app = App("rentals")
@@ -150,6 +150,35 @@ async def test_the_same_cleanup_runs_at_a_cancel(helper: str) -> None:
         with pytest.raises(Cancelled):
             await run.result()
     assert (effects, caught) == (["key", "car"], [])
+
+
+async def slow_to_close() -> AsyncGenerator[None, None]:
+    try:
+        yield
+    finally:
+        await sleep(RENTAL_S)
+
+
+@app.workflow
+async def outrun() -> None:
+    async def loser() -> None:
+        async with aclosing(slow_to_close()) as each:
+            async for _ in each:
+                await sleep(RENTAL_S)
+
+    try:
+        await first(loser(), sleep(1))
+    finally:
+        effects.append("unwound")
+
+
+@virtual
+async def test_a_body_is_unwound_although_a_loser_passes_on_its_cancel() -> None:
+    async with FaultyCluster(app):
+        run = await outrun.start()
+        await asyncio.sleep(RENTAL_S / 2)
+        assert (effects, (await run.status()).status) == (["unwound"], "due")
+        await run.result()
 
 
 async def swallows_everything() -> bool:

@@ -13,7 +13,7 @@ import msgspec
 from ...kernel.telemetry.logs import ErrorGroups
 from ...ports.bindings import Bindings, Key
 from ...ports.context import CURRENT, Call
-from .coroutines import abandon, close_at_once
+from .coroutines import abandon
 from .steps import BRANCHES, Asked, Body, Coro
 
 __all__ = ["Ended", "PlayedBody", "Stuck", "Unclosed"]
@@ -30,7 +30,14 @@ class Stuck(BaseException):
 
 
 class Unclosed(Stuck):
-    """The body has left a generator with a cleanup. Nothing may be recorded until the code closes it."""
+    """The body has left a generator that has yet to clean up. Even a cancel waits for that."""
+
+    def __init__(self, generator: str) -> None:
+        super().__init__(
+            f"the body has left the generator {generator!r} early, so that it cannot clean up. Use it within "
+            f"`async with contextlib.aclosing({generator}(...))`, and resume the run. If steps have run "
+            "since it was left, that block must include them"
+        )
 
 
 class Ended(msgspec.Struct, frozen=True):
@@ -113,23 +120,12 @@ class PlayedBody:
         if not self._awaits_a_call:
             return
         self._awaits_a_call = False
-        with suppress(Exception, Stuck, GeneratorExit):  # A `finally` may miss the result of the call.
+        with suppress(BaseException):  # A `finally` may miss the result of the call, or pass on a cancel.
             for _ in range(_STUBBORN):
                 asked = self._run(self._coroutine.send, [None, GeneratorExit()])
                 if not isinstance(asked, Asked) or asked.handling is sys.exception():
                     break  # It has swallowed the error.
             self._run(abandon, self._coroutine)
 
-    def close_generators(self, *, has_ended: bool) -> Unclosed | None:
-        """Close the generators that the run has left early; return the mistake if one could not clean up."""
-        left = self.calls.generators.take_left(has_ended=has_ended)
-        if not (unclosed := [each for each in left if not self._run(close_at_once, each)]):
-            return None
-        name = getattr(unclosed[0], "__name__", "")
-        return Unclosed(
-            f"the body has left the generator {name!r} early, so that it cannot clean up: write "
-            f"`async with contextlib.aclosing({name}(...)) as items`, and resume the run"
-        )
-
     def _run(self, function: Callable[[Any], Any], argument: object) -> Any:
-        return self._context.run(self.calls.generators.track, function, argument)
+        return self.calls.generators.track(self._context, function, argument)

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from ...calls.services import ErrorRegistry
-from .body import Ended, PlayedBody, Stuck
+from .body import Ended, PlayedBody, Stuck, Unclosed
 from .steps import Asked, ContinueCall, GatherCall, Race, Recorded, StepCall, UndoCall, WaitCall
 
 __all__ = ["Branches", "last_first"]
@@ -104,6 +104,7 @@ class Branches(Mapping[str, Recorded]):
         self._now = body.calls.now
         self._open: dict[str, tuple[Recorded, _Branch]] = {}
         self._changed: dict[str, None] = {}
+        self._generators = body.calls.generators
         self._names: set[str] = set()
         self._root = _Branch(body)
         self._ready: deque[tuple[_Branch, Any, BaseException | None]] = deque([(self._root, None, None)])
@@ -156,7 +157,8 @@ class Branches(Mapping[str, Recorded]):
         """End the coroutines that have not ended, the innermost first."""
         for branch in self._root.family():
             branch.body.close()
-        self._root.body.close_generators(has_ended=True)
+        self._generators.leave_all()
+        self._generators.close_left()
 
     def _take(self, call: Recorded, at: float) -> _Branch:
         self._now = max(self._now, at)
@@ -178,7 +180,7 @@ class Branches(Mapping[str, Recorded]):
         asked = branch.body.resume(value, error)
         if isinstance(asked, Ended):
             self._end(branch, asked)
-        elif (unclosed := branch.body.close_generators(has_ended=False)) is not None:
+        elif (unclosed := self._unclosed()) is not None:
             self._end(branch, Ended(error=unclosed))
         elif not self._admits(branch, asked):
             return
@@ -194,6 +196,11 @@ class Branches(Mapping[str, Recorded]):
         else:
             branch.awaits, self._open[call.position] = call, (call, branch)
             self._changed[call.position] = None
+
+    def _unclosed(self) -> Unclosed | None:
+        """Close the generators that were left early; return the mistake if one could not clean up."""
+        names = self._generators.close_left()
+        return Unclosed(names[0]) if names else None
 
     def _claim(self, name: str) -> bool:
         """Note the name of a step, and return whether it was free."""
@@ -247,10 +254,9 @@ class Branches(Mapping[str, Recorded]):
 
     def _end(self, branch: _Branch, ended: Ended) -> None:
         branch.body.close()
-        mistake = self._mistake_in(branch, ended) or branch.body.close_generators(
-            has_ended=branch is self._root
-        )
-        if mistake is not None:
+        if branch is self._root:
+            self._generators.leave_all()
+        if (mistake := self._mistake_in(branch, ended) or self._unclosed()) is not None:
             self.mistake = self.mistake or mistake
             _cancel_groups(branch)
         if (group := branch.group) is None:

@@ -11,11 +11,13 @@ import gc
 import sys
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterator
+from contextvars import Context
+from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TypeAlias, TypeVar
 from weakref import ref
 
-__all__ = ["Generators", "abandon", "close_at_once"]
+__all__ = ["Generators", "abandon"]
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -28,34 +30,44 @@ _MAX_FINALIZED = 200
 
 
 class Generators:
-    """The async generators that a body and its branches have begun."""
+    """The async generators that a body and its branches have begun, each with the context of its branch."""
 
     def __init__(self) -> None:
-        self._begun: dict[ref[_Generator], None] = {}
-        self._dropped: deque[_Generator] = deque()
+        self._begun: dict[ref[_Generator], Context] = {}
+        self._left: deque[tuple[_Generator, Context]] = deque()
 
-    def track(self, function: Callable[[T], R], argument: T) -> R:
+    def track(self, context: Context, function: Callable[[T], R], argument: T) -> R:
         """Call a function, and take charge of the generators that it begins, in place of the event loop."""
         hooks = sys.get_asyncgen_hooks()
-        sys.set_asyncgen_hooks(self._note, self._dropped.append)
+        sys.set_asyncgen_hooks(partial(self._begin, context), partial(self._leave, context))
         try:
-            return function(argument)
+            return context.run(function, argument)
         finally:
             sys.set_asyncgen_hooks(*hooks)
 
-    def take_left(self, *, has_ended: bool) -> Iterator[_Generator]:
-        """Yield those that the body has dropped. If it `has_ended`, yield all others too."""
-        for alive in [*self._begun] if has_ended else ():
+    def leave_all(self) -> None:
+        """Count as left even those that something still refers to: the body has ended."""
+        for alive, context in self._begun.copy().items():
             if (generator := alive()) is not None:
-                self._dropped.append(generator)
-        while self._dropped:  # Closing one may drop another.
-            yield self._dropped.popleft()
+                self._leave(context, generator)
 
-    def _note(self, generator: _Generator) -> None:
-        self._begun[ref(generator, self._begun.pop)] = None
+    def close_left(self) -> list[str]:
+        """Close those that the body has left, and return the names of those that could not clean up."""
+        names = []
+        while self._left:  # Closing one may drop another.
+            generator, context = self._left.popleft()
+            if not self.track(context, _close_at_once, generator):
+                names.append(getattr(generator, "__name__", ""))
+        return names
+
+    def _begin(self, context: Context, generator: _Generator) -> None:
+        self._begun[ref(generator, self._begun.pop)] = context
+
+    def _leave(self, context: Context, generator: _Generator) -> None:
+        self._left.append((generator, context))
 
 
-def close_at_once(generator: _Generator) -> bool:
+def _close_at_once(generator: _Generator) -> bool:
     """End a generator, and return whether its cleanup was complete without waiting for anything."""
     try:
         generator.aclose().send(None)
@@ -79,9 +91,7 @@ def abandon(coroutine: object) -> None:
             outermost = pending.popleft()
             before = [*_awaited_by(outermost)]
             ctypes.pythonapi.PyObject_CallFinalizer(ctypes.py_object(outermost))
-            pending += [
-                each for each in dict.fromkeys((*before, *_awaited_by(outermost))) if each not in pending
-            ]
+            pending = deque(dict.fromkeys([*pending, *before, *_awaited_by(outermost)]))
             if not pending:
                 return
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(pending))  # To free these would overflow the stack.
