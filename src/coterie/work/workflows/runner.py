@@ -22,10 +22,10 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from ...errors import Conflict, CorruptData, CoterieError, NotFound, TimedOut
+from ...errors import Conflict, CorruptData, CoterieError, NotFound, Outcome, TimedOut, outcome_of
 from ...kernel import Runtime, Step, read_all
 from ...kernel.commits import erase, joined
-from ...kernel.executions import OUTAGES
+from ...kernel.executions import OUTAGES, patiently
 from ...kernel.members import Event, EventKind, Member
 from ...kernel.telemetry import Counter, Meter
 from ...kernel.timers import Timers
@@ -57,6 +57,8 @@ _HEAD_START_S = 0.05
 """How long this node leaves the places in a queue to the one that it has told of them."""
 _LOOK_S = 0.5
 """How long a node that is asked about a run waits for the Store."""
+_DOUBT_S = 0.1
+"""How long after a claim without an answer a node looks whether it has committed. Many share one look."""
 _LEND_S = 1.0
 """How often a run tries to lend its place, while something prevents that."""
 _MAX_TAKEOVERS = 20
@@ -91,6 +93,8 @@ class Runner(Runs):
         self._loans: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """By lender: whose turn it is to borrow its place."""
         self._claiming: set[str] = set()
+        self._in_doubt = asyncio.Event()
+        """Whether a claim has got no answer, so that this node may own a run without knowing it."""
         self._names = {workflow.base for workflow in workflows.values()}
         self._has_tasks = any(workflow.kind == "task" for workflow in workflows.values())
         self._searched_all = self._busy_at = -math.inf
@@ -279,6 +283,10 @@ class Runner(Runs):
         version = None
         try:
             version = await committing
+        except BaseException as error:
+            if outcome_of(error) is Outcome.UNKNOWN:
+                self._in_doubt.set()
+            raise
         finally:
             self._claiming.difference_update(paths)
             self._busy_at = self.runtime.ports.clock.monotonic()
@@ -527,12 +535,16 @@ class Runner(Runs):
         monotonic = self.runtime.ports.clock.monotonic
         asked_at = monotonic()
         while True:
-            await asyncio.sleep(POLL_S)
-            if not self.runs and asked_at > monotonic() - _IDLE_S > self._busy_at:
+            await wait_at_most(self._in_doubt, POLL_S)
+            if self._in_doubt.is_set():
+                await asyncio.sleep(_DOUBT_S)
+                self._in_doubt.clear()
+            elif not self.runs and asked_at > monotonic() - _IDLE_S > self._busy_at:
                 continue
             asked_at = monotonic()
             known = {*self.runs, *self._claiming}
-            entries = await read_all(self.store, f"{self.keys.owned}{self.runtime.id}/")
+            read = partial(read_all, self.store, f"{self.keys.owned}{self.runtime.id}/")
+            entries = await patiently(read, self.entropy.random)
             owned = {path_in_index(entry.key): entry.key for entry in entries}
             for path in sorted(known - owned.keys()):
                 await self._stop_if_replaced(path)
