@@ -188,6 +188,7 @@ async def a_replaced_owner_does_not_retry(world: World, program: Program, show: 
 
 @on_nodes(2)
 async def a_replaced_owner_starts_no_other_step(world: World, program: Program, show: Show) -> None:
+    switch_off("workflows: interrupting lost runs")  # That may come too late, so the fence must do it alone.
     assert await replace_the_owner(world, program, show, "naps") == []
 
 
