@@ -1,7 +1,6 @@
 """Memory engines that act as durable ones: several clients share one state, which outlives them all.
 
-The mutants of the suites stand on these, so that the checks of several clients and of reopening are
-held against broken engines too.
+With these, the checks of several clients and of reopening run without a server, also on broken stores.
 """
 
 from __future__ import annotations

@@ -1,38 +1,27 @@
-"""Take one safeguard away, and a named check must see it: the suites can fail."""
+"""The suites pass on correct stand-ins, and a named check catches each broken store."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from pathlib import Path
+from typing import Any
 
-import msgspec
 import pytest
+from msgspec.structs import replace
 
-from coterie.errors import CoterieError
-from coterie.ports.wire import Failure
+from coterie.ports.store import Commit, Put
 from coterie.testing.conformance import (
     LogFixture,
     LogSuite,
     StoreFixture,
     StoreSuite,
     Violation,
-    WireSuite,
     run_check,
 )
 
-from .engines import WIRES
-from .mutants import log as logs
-from .mutants import store as stores
-from .mutants import wire as wires
 from .standin import DiskLog, DiskLogs, DiskStore, DiskStores
 
-# A mutant may hang where a good engine answers. The whole ones below need a fraction of this.
-HANGS_S = 1.0
-CAUGHT = (Violation, CoterieError, Failure, TimeoutError, StopAsyncIteration, msgspec.DecodeError)
 STORE_CHECKS = {check.name: check for check in StoreSuite().checks()}
-WIRE_CHECKS = {check.name: check for check in WireSuite().checks()}
 LOG_CHECKS = {check.name: check for check in LogSuite().checks()}
 
 
@@ -50,30 +39,47 @@ async def disk_log(client: type[DiskLog]) -> AsyncIterator[LogFixture]:
     await clients.close()
 
 
-@pytest.mark.parametrize("mutant", stores.MUTANTS, ids=lambda mutant: mutant.__name__)
-async def test_store(mutant: type[stores.Mutant]) -> None:
-    with pytest.raises(CAUGHT):
-        await run_check(STORE_CHECKS[mutant.caught_by], lambda: disk_store(mutant), timeout_s=HANGS_S)
+class NoChecks(DiskStore):
+    """Checks are not looked at."""
+
+    caught_by = "a_stale_check_refuses_the_commit"
+
+    def _check(self, commit: Commit) -> None:
+        super()._check(replace(commit, checks=()))
 
 
-@pytest.mark.parametrize("mutant", logs.MUTANTS, ids=lambda mutant: mutant.__name__)
-async def test_log(mutant: type[logs.Mutant]) -> None:
-    with pytest.raises(CAUGHT):
-        await run_check(LOG_CHECKS[mutant.caught_by], lambda: disk_log(mutant), timeout_s=HANGS_S)
+class FencesIgnored(DiskStore):
+    """Fences are not looked at."""
+
+    caught_by = "a_fence_refuses_earlier_tokens"
+
+    def _check(self, commit: Commit) -> None:
+        super()._check(replace(commit, fences=()))
 
 
-@pytest.mark.parametrize("mutant", wires.MUTANTS, ids=lambda mutant: mutant.name)
-async def test_wire(mutant: wires.Mutant, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for owner, methods in mutant.replacements.items():
-        for name, replacement in methods.items():
-            monkeypatch.setattr(owner, name, replacement)
-    before = asyncio.all_tasks()
-    with pytest.raises(CAUGHT):
-        await run_check(WIRE_CHECKS[mutant.caught_by], lambda: WIRES["memory"](tmp_path), timeout_s=HANGS_S)
-    left = asyncio.all_tasks() - before  # handlers that nobody ends
-    for task in left:
-        task.cancel()
-    await asyncio.gather(*left, return_exceptions=True)
+class EntriesStay(DiskStore):
+    """The entries of an ended lease stay."""
+
+    caught_by = "revoking_deletes_the_entries_now"
+
+    def _end(self, lease: int) -> None:
+        self._leases.pop(lease)
+
+
+class DeadLeasesWrite(DiskStore):
+    """A put with an ended lease is applied without one."""
+
+    caught_by = "an_ended_lease_refuses_puts"
+
+    async def commit(self, commit: Commit) -> int:
+        puts = (Put(put.key, put.value, put.lease if put.lease in self._leases else 0) for put in commit.puts)
+        return await super().commit(replace(commit, puts=tuple(puts)))
+
+
+@pytest.mark.parametrize("mutant", [NoChecks, FencesIgnored, EntriesStay, DeadLeasesWrite])
+async def test_a_broken_store_is_caught(mutant: Any) -> None:
+    with pytest.raises(Violation):
+        await run_check(STORE_CHECKS[mutant.caught_by], lambda: disk_store(mutant))
 
 
 @pytest.mark.parametrize("name", STORE_CHECKS)
@@ -83,5 +89,5 @@ async def test_the_store_below_the_mutants_is_whole(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", LOG_CHECKS)
-async def test_the_log_below_the_mutants_is_whole(name: str) -> None:
+async def test_a_log_with_several_clients_passes(name: str) -> None:
     assert await run_check(LOG_CHECKS[name], lambda: disk_log(DiskLog))

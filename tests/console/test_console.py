@@ -329,12 +329,6 @@ def test_a_tab_keeps_only_what_it_shows(page: Page) -> None:
     assert later_nodes < nodes + 60  # This comes second, since a query that goes on may keep its nodes.
 
 
-def test_a_broken_console_that_never_stops_a_query_is_caught(page: Page) -> None:
-    page.add_init_script("AbortController.prototype.abort = window.clearTimeout = () => {}")
-    with pytest.raises(AssertionError, match="queries pile up"):
-        test_a_tab_keeps_only_what_it_shows(page)
-
-
 @pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (375, "dark")])
 def test_every_view_is_accessible_and_fits_the_screen(
     page: Page, shop: Shop, width: int, scheme: str

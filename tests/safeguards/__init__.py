@@ -3,9 +3,8 @@
     with fails_without("journal"):
         await check_that_a_retried_call_charges_once()
 
-Prefer a mutant that wraps a port, such as a Store that ignores checks: it knows nothing of the code under
-test. This package is for the rest, and is the only place where tests know which function is which
-safeguard. When the code is rewritten, an entry here changes and the tests stay. A module holds one area.
+Only fences, journals, leases and permissions have such mutants, and a module holds each of the four.
+When the code is rewritten, an entry here changes and the tests stay.
 """
 
 from importlib import import_module

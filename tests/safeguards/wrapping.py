@@ -33,9 +33,5 @@ class Altered:
         return getattr(self._inner, name)
 
 
-def nothing(*_args: object, **_options: object) -> None:
-    """Stands in for a function whose work is left out."""
-
-
 async def await_nothing(*_args: object, **_options: object) -> None:
-    """Like `nothing`, for an async function."""
+    """Stands in for an async function whose work is left out."""

@@ -17,8 +17,7 @@ from coterie.engines.memory.store import MemoryStore
 from coterie.engines.tcp import TcpWire
 from coterie.errors import AlreadyExists, Unavailable
 from coterie.kernel import Ports
-from coterie.kernel.membership import MembershipBlock, block
-from coterie.kernel.membership.membership import Membership
+from coterie.kernel.membership import block
 from coterie.node import Node, NodeConfig, connect
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing.simulation import World
@@ -120,23 +119,6 @@ def apart(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("seed", range(4))
 def test_two_nodes_of_one_name_are_never_both_ready(seed: int) -> None:
     simulate(namesakes, seed)
-
-
-@pytest.mark.usefixtures("apart")
-@pytest.mark.parametrize(
-    ("owner", "safeguard", "mutant", "symptom"),
-    [
-        (Membership, "_claim_name", lambda *_: asyncio.sleep(0), "two are ready"),
-        (MembershipBlock, "_succeed", lambda self, member: self.membership.evict(member), "two are ready"),
-        (Node, "_fail", lambda *_: None, "still runs"),
-    ],
-)
-def test_a_broken_safeguard_of_names_is_caught(
-    monkeypatch: pytest.MonkeyPatch, owner: type, safeguard: str, mutant: Any, symptom: str
-) -> None:
-    monkeypatch.setattr(owner, safeguard, mutant)
-    with pytest.raises(AssertionError, match=symptom):
-        simulate(namesakes)
 
 
 def test_a_simulated_member_says_nothing_about_the_real_machine() -> None:

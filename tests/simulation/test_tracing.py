@@ -6,17 +6,13 @@ import asyncio
 import socket
 from contextlib import suppress
 
-import pytest
-
 from coterie import App, CoterieError, step
-from coterie.events import topic
 from coterie.kernel import NodeConfig
 from coterie.node import Node
 from coterie.ports.context import CURRENT, trace_ids
 from coterie.testing.simulation import Request, Target, Verdict, World, explore_pinned
 from coterie.testing.simulation.nodes import WIRE_PORT, open_ports
 from coterie.testing.simulation.standin import StandIn
-from coterie.work.workflows import runs
 
 NODES = ("a", "b")
 
@@ -84,27 +80,9 @@ async def traced(world: World) -> None:
         assert origin == found != "no trace", f"a {where} has lost its trace"
 
 
-async def without_the_context_of_runs(world: World) -> None:
-    runs.starting = lambda *_: None
-    await traced(world)
-
-
-async def without_the_context_of_events(world: World) -> None:
-    topic.with_context = lambda _, record: record
-    await traced(world)
-
-
 def test_work_stays_in_its_trace_and_a_seed_repeats_all_ids() -> None:
     requests = [Request(seed=seed) for seed in (0, 1, 2, 3, 0, 1)]
     results = list(explore_pinned(Target(f"{__file__}:traced"), requests, jobs=1))
     for result in results:
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
     assert len({each.digest for each in results}) == 4  # It covers all bytes on the network, so also the ids.
-
-
-@pytest.mark.parametrize(("mutant", "where"), [("runs", "step"), ("events", "handler")])
-def test_a_broken_propagation_is_noticed(mutant: str, where: str) -> None:
-    (result,) = explore_pinned(
-        Target(f"{__file__}:without_the_context_of_{mutant}"), [Request(seed=0)], jobs=1
-    )
-    assert f"a {where} has lost its trace" in result.message

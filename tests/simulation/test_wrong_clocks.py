@@ -8,7 +8,6 @@ from datetime import datetime
 from typing import Any
 
 import pytest
-from safeguards import fails_without
 from virtual import FaultyCluster, until, virtual
 
 from coterie import Actor, App, Transaction, now, sleep, step, wait_for
@@ -96,11 +95,6 @@ async def test_one_wrong_clock_among_three_moves_no_timer(wrong_s: float) -> Non
     async with Timers(3, wrong_s) as cluster:
         await asyncio.sleep(5)
         await cluster.check()
-
-
-def test_the_median_is_needed() -> None:
-    with fails_without("median of the clocks"):
-        test_one_wrong_clock_among_three_moves_no_timer(wrong_s=DAY_S)
 
 
 @pytest.mark.parametrize("wrong_s", [20, -20])

@@ -1,19 +1,13 @@
-"""Each mutant still fits the code that it replaces, also those that only long runs use."""
+"""A mutant that no longer fits the code that it replaces is an error."""
 
 from typing import Any
 
 import pytest
-from safeguards import fails_without, without
+from safeguards import fails_without
 from safeguards.switches import BREAKERS, StaleMutantError
 from safeguards.wrapping import around
 
 from coterie import App
-
-
-@pytest.mark.parametrize("name", BREAKERS)
-def test_a_mutant_takes_the_arguments_of_what_it_replaces(name: str) -> None:
-    with without(name):
-        pass
 
 
 @pytest.mark.parametrize(

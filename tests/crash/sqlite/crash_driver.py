@@ -28,13 +28,12 @@ PATIENCE_S = 300.0
 class Crew:
     """Several workers on one file. A worker that was killed is replaced by one with a new name."""
 
-    def __init__(self, folder: Path, seed: int, *, size: int = 3, mutant: str = "none") -> None:
+    def __init__(self, folder: Path, seed: int, *, size: int = 3) -> None:
         self.path = folder / "crash.db"
         self.journals = folder / "journals"
         self.journals.mkdir()
         self.random = random.Random(seed)
         self.size = size
-        self.mutant = mutant
         self.workers: list[subprocess.Popen[bytes]] = []
         self.started = 0
         self.leaders_killed = 0
@@ -53,7 +52,7 @@ class Crew:
         while len(self.workers) < self.size:
             self.started += 1
             name = f"w{self.started}"
-            arguments = (self.path, name, self.journals / name, self.mutant)
+            arguments = (self.path, name, self.journals / name)
             self.workers.append(subprocess.Popen([sys.executable, "-c", START, *arguments]))
 
     def leader(self) -> subprocess.Popen[bytes] | None:

@@ -14,9 +14,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from coterie.engines.sqlite.batch import Applier
 from coterie.engines.sqlite.engine import SqliteEngine, open_engine
-from coterie.engines.sqlite.sessions import SessionLog
 from coterie.errors import Conflict
 from coterie.ports.log import Record
 from coterie.ports.store import ABSENT, Check, Commit, Put
@@ -105,38 +103,7 @@ class Worker:
                     value, version = now, change.version
 
 
-def acknowledge_early() -> None:
-    """The mutant: a transaction is committed when the next one begins, long after its acknowledgement."""
-    begin = Applier.__init__
-
-    def init(self: Any, *arguments: Any) -> None:
-        begin(self, *arguments)
-        execute, pending = self._execute, False
-
-        def late(statement: str, *values: Any) -> Any:
-            nonlocal pending
-            if statement == "COMMIT":
-                pending = True
-                return None
-            if statement == "BEGIN IMMEDIATE" and pending:
-                execute("COMMIT")
-            return execute(statement, *values)
-
-        self._execute = late
-
-    Applier.__init__ = init  # type: ignore[method-assign]
-
-
-def forget_sessions() -> None:
-    """The mutant: nothing of what was answered is stored with the operations."""
-    SessionLog.prepare = lambda *_: []  # type: ignore[method-assign]
-
-
-MUTANTS = {"none": lambda: None, "acknowledge_early": acknowledge_early, "forget_sessions": forget_sessions}
-
-
-async def main(path: str, name: str, journal: str, mutant: str) -> None:
-    MUTANTS[mutant]()
+async def main(path: str, name: str, journal: str) -> None:
     engine = await open_engine(f"sqlite:///{path}", clock=SystemClock(), entropy=SystemEntropy())
     descriptor = os.open(Path(journal), os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     await Worker(engine, name, descriptor).run()

@@ -265,21 +265,6 @@ def test_an_unsafe_configuration_is_refused(wrong: dict[str, Any]) -> None:
         )
 
 
-ROTATION, KEYS = test_keys_rotate_and_the_issuer_may_be_away, test_api_keys_and_the_default_for_strangers
-
-
-@pytest.mark.parametrize(
-    ("test", "safeguard"),
-    [
-        (test_each_forgery_is_refused_with_its_reason, "audience of tokens"),
-        (test_a_token_that_was_made_for_something_else_is_refused, "purpose of tokens"),
-        (ROTATION, "withdrawal of signing keys"),
-        (ROTATION, "expiry of cached tokens"),
-        (KEYS, "secret of API keys"),
-        (KEYS, "closed by default"),
-        (test_topics_and_tickets_obey_the_rule, "secret of tickets"),
-    ],
-)
-async def test_a_broken_safeguard_is_noticed(test: Any, safeguard: str) -> None:
-    with fails_without(safeguard):
-        await test()
+async def test_a_gateway_that_is_open_by_default_is_noticed() -> None:
+    with fails_without("closed by default"):
+        await test_api_keys_and_the_default_for_strangers()

@@ -1,6 +1,6 @@
 """Attacks on HTTPS, tenants, exports, backups and the audit log, against `coterie run` in a namespace.
 
-The other files of this folder try more variants on loopback, where mutants can reach the node.
+The other files of this folder try more variants on loopback.
 """
 
 from __future__ import annotations

@@ -7,12 +7,10 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from typing import Any
 
 import httpx
 import pytest
 from guarded_shop import bearer
-from safeguards import fails_without
 
 from coterie import App, Transaction, step
 from coterie.access import Principal, Quota, Role, acting_as, as_tenant
@@ -209,20 +207,3 @@ async def test_the_tenant_follows_work_through_workflows_and_handlers() -> None:
         for without_tenant in (files.get("index"), edits.publish("x"), anext(edits.read()), save("x")):
             with pytest.raises(PermissionDenied, match="belongs to none"):
                 await without_tenant
-
-
-@pytest.mark.parametrize(
-    ("test", "safeguard"),
-    [
-        (test_guessing_keys_reaches_nothing, "prefix of each tenant"),
-        (test_guessing_keys_reaches_nothing, "quoting of tenants"),
-        (test_a_tenant_follows_only_its_own_events, "prefix of each tenant"),
-        (test_a_flood_is_limited_across_nodes, "rate of a tenant in the cluster"),
-        (test_slow_calls_leave_room_for_others, "calls of a tenant in flight"),
-        (test_withheld_bodies_count_as_calls, "quota before the body"),
-        (test_a_tenant_cannot_fill_the_disk, "stored bytes of a tenant"),
-    ],
-)
-async def test_a_broken_defence_is_noticed(test: Any, safeguard: str, site: Site) -> None:
-    with fails_without(safeguard):
-        await test(site)

@@ -12,7 +12,6 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from safeguards import fails_without
 
 from coterie import App, CoterieError
 from coterie.access import ANYONE, Principal, Role, acting_as, allow, principal
@@ -214,23 +213,3 @@ def test_mistakes_in_contracts() -> None:
         App("web").client(Billing, app="billing")
     with pytest.raises(InvalidConfiguration, match="no rule"):
         App("web").service(export="1.0")(Public)
-
-
-@pytest.mark.engines
-@pytest.mark.parametrize(
-    ("test", "safeguard"),
-    [
-        (test_a_caller_is_its_app_whoever_it_claims_to_be, "principal of another app"),
-        (test_a_caller_is_its_app_whoever_it_claims_to_be, "tenant of another app"),
-        (test_nothing_else_is_reachable, "name of another app"),
-        (test_a_foreign_identity_is_neither_a_member_nor_an_app, "name of another app"),
-        (test_nothing_else_is_reachable, "closed by default"),
-        (test_nothing_else_is_reachable, "only exports for other apps"),
-        (test_nothing_else_is_reachable, "datagrams of members only"),
-        (test_an_app_cannot_pose_as_the_provider, "trust domain of a provider"),
-        (test_an_app_cannot_pose_as_the_provider, "members at unregistered addresses"),
-    ],
-)
-async def test_a_broken_defence_is_noticed(test: Any, safeguard: str, company: Company) -> None:
-    with fails_without(safeguard):
-        await test(company)

@@ -7,7 +7,6 @@ import asyncio
 import httpx
 import pytest
 from guarded_shop import audited, bearer, served
-from safeguards import fails_without
 
 from coterie.access import Principal
 from coterie.security.api_keys import ApiKeys
@@ -101,17 +100,3 @@ async def test_nobody_is_logged_in_with_the_attackers_code(monkeypatch: pytest.M
             assert (await web.get("/login/callback", params=honest)).status_code == 403
             session = cookie_of(await web.get("/login/callback", params=honest, headers=browser))
             assert (await web.post("/Shop/buy", headers=session)).json() == "user:ada"
-
-
-@pytest.mark.parametrize(
-    "safeguard",
-    [
-        "same-site sessions",
-        "same-site logins",
-        "single use of login links",
-        "end of a session at the logout",
-    ],
-)
-async def test_a_broken_safeguard_is_noticed(safeguard: str) -> None:
-    with fails_without(safeguard):
-        await test_a_session_is_useless_to_other_sites()

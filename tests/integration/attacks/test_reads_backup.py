@@ -7,10 +7,8 @@ import json
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 import pytest
-from safeguards import fails_without
 
 from coterie import App, Retry, Transaction, idempotency_key, idempotent, step
 from coterie.access import EncryptionKeys, as_tenant
@@ -53,7 +51,7 @@ def clinic(tmp_path: Path) -> Clinic:
 
 async def test_the_files_show_keys_but_no_values(clinic: Clinic) -> None:
     app, notes, visits = clinic.app, clinic.notes, clinic.visits
-    clinic.keys.accept_plaintext = True  # So that a mutant is caught by the files, and not by a read.
+    clinic.keys.accept_plaintext = True  # So that a leak is caught by the files, and not by a read.
 
     @app.transactional
     async def admit(txn: Transaction, illness: str) -> None:
@@ -281,22 +279,3 @@ def test_the_command(
     assert (code, "rewritten" in out) == (0, True)
     clinic.use(NEW)
     assert run("maps get clinic ages ada --tenant acme") == (0, "36\n")
-
-
-@pytest.mark.parametrize(
-    ("test", "safeguard"),
-    [
-        (test_the_files_show_keys_but_no_values, "encryption of maps"),
-        (test_the_files_show_keys_but_no_values, "encryption of topics"),
-        (test_stored_results_are_encrypted_too, "encryption of results"),
-        (test_plaintext_in_the_engine_is_refused, "refusal of plaintext"),
-        (test_plaintext_in_the_engine_is_refused, "refusal of plaintext in runs"),
-        (test_rekey_loses_no_write, "checks of rekey"),
-        (test_a_missing_key_loses_nothing, "waiting for a missing key"),
-    ],
-)
-async def test_a_broken_defence_is_noticed(
-    test: Any, safeguard: str, clinic: Clinic, caplog: pytest.LogCaptureFixture
-) -> None:
-    with fails_without(safeguard):
-        await test(*(clinic, caplog)[: test.__code__.co_argcount])

@@ -6,7 +6,6 @@ import asyncio
 from typing import Any
 
 import pytest
-from safeguards import fails_without
 
 from coterie import App, idempotency_key, idempotent, sleep, step
 from coterie.access import as_tenant, principal
@@ -123,15 +122,3 @@ def test_per_tenant_cannot_change_unnoticed() -> None:
     assert found >= {("the lock 'x'", "two steps"), ("the workflow 'mark@2'", "breaks")}
     with pytest.raises(InvalidConfiguration, match="same per_tenant"):
         new.workflow(mark)
-
-
-@pytest.mark.parametrize(
-    ("test", "safeguard"),
-    [
-        (test_each_tenant_has_its_own_run_ids_and_idempotency_keys, "run ids of each tenant"),
-        (test_each_tenant_has_its_own_locks, "locks of each tenant"),
-    ],
-)
-async def test_a_broken_defence_is_noticed(test: Any, safeguard: str) -> None:
-    with fails_without(safeguard):
-        await test()

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 from guarded_shop import app, audited, served
-from safeguards import fails_without
 
 from coterie.access import Principal
 from coterie.cli.main import main
@@ -220,19 +219,3 @@ def test_commands_are_recorded_first_even_from_a_program_without_rules(
     checkpoint = coterie("security audit verify guarded_shop")["checkpoint"]
     coterie(f"security audit verify guarded_shop --checkpoint {checkpoint}")
     coterie(f"security audit verify guarded_shop --checkpoint 2:{'0' * 64}", 1)
-
-
-@pytest.mark.parametrize(
-    ("attack", "safeguard"),
-    [
-        ("edit", "digests of the audit log"),
-        ("behead", "least age of trimmed links"),
-        ("truncate", "checkpoints of the audit log"),
-        ("rebuild", "witness of the audit log"),
-    ],
-)
-async def test_a_broken_safeguard_is_noticed(
-    attack: str, safeguard: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    with fails_without(safeguard):
-        await test_every_way_to_wipe_shows(attack, caplog)

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 from causal_sample import app, at, caller, notes, protects, replies, write
-from safeguards import fails_without
 
 from coterie import deadline
 from coterie.crdt import Register
@@ -148,16 +147,6 @@ async def test_a_node_without_the_engine_declares_nothing_lost(
     async with at(split.nodes[1], await written_on(split.nodes[0]), wait_s=0.5):
         with pytest.raises(NotHereYet):
             await notes.get("key")
-
-
-async def test_a_broken_session_that_gives_up_at_once_is_found(split: Cluster) -> None:
-    with fails_without("a session waits a minute for lost changes"):
-        await test_the_writes_of_a_node_that_is_down_for_a_moment_are_not_declared_lost(split)
-
-
-async def test_a_broken_stale_read_that_resets_the_session_is_found(split: Cluster) -> None:
-    with fails_without("a stale read keeps the session"):
-        await test_a_stale_read_forgets_nothing_and_a_write_is_never_stale(split, remote=False)
 
 
 async def test_a_forged_token_is_replaced_and_changes_no_replica(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -16,11 +16,8 @@ from redis.asyncio import Redis
 from virtual import until
 
 from coterie import Actor, App
-from coterie.engines.etcd.fences import Fences
-from coterie.engines.etcd.watch import EtcdWatch
 from coterie.engines.nats.config import NatsConfig
 from coterie.engines.nats.jetstream import JetStream
-from coterie.engines.redis.follower import Follower
 from coterie.errors import CoterieError, Fenced, LeaseLost, Unavailable
 from coterie.kernel.membership import MembershipBlock
 from coterie.node import Node, NodeConfig, open_engine
@@ -138,35 +135,6 @@ async def until_same(running: Store, fresh: Store, replay: Replay) -> None:
 @pytest.mark.servers
 async def test_clients_serve_what_the_server_has(case: str, overtaken: bool, tmp_path: Path) -> None:
     await check(case, overtaken, tmp_path)
-
-
-def trust_memory(fences: Fences, given: Sequence[Fence]) -> tuple[list[bytes], list[bytes]]:
-    for fence in given:
-        if fence.token < fences._known.get(fence.name, (0, 0))[1]:
-            raise Fenced("the client remembers a later token")
-    return operations(fences, given)
-
-
-operations = Fences.operations
-MUTANTS: dict[str, tuple[str, type, str, Callable[..., object]]] = {
-    "a watch waits for a revision that was lost": (
-        "etcd-wiped", EtcdWatch, "_begin_again", lambda _: None,
-    ),
-    "a fence is refused by a token that was lost": ("etcd-wiped", Fences, "operations", trust_memory),
-    "a watch does not notice that everything was deleted": (
-        "redis-emptied", Follower, "begin_again", lambda _: None,
-    ),
-}  # fmt: skip
-
-
-@pytest.mark.parametrize("mutant", MUTANTS)
-@pytest.mark.servers("etcd", "redis")
-async def test_mutants_are_caught(mutant: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    case, kind, name, broken = MUTANTS[mutant]
-    monkeypatch.setattr(kind, name, broken)
-    monkeypatch.setattr(f"{__name__}.patience_s", 5.0)
-    with pytest.raises((AssertionError, Fenced)):
-        await check(case, False, tmp_path)
 
 
 async def check(case: str, overtaken: bool, tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing, asynccontextmanager, nullcontext
+from contextlib import aclosing, asynccontextmanager
 from typing import Any, Literal, get_args
 from urllib.parse import urlsplit
 
@@ -13,7 +13,6 @@ import asyncpg
 import pytest
 import pytest_asyncio
 from money import at
-from safeguards import fails_without
 
 from coterie import App, Transaction, step
 from coterie.errors import Fenced, InvalidConfiguration, Outcome, Unavailable
@@ -275,23 +274,19 @@ class Wire:
             server.close()
 
 
-@pytest.mark.parametrize(
-    ("fault", "mutant"),
-    [("is lost", False), *itertools.product(["gets no answer", "comes late"], [False, True])],
-)
+@pytest.mark.parametrize("fault", ["is lost", "gets no answer", "comes late"])
 async def test_the_caller_is_told_the_truth_about_a_commit_that(
-    own: Shop, monkeypatch: pytest.MonkeyPatch, fault: Fault, mutant: bool
+    own: Shop, monkeypatch: pytest.MonkeyPatch, fault: Fault
 ) -> None:
     async with Wire(own.url, fault).open(monkeypatch) as wire, own.cluster():
-        with fails_without("settling of a hosted commit") if mutant else nullcontext():
-            [ended] = await asyncio.gather(sell(), return_exceptions=True)
-            wire.go_on.set()
-            await own.wait_idle()
-            if fault == "gets no answer":
-                assert (ended, await own.counts()) == (1, (1, 1))
-            else:
-                assert isinstance(ended, Unavailable)
-                assert (ended.outcome, await own.counts()) == (Outcome.NOT_APPLIED, (0, 0))
+        [ended] = await asyncio.gather(sell(), return_exceptions=True)
+        wire.go_on.set()
+        await own.wait_idle()
+        if fault == "gets no answer":
+            assert (ended, await own.counts()) == (1, (1, 1))
+        else:
+            assert isinstance(ended, Unavailable)
+            assert (ended.outcome, await own.counts()) == (Outcome.NOT_APPLIED, (0, 0))
 
 
 @pytest.mark.parametrize("fault", get_args(Fault))

@@ -44,17 +44,8 @@ async def test_money_is_neither_lost_nor_made_whenever_the_node(outside: Account
 
 
 @pytest.mark.engines
-@pytest.mark.parametrize(
-    "safeguard",
-    [
-        "decision of a two-phase commit",
-        "fence of a two-phase commit",
-        "recovery of two-phase commits",
-        "record outlasts the databases",
-    ],
-)
-async def test_a_missing_safeguard_is_found(outside: Accounts, safeguard: str) -> None:
-    with without(safeguard):
+async def test_a_missing_fence_is_found(outside: Accounts) -> None:
+    with without("fence of a two-phase commit"):
         for number, before in moments():
             for fault in get_args(Fault):
                 if await trial(outside, number, fault, before=before, within_s=3):

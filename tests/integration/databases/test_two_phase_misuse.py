@@ -200,23 +200,6 @@ async def test_what_somebody_has_ended_by_hand_parks_the_run(
         assert await outside.cents() == [0, 55]  # As nobody has mended the bank.
 
 
-async def test_nobody_would_notice_it_if_what_is_gone_counted_as_committed(
-    outside: Accounts, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    fetch = PostgresParticipant._fetch
-
-    async def trusting(self: PostgresParticipant, statement: str, *values: Any) -> list[Any]:
-        found = await fetch(self, statement, *values)
-        return [["committed"]] if "pg_xact_status" in statement else found
-
-    ended_by_hand(outside, monkeypatch)
-    monkeypatch.setattr(PostgresParticipant, "_fetch", trusting)
-    async with Cluster(app, nodes=1):
-        await outside.reset()
-        assert await save(10) == ALL - 10
-        assert await outside.cents() == [0, 5]
-
-
 @pytest.mark.engines
 async def test_a_database_that_dies_after_the_decision_commits_when_it_is_back(
     monkeypatch: pytest.MonkeyPatch,

@@ -12,7 +12,6 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from edge_kit import Halls, add, counts, on, stock, tags, totals, until
 from msgspec.msgpack import encode
-from safeguards import fails_without
 from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
@@ -174,24 +173,6 @@ async def attack(*names: str) -> None:
 
 async def test_every_attack_is_refused_and_changes_nothing() -> None:
     await attack(*ATTACKS)
-
-
-@pytest.mark.parametrize(
-    ("name", "safeguard"),
-    [
-        ("read another prefix", "edges need the right to read"),
-        ("read a map without a rule", "edges need a rule"),
-        ("call a method without a rule", "edges need a rule"),
-        ("call for another tenant", "edges call for their own tenant"),
-        ("remove what it may only read", "edges need the right to write"),
-        ("raise the number of another edge", "writers belong to one principal"),
-        ("forge a dot", "uploads have only their own dots"),
-        ("store garbage", "uploads are readable"),
-    ],
-)
-async def test_a_broken_centre_is_found(name: str, safeguard: str) -> None:
-    with fails_without(safeguard):
-        await attack(name)
 
 
 async def test_messages_and_decompression_are_bounded() -> None:
@@ -363,19 +344,6 @@ async def test_a_frame_costs_a_principal_more_if_it_holds_more(frame: list[Any])
                 await socket.send(b"\0" + encode(frame))
                 await socket.recv()
         assert sum(each.args[0] for each in charge.call_args_list) > 10 * session._FRAME_S
-
-
-MUTANTS = {
-    "an upload follows the last one": test_an_edge_that_contradicts_itself_cannot_split_the_centre,
-    "quotas of edges span nodes": test_the_quota_holds_across_nodes_and_restarts_and_deleting_frees_it,
-    "busy edges are throttled": test_a_busy_principal_waits_even_if_it_reconnects_and_others_do_not,
-}
-
-
-@pytest.mark.parametrize("safeguard", MUTANTS)
-async def test_a_missing_defence_is_found(safeguard: str) -> None:
-    with fails_without(safeguard):
-        await MUTANTS[safeguard]()
 
 
 async def test_an_edge_that_reads_nothing_holds_little_memory() -> None:

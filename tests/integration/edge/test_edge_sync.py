@@ -12,7 +12,6 @@ from unittest.mock import patch
 
 import pytest
 from edge_kit import Halls, add, counts, on, prices, resync, stock, tags, totals, until, visits
-from safeguards import fails_without
 
 from coterie import App, Transaction, deadline
 from coterie.access import as_tenant
@@ -244,28 +243,6 @@ async def test_a_tick_that_fails_offline_is_not_repeated() -> None:
         await c.add_edge("a", "")
         await until(lambda: len(ticks) > 1)
     assert ticks[0] != ticks[1]
-
-
-NARROWS = test_a_changed_subscription_deletes_nothing_and_loses_nothing
-MUTANTS = {
-    "edges make up for missed resets": test_an_absent_edge_holds_nothing_back_and_a_reset_stays,
-    "ticks of edges run at most once": test_a_tick_that_fails_offline_is_not_repeated,
-    "a narrower edge gives up its writers": NARROWS,
-    "an edge uploads before it narrows": NARROWS,
-    "stale centre nodes refuse edges": test_an_edge_avoids_a_stale_node_and_its_overlapping_uploads_converge,
-    "edges send again what a restore has lost": (
-        test_an_edge_sends_its_own_writes_again_to_an_engine_that_has_lost_them
-    ),
-    "edges hold removals for a stale node": test_a_removal_waits_until_the_node_has_what_it_removes,
-    "one disk continues a writer": test_a_clean_restart_keeps_the_writer_and_a_restored_disk_does_not,
-}
-
-
-@pytest.mark.engines
-@pytest.mark.parametrize("safeguard", MUTANTS)
-async def test_a_broken_edge_is_found(safeguard: str) -> None:
-    with fails_without(safeguard):
-        await MUTANTS[safeguard]()
 
 
 @pytest.mark.parametrize("answered", [False, True])

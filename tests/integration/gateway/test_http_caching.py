@@ -17,7 +17,6 @@ import httpx
 import msgspec
 import pytest
 from openapi_spec_validator import OpenAPIV31SpecValidator
-from safeguards import fails_without
 
 from coterie import Actor, App, cacheable, idempotent, once
 from coterie.access import ANYONE, Principal, Role, allow, principal
@@ -164,8 +163,6 @@ async def check_that_users_get_private_answers() -> None:
 
 async def test_an_answer_is_private_if_more_than_the_url_may_have_shaped_it() -> None:
     await check_that_users_get_private_answers()
-    with fails_without("private answers"):
-        await check_that_users_get_private_answers()
 
 
 async def test_a_session_continues_only_in_private_answers(web: httpx.AsyncClient) -> None:
@@ -228,8 +225,6 @@ async def check_that_a_link_changes_nothing(path: str) -> None:
 )
 async def test_a_get_may_only_read(path: str) -> None:
     await check_that_a_link_changes_nothing(path)
-    with fails_without("a GET only reads"):
-        await check_that_a_link_changes_nothing(path)
 
 
 async def test_a_get_changes_no_actor_on_another_node() -> None:

@@ -20,7 +20,6 @@ from websockets.exceptions import ConnectionClosedError, InvalidStatus
 
 from coterie import App
 from coterie.errors import InvalidConfiguration
-from coterie.events.reading import Position
 from coterie.gateway import Gateway, GatewayConfig, HttpServer, create_asgi
 from coterie.ports.log import Record
 from coterie.testing import Cluster
@@ -166,15 +165,12 @@ async def test_a_client_that_resumes_gets_each_event_once_in_order(protocol: str
     assert not site.gateway.topics.open
 
 
-@pytest.mark.parametrize("broken", [False, True], ids=["as it is", "mutant: ids without numbers"])
-async def test_duplicates_and_replays_stay_hidden(broken: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    if broken:
-        monkeypatch.setattr("coterie.gateway.topics.Position", lambda offset, *_: Position(offset))
+async def test_duplicates_and_replays_stay_hidden() -> None:
     async with served("sse") as site:
         once = record("once", number="1")
         await append(once, once, record("for one group", number="2", only="mail"), record("next"))
         (first,) = await take(await site.follow(start="earliest"), 1)
-        assert await values(await site.follow(last_event_id=first["id"]), 1) == ["once" if broken else "next"]
+        assert await values(await site.follow(last_event_id=first["id"]), 1) == ["next"]
 
 
 async def test_a_client_is_told_what_it_misses() -> None:

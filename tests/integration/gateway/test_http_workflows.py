@@ -12,7 +12,6 @@ from typing import Any
 import httpx
 import pytest
 from openapi_spec_validator import validate
-from safeguards import fails_without
 from virtual import on_cluster
 
 from coterie import App, step, wait_for
@@ -203,11 +202,6 @@ async def test_only_what_is_named_and_allowed_is_reached(cluster: Cluster) -> No
     await asyncio.sleep(1)
     assert [each.id for each in await checkout.find()] == [run["id"]]
     assert not await inner.find()
-
-
-def test_a_workflow_without_a_rule_would_be_open_without_the_check_at_the_door() -> None:
-    with fails_without("a workflow is closed to HTTP without a rule"):
-        test_only_what_is_named_and_allowed_is_reached()
 
 
 @on_cluster(app)

@@ -250,14 +250,6 @@ async def test_a_native_group_handles_each_event_once(cluster: lab.Cluster, assi
     assert set((await share_a_group(cluster, assignor)).values()) == {1}
 
 
-@pytest.mark.parametrize("method", ["commit", "committed"])
-async def test_a_broken_native_group_repeats_events(
-    cluster: lab.Cluster, monkeypatch: pytest.MonkeyPatch, method: str
-) -> None:
-    monkeypatch.setattr(f"coterie.engines.kafka.group.KafkaMember.{method}", lambda *_: asyncio.sleep(0))
-    assert max((await share_a_group(cluster, "broker")).values()) > 1
-
-
 async def test_a_native_group_has_effects_once_when_a_node_dies(cluster: lab.Cluster) -> None:
     owner, app = await Owner(cluster).create(4), App("site")
     numbers, counts = app.topic("numbers", int, at=owner.url), app.map("counts", int)

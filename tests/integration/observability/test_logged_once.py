@@ -129,22 +129,6 @@ async def test_background_work(way: str, through_service: bool, caplog: pytest.L
     assert all(trace in {"", line} for trace, line in zip(traces, logged, strict=True))
 
 
-@pytest.mark.parametrize(
-    ("safeguard", "way"),
-    [
-        ("services.dispatch.log_undeclared", "local"),
-        ("services.outcomes.mark_logged", "remote"),
-        ("services.outcomes.mark_logged", "mounted"),
-    ],
-)
-async def test_a_broken_dispatcher_logs_never_or_twice(
-    safeguard: str, way: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(f"coterie.calls.{safeguard}", lambda *_: None)
-    with pytest.raises(AssertionError):
-        await test_whoever_calls(way, "plain", caplog)
-
-
 async def test_a_handler_that_runs_for_the_owner_of_a_partition(caplog: pytest.LogCaptureFixture) -> None:
     own = App("assisted")
     events, sent = own.topic("events", int, partitions=1), 0

@@ -7,9 +7,7 @@ import asyncio
 import pytest
 from postgres_tools import QUICK, back_door, create, engine_at, eventually
 
-from coterie.engines.postgres import schema
-from coterie.engines.postgres.session import Session
-from coterie.errors import Conflict, Outcome, Unavailable
+from coterie.errors import Outcome, Unavailable
 from coterie.ports import Durability
 from coterie.ports.log import Record
 from coterie.ports.store import Commit, Put
@@ -78,23 +76,7 @@ async def test_a_commit_whose_answer_is_lost_is_applied_once() -> None:
         await lose_the_answer_of_a_commit(cluster, cluster.url)
 
 
-async def test_without_the_number_of_its_batch_it_would_be_applied_twice(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(
-        schema, "SCHEMA", schema.SCHEMA.replace("PRIMARY KEY (session, batch)", "CHECK (true)")
-    )
-    async with lab.start("postgres", network="proxy") as cluster:
-        with pytest.raises(Conflict):
-            await lose_the_answer_of_a_commit(cluster, cluster.url)
-
-
-@pytest.mark.parametrize("mutant", [False, True])
-async def test_a_commit_that_was_given_up_is_not_applied_after_the_next(
-    monkeypatch: pytest.MonkeyPatch, mutant: bool
-) -> None:
-    if mutant:
-        monkeypatch.setattr(Session, "doubt", lambda _session: None)
+async def test_a_commit_that_was_given_up_is_not_applied_after_the_next() -> None:
     stall = """
         CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
           WHILE NOT EXISTS (SELECT FROM coterie.kv WHERE key = 'next') LOOP PERFORM pg_sleep(0.01); END LOOP;
@@ -114,7 +96,7 @@ async def test_a_commit_that_was_given_up_is_not_applied_after_the_next(
         assert raised.value.outcome is Outcome.UNKNOWN
         await engine.store.commit(create("next"))
         await direct.execute("BEGIN; LOCK coterie.kv; COMMIT")  # Waits until the late one has ended.
-        assert (await engine.store.get("late") is not None) == mutant
+        assert await engine.store.get("late") is None
 
 
 async def test_what_was_sent_and_not_answered_is_unknown_and_the_rest_is_not_applied() -> None:

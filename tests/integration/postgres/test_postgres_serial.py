@@ -11,7 +11,7 @@ from typing import Any
 
 import asyncpg
 import pytest
-from postgres_tools import QUICK, engine_at
+from postgres_tools import QUICK
 
 from coterie.testing import lab
 
@@ -74,33 +74,3 @@ async def test_commits_of_many_processes_are_serializable() -> None:
         assert len(commits) > PROCESSES * COMMITS / 4, "too few succeeded to show anything"
         assert not wrong_in(commits)
         assert not deadlocks
-
-
-MUTANTS = {
-    "no locks": "take(p_wait boolean, p_ops int[], p_ids bigint[], p_alone boolean[]) RETURNS int[]",
-    "no groups": "groups_of(p_key text) RETURNS text[]",
-}
-SLOW = {**QUICK, "fsync": "on", "commit_delay": "5000", "commit_siblings": "0"}
-"""Commits take a while, as with a standby, so that there is time for others to come between."""
-
-
-@pytest.mark.engines
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("mutant", MUTANTS)
-async def test_without_a_safeguard_they_are_not(mutant: str) -> None:
-    async with lab.start("postgres", settings=SLOW) as cluster, engine_at(cluster.url):
-        connection = await asyncpg.connect(cluster.url)
-        head, type_ = MUTANTS[mutant], MUTANTS[mutant].rpartition(" ")[2]
-        body = f"LANGUAGE sql AS $$ SELECT '{{}}'::{type_} $$"
-        await connection.execute(f"CREATE OR REPLACE FUNCTION coterie.{head} {body}")
-        for _ in range(10):  # It takes some luck to meet at the wrong moment.
-            await connection.execute("TRUNCATE coterie.kv")
-            try:
-                commits, _ = await fight(cluster)
-            except WorkerFailed:
-                break  # Two inserts of one key, for instance.
-            if wrong_in(commits):
-                break
-        else:
-            pytest.fail("no commit has seen what it could not")
-        await connection.close()

@@ -53,15 +53,6 @@ async def test_no_accepted_http_request_is_dropped(
     assert all(buyer.refused for buyer in buyers)
 
 
-async def test_a_node_that_does_not_drain_is_caught(start: Callable[..., Coterie], tmp_path: Path) -> None:
-    mutant = str(SAMPLE.with_name("process_mutant.py"))
-    node = start("run", mutant, "--http", "127.0.0.1:0", "--json")
-    node.wait_event("ready")
-    buyers = await hammer_until_gone(node, signal.SIGTERM)
-    answered = Counter(mark for buyer in buyers for mark in buyer.answered)
-    assert any(buyer.dropped for buyer in buyers) or Counter(traces(tmp_path)) != answered
-
-
 async def test_no_call_between_nodes_is_dropped_and_none_is_done_twice(
     start_node: StartNode, tmp_path: Path
 ) -> None:

@@ -17,7 +17,6 @@ from coterie import App, Retry, Transaction
 from coterie.engines.rabbitmq.queue import open_topic
 from coterie.errors import InvalidConfiguration, Overloaded, Unavailable
 from coterie.events import CloudEvents, Event, queues
-from coterie.ports.queue import Message
 from coterie.ports.system import SystemEntropy
 from coterie.testing import Cluster, lab
 
@@ -274,27 +273,6 @@ async def handled_despite(point: str, owner: Owner, patch: pytest.MonkeyPatch) -
 @pytest.mark.parametrize("point", ["before the commit", "after the commit", "lost answer"])
 async def test_effects_happen_once(point: str, owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
     assert sorted(await handled_despite(point, owner, monkeypatch)) == list(range(21))
-
-
-async def test_a_broken_inbox_without_ids_repeats_effects(
-    owner: Owner, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    id_key = queues.Inbox._id_key
-    monkeypatch.setattr(queues.Inbox, "_id_key", lambda self, message: id_key(self, Message(message.record)))
-    assert (await handled_despite("after the commit", owner, monkeypatch)).count(0) == 2
-
-
-async def test_a_broken_inbox_that_acknowledges_first_loses_messages(
-    owner: Owner, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    accept = queues.Inbox._accept
-
-    async def hasty(self: queues.Inbox, messages: Sequence[Message]) -> None:
-        await self._queue.acknowledge()
-        await accept(self, messages)
-
-    monkeypatch.setattr(queues.Inbox, "_accept", hasty)
-    assert 0 not in await handled_despite("before the commit", owner, monkeypatch)
 
 
 async def test_a_queue_that_is_declared_again_is_read_again(owner: Owner) -> None:

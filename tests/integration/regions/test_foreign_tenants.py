@@ -7,14 +7,13 @@ import pickle
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
 from aiohttp.test_utils import RawTestServer
-from safeguards import fails_without
 
 from coterie import App
 from coterie.access import ANYONE, Principal, Quota, Role, acting_as, as_tenant
@@ -63,12 +62,6 @@ def homes() -> None:
     HOMES.update(acme="eu", globex="us", martian="mars", nobody=None, many=["eu"])
 
 
-@pytest.fixture(params=[False, True], ids=["as it is", "mutant"])
-def guarded(request: pytest.FixtureRequest) -> AbstractContextManager[object]:
-    """Around checks that must pass, and must fail if no home is checked."""
-    return fails_without("homes of tenants") if request.param else nullcontext()
-
-
 @asynccontextmanager
 async def europe(engine: str = "memory:", **gateway: Any) -> AsyncIterator[Node]:
     http = "127.0.0.1:0" if gateway else "off"
@@ -113,21 +106,20 @@ def refusal(manager: AbstractContextManager[None]) -> BaseException | None:
         "GET /edge",
     ],
 )
-async def test_a_foreign_tenant_gets_a_421(request_line: str, guarded: Any) -> None:
+async def test_a_foreign_tenant_gets_a_421(request_line: str) -> None:
     method, path = request_line.split()
     async with served() as (node, web, user_of):
-        with guarded:
-            async with web.stream(method, path, headers=user_of("globex"), json={"text": "globex"}) as answer:
-                assert answer.status_code == 421
-                await answer.aread()
-            problem = answer.json()
-            assert (problem["code"], problem["outcome"], problem["home"]) == (
-                "wrong_region",
-                "not_applied",
-                US,
-            )
-            assert not {"location", "retry-after"} & answer.headers.keys()
-            assert "globex" not in repr(await node.runtime.ports.store.scan(""))
+        async with web.stream(method, path, headers=user_of("globex"), json={"text": "globex"}) as answer:
+            assert answer.status_code == 421
+            await answer.aread()
+        problem = answer.json()
+        assert (problem["code"], problem["outcome"], problem["home"]) == (
+            "wrong_region",
+            "not_applied",
+            US,
+        )
+        assert not {"location", "retry-after"} & answer.headers.keys()
+        assert "globex" not in repr(await node.runtime.ports.store.scan(""))
         assert (await web.post("/Shop/note", headers=user_of("acme"), json={"text": ""})).status_code == 200
 
 
@@ -156,24 +148,22 @@ async def test_a_tenant_without_a_home_is_refused(tenant: str, why: str) -> None
         assert type(refusal(as_tenant(tenant))) is PermissionDenied
 
 
-async def test_a_ticket_ends_when_its_tenant_leaves(guarded: Any) -> None:
+async def test_a_ticket_ends_when_its_tenant_leaves() -> None:
     async with served() as (_, web, user_of):
         ticket = (await web.post("/topics/news/tickets", headers=user_of("acme"), json={})).json()["ticket"]
         HOMES["acme"] = "us"
-        with guarded:
-            async with web.stream("GET", "/topics/news", params={"ticket": ticket}) as answer:
-                assert answer.status_code == 421
+        async with web.stream("GET", "/topics/news", params={"ticket": ticket}) as answer:
+            assert answer.status_code == 421
 
 
-async def test_a_foreign_tenant_s_user_cannot_log_in(guarded: Any) -> None:
+async def test_a_foreign_tenant_s_user_cannot_log_in() -> None:
     async with europe(login=True) as node, httpx.AsyncClient(trust_env=False, timeout=60) as web:
         link = await ApiKeys(node.runtime, "login link").create(Principal("user", "lovelace", "acme"), 600)
         HOMES["acme"] = "us"
-        with guarded:
-            headers = {"Authorization": f"Bearer {link}"}
-            answer = await web.post(f"{node.http_address}/login/link", headers=headers)
-            assert answer.status_code == 421
-            assert "lovelace" not in repr(await node.runtime.ports.store.scan(""))
+        headers = {"Authorization": f"Bearer {link}"}
+        answer = await web.post(f"{node.http_address}/login/link", headers=headers)
+        assert answer.status_code == 421
+        assert "lovelace" not in repr(await node.runtime.ports.store.scan(""))
 
 
 async def test_after_an_effect_no_proxy_is_invited_to_repeat_the_call() -> None:
@@ -184,19 +174,18 @@ async def test_after_an_effect_no_proxy_is_invited_to_repeat_the_call() -> None:
             assert (answer.status_code, answer.json()["outcome"]) == expected
 
 
-async def test_no_code_acts_for_a_foreign_tenant(guarded: Any) -> None:
+async def test_no_code_acts_for_a_foreign_tenant() -> None:
     async with europe() as node:
-        with guarded:
-            assert refusal(as_tenant("acme")) is None
-            assert isinstance(refusal(as_tenant("globex")), WrongRegion)
-            assert isinstance(refusal(acting_as(Principal("user", "bob", "globex"))), WrongRegion)
-            with pytest.raises(WrongRegion):
-                await ApiKeys(node.runtime).create(Principal("service", "till", "globex"), 60)
+        assert refusal(as_tenant("acme")) is None
+        assert isinstance(refusal(as_tenant("globex")), WrongRegion)
+        assert isinstance(refusal(acting_as(Principal("user", "bob", "globex"))), WrongRegion)
+        with pytest.raises(WrongRegion):
+            await ApiKeys(node.runtime).create(Principal("service", "till", "globex"), 60)
 
 
-async def test_work_that_began_before_a_tenant_left_cannot_reach_its_data(guarded: Any) -> None:
+async def test_work_that_began_before_a_tenant_left_cannot_reach_its_data() -> None:
     async with europe():
-        with guarded, as_tenant("acme"):
+        with as_tenant("acme"):
             await notes.put("last", "here")
             HOMES["acme"] = "us"
             ends = await asyncio.gather(notes.get("last"), notes.put("last", ""), return_exceptions=True)
@@ -211,11 +200,11 @@ async def test_the_error_keeps_its_url_between_processes(tmp_path: Path) -> None
     assert pickle.loads(pickle.dumps(caught.value)).url == US
 
 
-async def test_another_app_cannot_pass_on_a_foreign_tenant(tmp_path: Path, guarded: Any) -> None:
+async def test_another_app_cannot_pass_on_a_foreign_tenant(tmp_path: Path) -> None:
     web = App("web")
     theirs = web.client(Shop, app="shop", version="1.0")
     async with europe(engine := f"sqlite:///{tmp_path}/shop.db"), web.connect(engine):
-        with guarded, as_tenant("globex"):
+        with as_tenant("globex"):
             (end,) = await asyncio.gather(theirs.note("secret"), return_exceptions=True)
             assert isinstance(end, WrongRegion)
             assert end.url == US

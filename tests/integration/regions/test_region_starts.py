@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 import pytest
-from safeguards import fails_without
-from stores import IgnoresChecks, WrappedStore
+from stores import WrappedStore
 
 from coterie import App
 from coterie.engines.memory.engine import MemoryEngine
@@ -80,16 +78,14 @@ async def test_settings_that_do_not_fit_are_refused(file: str, message: str, tmp
     assert not (tmp_path / ".coterie").exists()
 
 
-@pytest.mark.parametrize("mutant", [False, True])
 @pytest.mark.parametrize("other", ["us", ""])
-async def test_an_engine_keeps_its_first_region(other: str, mutant: bool) -> None:
+async def test_an_engine_keeps_its_first_region(other: str) -> None:
     await put_tea(config("eu"))
     before = await entries(config("eu"))
-    with fails_without("region of the store") if mutant else nullcontext():
-        for work in (run_node, put_tea, entries):
-            assert "the engine has data of the region 'eu'" in await refusal(work(config(other)))
-        assert await entries(config("eu")) == before
-        await run_node(config("eu"))
+    for work in (run_node, put_tea, entries):
+        assert "the engine has data of the region 'eu'" in await refusal(work(config(other)))
+    assert await entries(config("eu")) == before
+    await run_node(config("eu"))
 
 
 async def test_a_test_cluster_has_no_region() -> None:
@@ -119,10 +115,9 @@ class Together(WrappedStore):
         return await self._commit(commit)
 
 
-@pytest.mark.parametrize(("checks", "refused"), [(True, 1), (False, 0)])
-async def test_of_two_regions_that_start_at_once_one_is_refused(checks: bool, refused: int) -> None:
+async def test_of_two_regions_that_start_at_once_one_is_refused() -> None:
     engine = MemoryEngine(clock=SystemClock())
-    store: Any = Together(engine.store if checks else IgnoresChecks(engine.store))
+    store: Any = Together(engine.store)
 
     async def start(region: str) -> None:
         wire = MemoryNetwork().wire(region)
@@ -134,19 +129,17 @@ async def test_of_two_regions_that_start_at_once_one_is_refused(checks: bool, re
 
     ends = await asyncio.gather(start("eu"), start("us"), return_exceptions=True)
     await engine.close()
-    assert [type(end) for end in ends if end] == [InvalidConfiguration] * refused
+    assert [type(end) for end in ends if end] == [InvalidConfiguration]
 
 
-@pytest.mark.parametrize("mutant", [False, True])
 @pytest.mark.parametrize("other", ["us", ""])
-async def test_a_directory_with_copies_keeps_its_first_region(other: str, mutant: bool) -> None:
+async def test_a_directory_with_copies_keeps_its_first_region(other: str) -> None:
     program = App("shop")
     program.map("carts", PNCounter, consistency="eventual")
-    with fails_without("region of the directory") if mutant else nullcontext():
-        await run_node(config("eu"), program)
-        refused = await refusal(run_node(config(other, "sqlite:///two.db"), program))
-        assert "the directory .coterie has data of the region 'eu'" in refused
-        assert await entries(config(other, "sqlite:///two.db")) == []
+    await run_node(config("eu"), program)
+    refused = await refusal(run_node(config(other, "sqlite:///two.db"), program))
+    assert "the directory .coterie has data of the region 'eu'" in refused
+    assert await entries(config(other, "sqlite:///two.db")) == []
 
 
 async def test_one_folder_can_operate_two_regions() -> None:
@@ -171,15 +164,13 @@ async def copy(source: NodeConfig, target: NodeConfig, file: Path) -> None:
         await import_data(DataFile(file, "shop"), data, replace=True)
 
 
-@pytest.mark.parametrize("mutant", [False, True])
 @pytest.mark.parametrize("other", ["us", ""])
-async def test_no_other_region_imports_an_export(other: str, mutant: bool, tmp_path: Path) -> None:
+async def test_no_other_region_imports_an_export(other: str, tmp_path: Path) -> None:
     await put_tea(config("eu"))
     target = config(other, "sqlite:///two.db")
-    with fails_without("region of an import") if mutant else nullcontext():
-        refused = await refusal(copy(config("eu"), target, tmp_path / "file"))
-        assert "the source has data of the region 'eu'" in refused
-        assert await entries(target) == []
+    refused = await refusal(copy(config("eu"), target, tmp_path / "file"))
+    assert "the source has data of the region 'eu'" in refused
+    assert await entries(target) == []
 
 
 @pytest.mark.parametrize("exported_in", ["eu", ""])

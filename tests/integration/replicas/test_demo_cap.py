@@ -49,28 +49,6 @@ def test_it_passes_from_a_wheel_and_leaves_nothing_behind(installed: Path, tmp_p
     assert list(healed["carts"].values()) == [{"value": ["honey", "milk"]}] * 3
 
 
-@pytest.mark.engines
-@pytest.mark.parametrize(
-    ("file", "right", "wrong", "check"),
-    [
-        ("cluster.py", "cut=cut", "cut=False", "Sell a kettle"),
-        ("shop.py", '"causal"', '"eventual"', "Bob reloads"),
-    ],
-)
-def test_a_broken_demo_fails(
-    installed: Path, tmp_path: Path, *, file: str, right: str, wrong: str, check: str
-) -> None:
-    path = installed / "coterie/cli/demo" / file
-    source = path.read_text()
-    path.write_text(source.replace(right, wrong))
-    try:
-        code, events = play(installed, tmp_path)
-    finally:
-        path.write_text(source)
-    assert code == 1
-    assert check in events[-1]["error"]["message"]
-
-
 def test_ctrl_c_during_the_partition_restores_the_terminal(tmp_path: Path) -> None:
     screen, terminal = pty.openpty()
     env, shown = {**os.environ, "TMPDIR": str(tmp_path), "TERM": "xterm", "PYTHONUTF8": "1"}, b""

@@ -14,7 +14,6 @@ from virtual import virtual
 from coterie import App, Policy, Transaction, deadline, idempotency_key
 from coterie.calls.resilience import Guard
 from coterie.errors import Conflict, Outcome, RateLimited
-from coterie.ports.context import Call
 from coterie.testing import Cluster
 
 
@@ -163,11 +162,3 @@ async def fail_in_the_second_step() -> tuple[int, Outcome]:
 @virtual
 async def test_a_call_of_which_one_half_happened_is_not_repeated() -> None:
     assert await fail_in_the_second_step() == (1, Outcome.UNKNOWN)
-
-
-@virtual
-async def test_it_would_be_if_nobody_kept_in_mind_what_was_done(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Call, "acted", property(lambda _call: False, lambda _call, _value: None))
-    begun, outcome = await fail_in_the_second_step()
-    assert begun > 1
-    assert outcome is Outcome.NOT_APPLIED

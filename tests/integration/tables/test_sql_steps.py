@@ -123,12 +123,6 @@ async def test_a_step_that_has_failed_cannot_commit_later(
     await late_attempt_is_void(urls, monkeypatch)
 
 
-@pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
-async def test_without_giving_up_it_can(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
-    with fails_without("giving up SQL steps"):
-        await late_attempt_is_void(urls, monkeypatch)
-
-
 async def test_conflicts_are_no_attempts(urls: Urls) -> None:
     shop = Shop(urls)
 

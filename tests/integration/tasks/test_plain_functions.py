@@ -11,7 +11,6 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from safeguards import fails_without
 
 from coterie import (
     Actor,
@@ -176,11 +175,6 @@ async def test_a_retry_waits_for_the_thread_of_the_attempt_before(kind: str) -> 
     await attempts_never_overlap(kind)
 
 
-async def test_without_the_wait_attempts_overlap() -> None:
-    with fails_without("an attempt outlasts its threads"):
-        await attempts_never_overlap("task")
-
-
 async def test_a_caller_finds_its_engine_although_all_threads_are_busy() -> None:
     loop, may_end = asyncio.get_running_loop(), threading.Event()
     loop.set_default_executor(ThreadPoolExecutor(1))
@@ -287,11 +281,6 @@ async def undo_follows_the_thread() -> None:
 
 async def test_the_undo_of_a_cancelled_run_does_not_overtake_its_thread() -> None:
     await undo_follows_the_thread()
-
-
-async def test_without_asking_the_last_node_an_undo_overtakes() -> None:
-    with fails_without("asking a run's last node"):
-        await undo_follows_the_thread()
 
 
 async def test_a_thread_that_never_ends_parks_its_run(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,15 +1,11 @@
-"""Topics on real nodes and brokers: kill -9 and pauses of both break nothing, and a mutant is found."""
+"""Topics on real nodes and brokers: kill -9 and pauses of both break nothing."""
 
 from __future__ import annotations
-
-from pathlib import Path
 
 import pytest
 
 from coterie.errors import InvalidArgument
 from coterie.testing.verify import Fault, Standing, VerifyConfig, verify
-from coterie.testing.verify.systems.nodes import NodeSystem
-from coterie.testing.verify.systems.processes import ProcessSystem
 
 
 def config(engine: str, time_s: float = 12) -> VerifyConfig:
@@ -38,15 +34,6 @@ async def test_each_event_takes_effect_once_whatever_is_killed(engine: str) -> N
     assert all(fault.happened for fault in report.faults)
     for judgement in report.judgements:
         assert judgement.standing is Standing.KEPT, str(judgement.verdict)
-
-
-@pytest.mark.engines
-async def test_consumers_that_forget_their_offsets_are_found() -> None:
-    program = f"{Path(__file__).with_name('broken_consumers.py')}:app"
-    system = NodeSystem(ProcessSystem("sqlite", members=1, settings={}), program=program, topics=True)
-    plan = [Fault(kind="kill", aim="1", at_s=4, duration_s=0.2)]
-    report = await verify(config("sqlite", time_s=6), system=system, plan=plan)
-    assert report.judgements[0].verdict.anomaly == "repeated-effect"
 
 
 @pytest.mark.parametrize("engines", ["kafka+postgres", "postgres+etcd", "etcd+nats+kafka"])

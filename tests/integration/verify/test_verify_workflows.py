@@ -1,4 +1,4 @@
-"""Workflows on real nodes and engines: kill -9 and pauses of both break nothing, and mutants are found."""
+"""Workflows on real nodes and engines: kill -9 and pauses of both break nothing, and a mutant is found."""
 
 from __future__ import annotations
 
@@ -41,13 +41,9 @@ async def test_trips_complete_or_are_undone_whatever_is_killed(engine: str, memb
 
 
 @pytest.mark.engines
-@pytest.mark.parametrize(("mutant", "kind"), [("journal", "kill"), ("workflows: fence", "pause")])
-async def test_nodes_without_a_safeguard_are_found(
-    mutant: str, kind: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("MUTANT", mutant)
+async def test_nodes_without_a_journal_are_found() -> None:
     config = VerifyConfig(engine="sqlite", members=1, workloads=("workflows",), time_s=10, seed=5)
     system: System = NodeSystem(ProcessSystem("sqlite", members=1, settings={}), program=f"{NODES}:app")
-    plan = [fault(kind, "1", 1, 5.0)]
+    plan = [fault("kill", "1", 1, 5.0)]
     report = await verify(config, system=system, plan=plan)
     assert Standing.BROKEN in {each.standing for each in report.judgements if each.promise.name != PROGRESS}

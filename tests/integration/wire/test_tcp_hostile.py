@@ -37,7 +37,6 @@ from coterie.engines.tcp.messages import (
 from coterie.errors import TooLarge, Unavailable
 from coterie.ports.codec.frames import PREFIX
 
-KEY = "a key of some length"
 ONE = b"\x01"
 
 

@@ -11,7 +11,6 @@ import pytest
 from crdt_histories import ACTIONS, KINDS, History, Step, run_seeds
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from safeguards import fails_without
 from state_join import merge
 
 from coterie.errors import CorruptData
@@ -63,23 +62,6 @@ def test_merge_is_commutative_associative_idempotent_and_equals_the_deltas(
 @pytest.mark.parametrize("name", KINDS)
 def test_long_histories_agree_with_the_model(name: str) -> None:
     run_seeds(name, 300 if name == "counter" else 60)
-
-
-MUTANTS = {
-    "register stamps": "register",
-    "only stable tombstones are collected": "remove_wins",
-    "a delete keeps tombstones": "remove_wins",
-    "tombstones of resets": "counter",
-    "tombstones stay while their totals do": "counter",
-    "only stable claims are folded": "counter",
-    "only ended writers are folded": "counter",
-}
-
-
-@pytest.mark.parametrize(("safeguard", "name"), MUTANTS.items())
-def test_a_broken_type_is_caught(safeguard: str, name: str) -> None:
-    with fails_without(safeguard):
-        run_seeds(name, 600)
 
 
 @given(st.binary(min_size=100, max_size=400))

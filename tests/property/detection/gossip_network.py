@@ -30,7 +30,6 @@ class Network:
         seed: int = 1,
         loss: float = 0.0,
         config: DetectionConfig | None = None,
-        machine: type[Gossip] = Gossip,
         acquainted: bool = True,
     ) -> None:
         self.random = random.Random(seed)
@@ -46,7 +45,6 @@ class Network:
         self.heard: list[tuple[float, str, str, State | None]] = []
         """When which node changed its mind about whom."""
         self.on_send: Callable[[float, str, Send], None] = lambda now, sender, send: None
-        self._machine = machine
         self._events: list[tuple[float, int, str, object]] = []
         self._order = count()
         known = {name(i): Known(name(i), name(i), f"{name(i)}:1") for i in range(size)}
@@ -60,7 +58,7 @@ class Network:
     def start(self, me: Known) -> Gossip:
         """Start one more node, which knows nobody."""
         chance = random.Random(self.random.random())
-        node = self._machine(me, self.config, now=self.now, chance=lambda bound: int(chance.random() * bound))
+        node = Gossip(me, self.config, now=self.now, chance=lambda bound: int(chance.random() * bound))
         self.nodes[me.id] = node
         self._wake(me.id, node)
         return node

@@ -1,4 +1,4 @@
-"""What must hold of a crowd of machines, as functions of the machine: the mutants break it."""
+"""What must hold of a crowd of machines."""
 
 from __future__ import annotations
 
@@ -22,15 +22,14 @@ __all__ = [
     "the_pause_was_its_own",
 ]
 
-Machine = type[Gossip]
 DEFAULTS = DetectionConfig()
 
 
-def all_come_to_the_same_view(machine: Machine, config: DetectionConfig, heard: list[Rumor]) -> None:
+def all_come_to_the_same_view(config: DetectionConfig, heard: list[Rumor]) -> None:
     """Whatever the order of the news."""
 
     def view(order: list[Rumor]) -> dict[str, tuple[State, int]]:
-        node = machine(Known("me", "me", "me:1"), config, now=0.0, chance=lambda bound: 0)
+        node = Gossip(Known("me", "me", "me:1"), config, now=0.0, chance=lambda bound: 0)
         node.sync({id_: Known(id_, "x", "x:1") for id_ in "abcd"})
         for rumor in order:
             node.received(Heartbeat("c", (), (rumor,)), 0.0)
@@ -43,9 +42,9 @@ def all_come_to_the_same_view(machine: Machine, config: DetectionConfig, heard: 
         assert view(list(order)) == view(heard)
 
 
-def a_death_is_noticed(machine: Machine, config: DetectionConfig, size: int = 50, seed: int = 4) -> None:
+def a_death_is_noticed(config: DetectionConfig, size: int = 50, seed: int = 4) -> None:
     """By all within 2.5 s, nobody else is suspected, and soon it is held to be dead."""
-    network = Network(size, seed=seed, machine=machine, config=config)
+    network = Network(size, seed=seed, config=config)
     network.run(3.0)
     network.kill(name(1))
     began = network.now
@@ -56,9 +55,9 @@ def a_death_is_noticed(machine: Machine, config: DetectionConfig, size: int = 50
     assert network.blamed() == {name(1)}
 
 
-def slow_nodes_blame_nobody(machine: Machine, config: DetectionConfig) -> None:
+def slow_nodes_blame_nobody(config: DetectionConfig) -> None:
     """5 % of the nodes take half a second to almost two for each message that they receive or send."""
-    network = Network(200, seed=11, machine=machine, config=config)
+    network = Network(200, seed=11, config=config)
     slow = {name(number) for number in range(0, 200, 20)}
 
     def latency_s(sender: str, to: str) -> float:
@@ -70,9 +69,9 @@ def slow_nodes_blame_nobody(machine: Machine, config: DetectionConfig) -> None:
     assert not {about for _, _, about, state in network.heard if state is State.DEAD} - slow
 
 
-def halves_find_together(machine: Machine, config: DetectionConfig) -> None:
+def halves_find_together(config: DetectionConfig) -> None:
     """Two halves that held each other to be dead, once the network is whole again."""
-    network = Network(12, seed=3, machine=machine, config=config)
+    network = Network(12, seed=3, config=config)
     network.run(3.0)
     half = {name(number) for number in range(6)}
     network.cut = lambda sender, to: (sender in half) != (to in half)
@@ -92,17 +91,17 @@ def halves_find_together(machine: Machine, config: DetectionConfig) -> None:
     assert all(network.all_say(id_, State.ALIVE) for id_ in network.nodes)
 
 
-def a_cut_link_is_no_death(machine: Machine, config: DetectionConfig) -> None:
+def a_cut_link_is_no_death(config: DetectionConfig) -> None:
     """Two nodes that do not reach each other hear from the others that both live."""
-    network = Network(5, seed=8, machine=machine, config=config)
+    network = Network(5, seed=8, config=config)
     network.cut = lambda sender, to: {sender, to} == {name(1), name(2)}
     network.run(20.0)
     assert not network.blamed()
 
 
-def the_pause_was_its_own(machine: Machine, config: DetectionConfig) -> None:
+def the_pause_was_its_own(config: DetectionConfig) -> None:
     """A node that was paused is suspected, refutes that when it is back, and blames nobody."""
-    network = Network(5, seed=9, machine=machine, config=config)
+    network = Network(5, seed=9, config=config)
     network.run(3.0)
     network.kill(name(2))
     network.run(4.0)
@@ -112,18 +111,18 @@ def the_pause_was_its_own(machine: Machine, config: DetectionConfig) -> None:
     assert network.blamed() == {name(2)}
 
 
-def a_sleeper_buries_nobody(machine: Machine, config: DetectionConfig) -> None:
+def a_sleeper_buries_nobody(config: DetectionConfig) -> None:
     """A suspicion that a node had when it was paused goes on from there: nobody could refute it to it."""
-    node = machine(Known("me", "me", "me:1"), config, now=0.0, chance=lambda bound: 0)
+    node = Gossip(Known("me", "me", "me:1"), config, now=0.0, chance=lambda bound: 0)
     node.sync({id_: Known(id_, "x", f"{id_}:1") for id_ in "abcd"})
     node.received(Heartbeat("b", (), (Rumor("a", State.SUSPECT, 0, "b"),)), 0.1)
     node.tick(60.0)
     assert node.state("a") is State.SUSPECT
 
 
-def messages_stay_small(machine: Machine, config: DetectionConfig) -> None:
+def messages_stay_small(config: DetectionConfig) -> None:
     """Also where there is much news: at first all know nobody but one."""
-    network = Network(100, machine=machine, config=config, acquainted=False)
+    network = Network(100, config=config, acquainted=False)
     for node in network.nodes.values():
         node.sync({name(0): network.nodes[name(0)].me})
     network.run(3.0)

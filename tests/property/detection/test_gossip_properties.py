@@ -20,7 +20,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.kernel.detection.config import DetectionConfig
-from coterie.kernel.detection.gossip import Gossip
 from coterie.kernel.detection.messages import Rumor, State
 from coterie.kernel.detection.table import Known
 
@@ -38,7 +37,7 @@ rumors = st.builds(
 
 @given(st.lists(rumors, max_size=5))
 def test_whatever_the_order_all_come_to_the_same_view(heard: list[Rumor]) -> None:
-    all_come_to_the_same_view(Gossip, CONFIG, heard)
+    all_come_to_the_same_view(CONFIG, heard)
 
 
 def rounds_until_all_know(size: int, *, loss: float, seed: int) -> float:
@@ -71,28 +70,28 @@ def test_the_cost_of_a_node_does_not_grow_with_the_cluster(size: int) -> None:
 
 @pytest.mark.parametrize(("size", "seed"), [(2, 1), (3, 2), (5, 3), (50, 4)])
 def test_a_death_is_noticed_by_all_and_ends_in_dead(size: int, seed: int) -> None:
-    a_death_is_noticed(Gossip, CONFIG, size, seed)
+    a_death_is_noticed(CONFIG, size, seed)
 
 
 def test_with_slow_nodes_hardly_anybody_is_suspected_wrongly() -> None:
-    slow_nodes_blame_nobody(Gossip, CONFIG)
+    slow_nodes_blame_nobody(CONFIG)
 
 
 def test_two_halves_that_held_each_other_to_be_dead_find_together() -> None:
-    halves_find_together(Gossip, CONFIG)
+    halves_find_together(CONFIG)
 
 
 def test_a_link_that_is_cut_between_two_is_no_death() -> None:
-    a_cut_link_is_no_death(Gossip, CONFIG)
+    a_cut_link_is_no_death(CONFIG)
 
 
 def test_a_pause_of_a_node_ends_with_its_return() -> None:
-    the_pause_was_its_own(Gossip, CONFIG)
+    the_pause_was_its_own(CONFIG)
 
 
 def test_a_sleeper_buries_nobody() -> None:
-    a_sleeper_buries_nobody(Gossip, CONFIG)
+    a_sleeper_buries_nobody(CONFIG)
 
 
 def test_messages_stay_small() -> None:
-    messages_stay_small(Gossip, CONFIG)
+    messages_stay_small(CONFIG)

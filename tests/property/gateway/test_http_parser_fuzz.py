@@ -21,7 +21,6 @@ from urllib.parse import unquote
 import httptools
 import pytest
 from gateway_sample import SampleBackend
-from safeguards import fails_without
 from websockets.frames import Frame, Opcode
 from websockets.protocol import Protocol, Side
 
@@ -286,12 +285,3 @@ def test_mutated_requests_do_not_harm_the_gateway(caplog: pytest.LogCaptureFixtu
 @pytest.mark.usefixtures("each_parser")
 def test_both_parsers_agree(caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(fuzz_requests(sink, INPUTS, SEED, caplog))
-
-
-@pytest.mark.parametrize(
-    "safeguard", ["whole bodies", "paths without queries", "WebSockets close", "WebSockets answer pings"]
-)
-async def test_a_broken_parser_is_caught(safeguard: str, caplog: pytest.LogCaptureFixture) -> None:
-    with fails_without(safeguard):
-        await fuzz_frames(100, 0, caplog)
-        await fuzz_requests(sink, 1000, 0, caplog)

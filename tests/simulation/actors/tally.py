@@ -1,4 +1,4 @@
-"""An app that asserts nothing, so that only the simulator's own oracle can find the mutants of its nodes."""
+"""An app that asserts nothing, so that only the simulator's own oracle can find a mutant of its nodes."""
 
 import random
 

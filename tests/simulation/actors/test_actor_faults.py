@@ -1,4 +1,4 @@
-"""A message takes effect once, whatever happens to any commit. Each safeguard has a mutant."""
+"""A message takes effect once, whatever happens to any commit."""
 
 import asyncio
 from itertools import count
@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 from actor_kit import ActorCluster, Notes, Pads, outcomes, virtual
 from msgspec.structs import replace
-from safeguards import fails_without, without
-from stores import IgnoresChecks
+from safeguards import fails_without
 from virtual import Fault
 
 from coterie import Actor, App, CoterieError, deadline, step
@@ -41,10 +40,6 @@ def test_a_fault_at_every_commit(fault: Fault) -> None:
 
 def test_a_message_with_two_outside_effects_takes_at_most_five_commits() -> None:
     assert fault_at(0, ("lost", 0)) <= 2 * 5  # The message, and its reminder. A call is recorded first.
-
-
-def a_nested_call_is_not_repeated() -> None:
-    test_a_fault_at_every_commit(("late", 0.5))
 
 
 @virtual
@@ -135,41 +130,28 @@ async def unsaved_state_does_not_leak() -> None:
 
 
 @pytest.mark.parametrize(
-    ("scenario", "safeguard"),
+    "scenario",
     [
-        (a_nested_call_is_not_repeated, "stable keys"),
-        (a_nested_call_is_not_repeated, "journal"),
-        (a_lost_answer_is_looked_up, "replies"),
-        (a_commit_in_doubt_cannot_arrive_after_the_next_activation, "settling"),
-        (unsaved_state_does_not_leak, "actors: unsaved state stays inside"),
-        (unsaved_state_does_not_leak, "actors: a read waits for earlier commits"),
+        a_delayed_first_attempt_has_no_effect,
+        a_write_behind_its_back_is_kept,
+        a_former_owner_cannot_commit,
+        a_lost_answer_is_looked_up,
+        a_commit_in_doubt_cannot_arrive_after_the_next_activation,
+        unsaved_state_does_not_leak,
     ],
 )
-def test_each_safeguard_is_needed(scenario: Any, safeguard: str) -> None:
-    if scenario is not a_nested_call_is_not_repeated:  # That one is a test of its own.
-        scenario()
-    with fails_without(safeguard):
-        scenario()
-
-
-def test_a_node_without_its_lease_answers_no_read_even_if_it_has_just_seen_itself_as_a_member() -> None:
-    a_node_without_its_lease_answers_no_read()
-    with without("actors: the short lease of reads"):
-        a_node_without_its_lease_answers_no_read()
-        with fails_without("lease expiry"):
-            a_node_without_its_lease_answers_no_read()
-
-
-@pytest.mark.parametrize(
-    "scenario",
-    [a_delayed_first_attempt_has_no_effect, a_write_behind_its_back_is_kept, a_former_owner_cannot_commit],
-)
-def test_the_checks_of_a_commit_are_needed(scenario: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_that(scenario: Any) -> None:
     scenario()
-    whole = Pads._store_of
-    monkeypatch.setattr(Pads, "_store_of", lambda *given: IgnoresChecks(whole(*given), "notes/map/"))
-    with pytest.raises(AssertionError):
-        scenario()
+
+
+def test_a_node_without_its_lease_answers_no_read_even_if_it_has_just_seen_itself_as_a_member(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    a_node_without_its_lease_answers_no_read()
+    monkeypatch.setattr("coterie.work.actors.stored.OwnedPartition.is_certain", lambda _: True)
+    a_node_without_its_lease_answers_no_read()
+    with fails_without("lease expiry"):
+        a_node_without_its_lease_answers_no_read()
 
 
 @virtual

@@ -6,7 +6,6 @@ from typing import Any
 import pydantic
 import pytest
 from actor_kit import ActorCluster, Notes, Pads, Refused, outcomes, virtual
-from safeguards import without
 from virtual import simulate
 
 from coterie import Actor, App, deadline, idempotency_key
@@ -255,13 +254,13 @@ async def test_a_failing_reminder_is_reported_and_retried() -> None:
 
 
 @virtual
-async def test_more_reminders_than_fit_in_memory_all_run() -> None:
-    with without("actors: room for reminders"):
-        async with Pads() as c:
-            await outcomes(*(c.pad("a").later(str(n), 1 + n % 3, name=str(n)) for n in range(60)))
-            await asyncio.sleep(30)
-            assert sorted(map(int, await c.pad("a").read())) == list(range(60))
-            assert c.calls["scan"] > 1, "the later ones were forgotten, and found again"
+async def test_more_reminders_than_fit_in_memory_all_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coterie.work.actors.agenda.MAX_EXPECTED", 8)
+    async with Pads() as c:
+        await outcomes(*(c.pad("a").later(str(n), 1 + n % 3, name=str(n)) for n in range(60)))
+        await asyncio.sleep(30)
+        assert sorted(map(int, await c.pad("a").read())) == list(range(60))
+        assert c.calls["scan"] > 1, "the later ones were forgotten, and found again"
 
 
 @virtual

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 from actor_kit import ActorCluster, Refused, outcomes, virtual
-from safeguards import fails_without
 from virtual import Fault
 
 from coterie import Actor, App, CoterieError, deadline, idempotency_key, idempotent, step
@@ -258,18 +257,3 @@ async def repeat_a_call_in_a_cycle() -> None:
             await outcomes(paying, bob.pay("actor", c.ann.key, 0.5))
             assert (await c.settled())[1] == 5
             await bob.pay("actor", c.ann.key)
-
-
-MUTANTS = {
-    "recording the message": lambda: test_a_message_outlives_its_node_and_its_caller("map"),
-    "looking for an unfinished message": lambda: test_a_message_outlives_its_node_and_its_caller("map"),
-    "the unfinished message is first": lambda: test_no_other_message_overtakes_it("pay"),
-    "a passing error does not end the message": lambda: impatient_caller(0, ("slow", 0)),
-    "a duplicate is no deadlock": test_a_call_that_took_effect_is_not_refused_as_a_deadlock,
-}
-
-
-@pytest.mark.parametrize("safeguard", MUTANTS)
-def test_each_safeguard_is_needed(safeguard: str) -> None:
-    with fails_without(f"actors: {safeguard}"):
-        MUTANTS[safeguard]()

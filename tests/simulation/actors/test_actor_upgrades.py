@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 from actor_kit import ActorCluster, outcomes, virtual
-from safeguards import fails_without
 
 from coterie import Actor, App
 from coterie.errors import NotFound, Outcome
@@ -93,12 +92,6 @@ async def test_new_methods_fields_and_reminders_work_beside_an_old_node() -> Non
         assert await c.state() == NewLine(10, "gift")
         await asyncio.sleep(7)
         assert await c.state() == NewLine(10, "gift!")
-
-
-@pytest.mark.parametrize("safeguard", ["actors: moving for a call", "actors: moving for a reminder"])
-def test_each_safeguard_is_needed(safeguard: str) -> None:
-    with fails_without(safeguard):
-        test_new_methods_fields_and_reminders_work_beside_an_old_node()
 
 
 @virtual

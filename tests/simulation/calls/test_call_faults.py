@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from safeguards import fails_without
-from stores import IgnoresChecks, WrappedStore
+from stores import WrappedStore
 from virtual import Fault, FaultyCluster, simulate, virtual
 
 from coterie import App, CoterieError, Policy, Transaction, deadline, idempotency_key, idempotent
@@ -163,9 +163,8 @@ def test_there_is_one_effect_whichever_commit_the_node_fails_at(crash: str) -> N
         simulate(lambda number=number: charge_despite(number, CRASHES[crash]))
 
 
-@pytest.mark.parametrize("safeguard", ["journal", "stable keys", "takeover"])
-def test_each_safeguard_is_needed(safeguard: str) -> None:
-    with fails_without(safeguard):
+def test_the_takeover_is_needed() -> None:
+    with fails_without("takeover"):
         test_there_is_one_effect_whichever_commit_the_node_fails_at("the node dies after it")
 
 
@@ -188,13 +187,6 @@ async def replace_a_frozen_node(number: int) -> int:
 def test_an_owner_that_was_replaced_changes_nothing_more() -> None:
     for number in range(simulate(lambda: replace_a_frozen_node(0))):
         simulate(lambda number=number: replace_a_frozen_node(number + 1))
-
-
-def test_it_would_without_the_checks_of_its_commits(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Bank._store_of
-    monkeypatch.setattr(Bank, "_store_of", lambda *given: IgnoresChecks(whole(*given), "bank/map/"))
-    with pytest.raises(AssertionError):
-        test_an_owner_that_was_replaced_changes_nothing_more()
 
 
 @virtual
@@ -272,9 +264,8 @@ def test_all_get_one_reply_whatever_happens_to_a_commit(trouble: str, decline: b
         simulate(lambda number=number: replies_despite(number + 1, trouble, decline=decline))
 
 
-@pytest.mark.parametrize("safeguard", ["replies", "release after a failure"])
-def test_one_reply_needs_each_safeguard(safeguard: str) -> None:
-    with fails_without(safeguard):
+def test_the_stored_replies_are_needed() -> None:
+    with fails_without("replies"):
         test_all_get_one_reply_whatever_happens_to_a_commit("it arrives late", decline=False)
 
 

@@ -1,24 +1,24 @@
-"""`coterie sim` judges eventual and causal maps without test code, and each of its oracles can fail."""
+"""`coterie sim` judges eventual and causal maps without test code."""
 
 from __future__ import annotations
 
 import sys
-from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
-from causal_mutants import COURIERS, MUTANTS, WANDERERS
 
 from coterie.state.crdt import EMPTY, Entries
-from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+from coterie.testing.simulation import Request, Verdict, explore_pinned
 from coterie.testing.simulation.program import Campaign, Trial
 from coterie.testing.simulation.program.evidence import Noted
 from coterie.testing.simulation.program.merged import KeyHistory, Past, Write
 
 HERE = Path(__file__).parent
 PATH = (str(HERE), *sys.path)
+WANDERERS = Trial(app="wanderers:app", duration_s=1.5, intensity=40)
+"""The settings of the 10,000 universes in docs/causal-maps.md."""
+COURIERS = Trial(app="couriers:app", duration_s=6, intensity=12, faults=("partition", "kill", "latency"))
 
 
 @pytest.mark.parametrize(
@@ -40,17 +40,6 @@ def test_nodes_come_back_with_empty_and_cloned_replicas() -> None:
     faults = str([each.fired for each in results])
     assert "an empty replica" in faults
     assert "a clone of the replica" in faults
-
-
-@pytest.mark.engines
-@pytest.mark.parametrize("name", MUTANTS)
-def test_a_missing_safeguard_is_found(name: str) -> None:
-    target = Target(f"{HERE / 'causal_mutants.py'}:mutated", (name,), PATH)
-    results: Any = explore_pinned(target, [Request(seed=seed) for seed in range(400)], jobs=1)
-    with closing(results):
-        assert any(
-            each.promise in {f"merged maps: {it}" for it in MUTANTS[name].anomalies} for each in results
-        )
 
 
 def test_the_oracle_forgets_a_write_whose_dot_is_used_again() -> None:

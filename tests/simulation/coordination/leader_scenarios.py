@@ -1,4 +1,4 @@
-"""Nodes with an `@app.leader`, killed, paused and cut off; and the same with a safeguard taken away.
+"""Nodes with an `@app.leader`, killed, paused and cut off.
 
 What must hold, whatever happens:
 
@@ -23,8 +23,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
-
-from safeguards import switch_off
 
 from coterie import App, Lease
 from coterie.ports.context import current
@@ -226,30 +224,3 @@ async def _until(condition: Callable[[], Any]) -> None:
                 await asyncio.sleep(0.02)
     except TimeoutError:
         raise Violation("for two minutes nobody led", promise="there is a leader") from None
-
-
-MUTANTS: dict[str, Callable[[World], Any]] = {
-    "locks: telling the holder of a loss": under_faults,
-    "lease expiry": under_faults,
-    "locks: doubting a lease in time": under_faults,
-    "locks: one holder": failover,
-    "leaders: a token for each term": under_faults,
-    "locks: fencing": under_faults,
-    "locks: order of asking": in_turn,
-    "locks: keeping one's place": in_turn,
-    "locks: no overtaking": in_turn,
-    "locks: watching who is ahead": failover,
-    "leaders: staying in office": done_once,
-    "leaders: standing again": failover,
-}
-"""By safeguard, the scenario that shows its loss."""
-
-
-def mutated(name: str) -> Callable[[World], Any]:
-    """Return the scenario that shows a mutant, with that mutant at work."""
-
-    async def play(world: World) -> Any:
-        switch_off(name)
-        return await MUTANTS[name](world)
-
-    return play

@@ -180,24 +180,14 @@ async def calm(world: World) -> dict[str, Any]:
 # One safeguard is taken away by each of these.
 
 
-MUTANTS: dict[str, Callable[[World], Any]] = {
-    "locks: fencing": under_faults,
-    "locks: a write checks its lease": under_faults,
-    "locks: rising tokens": under_faults,
-    "lease expiry": under_faults,
-    "locks: doubting a lease in time": under_faults,
-    "locks: keeping one's place": calm,
-    "locks: one holder": calm,
-    "locks: no overtaking": calm,
-}
-"""By safeguard, the scenario that shows its loss."""
+MUTANTS = ("locks: fencing", "locks: a write checks its lease", "locks: doubting a lease in time")
 
 
 def mutated(name: str) -> Callable[[World], Any]:
-    """Return the scenario that shows a mutant, with that mutant at work."""
+    """Return the scenario under faults, with a mutant at work."""
 
     async def play(world: World) -> Any:
         switch_off(name)
-        return await MUTANTS[name](world)
+        return await under_faults(world)
 
     return play

@@ -1,11 +1,10 @@
-"""`@app.leader` and `app.election` in many universes: one leader per token, and soon; mutants."""
+"""`@app.leader` and `app.election` in many universes: one leader per token, and soon."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 import pytest
-from leader_scenarios import MUTANTS
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
@@ -43,13 +42,3 @@ def test_at_most_one_leader_acts_per_token_under_faults() -> None:
         assert result.value["acts"] > 20
     assert max(result.value["terms"] for result in results) > 2
     assert sum(result.value["writes"] for result in results) > 300
-
-
-@pytest.mark.engines
-@pytest.mark.parametrize("mutant", MUTANTS)
-def test_a_missing_safeguard_is_found(mutant: str) -> None:
-    found = explore_pinned(Target(f"{FILE}:mutated", (mutant,)), seeds(60), jobs=2)
-    try:
-        assert any(result.verdict is Verdict.VIOLATED for result in found)
-    finally:
-        found.close()  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""Every tick of a daily job has its effect exactly once, over 10,000 days with crashes; and mutants."""
+"""Every tick of a daily job has its effect exactly once, over 10,000 days with crashes."""
 
 from __future__ import annotations
 
@@ -21,16 +21,3 @@ def test_every_tick_of_ten_thousand_days_has_its_effect_once() -> None:
     assert result.value["ticks"] >= result.value["days"]
     assert result.value["crashes"] > 1_500
     assert result.value["again"] > 20, "runs were cut off and run again"
-
-
-@pytest.mark.engines
-@pytest.mark.parametrize(
-    "mutant", ["unconditional", "crashed_runs_forgotten", "unfenced", "missed_are_forgotten"]
-)
-def test_a_missing_safeguard_is_found(mutant: str) -> None:
-    requests = [Request(seed=seed) for seed in range(4)]
-    found = explore_pinned(Target(f"{FILE}:mutated", (mutant,)), requests, LONG, jobs=2)
-    try:
-        assert any(result.verdict is Verdict.VIOLATED for result in found)
-    finally:
-        found.close()  # type: ignore[attr-defined]

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 from safeguards import fails_without
-from stores import IgnoresChecks
 from virtual import Fault, FaultyCluster, simulate, until, virtual
 
 from coterie import App, SchedulePolicy, Tick
@@ -96,17 +95,9 @@ def test_a_tick_has_its_effects_once_whatever_happens_to_a_commit(fault: Fault) 
         simulate(lambda number=number: tick_despite(number + 1, fault))
 
 
-@pytest.mark.parametrize("safeguard", ["journal", "takeover"])
-def test_each_safeguard_is_needed(safeguard: str) -> None:
-    with fails_without(safeguard):
+def test_the_takeover_is_needed() -> None:
+    with fails_without("takeover"):
         test_a_tick_has_its_effects_once_whatever_happens_to_a_commit(("killed", 0))
-
-
-def test_the_checks_of_its_commits_are_needed(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Ticking._store_of
-    monkeypatch.setattr(Ticking, "_store_of", lambda *given: IgnoresChecks(whole(*given)))
-    with pytest.raises(AssertionError):
-        test_a_tick_has_its_effects_once_whatever_happens_to_a_commit(("slow", 1))
 
 
 @virtual

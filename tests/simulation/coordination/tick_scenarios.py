@@ -1,4 +1,4 @@
-"""A daily job over 10,000 days on nodes that crash; and the same with a safeguard taken away.
+"""A daily job over 10,000 days on nodes that crash.
 
 The nodes share a Store in one process of virtual time; each has its own binding, as on real machines. They
 are killed between ticks, around the moment of a tick, and while a run is under way, and come back later. The
@@ -10,11 +10,9 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Callable
 from typing import Any
 
 from coterie.engines.memory.store import MemoryStore
-from coterie.kernel import claims
 from coterie.kernel.executions import Supervisor
 from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call
@@ -22,8 +20,7 @@ from coterie.ports.store import Commit
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.state.coordination import Coordination
 from coterie.testing.simulation import Violation, World
-from coterie.work.schedules import Cron, Schedule, SchedulePolicy, Tick, runner
-from coterie.work.schedules import machine as schedule_machine
+from coterie.work.schedules import Cron, Schedule, SchedulePolicy, Tick
 from coterie.work.schedules.runner import ScheduleRunner
 
 DAY_S = 86400.0
@@ -139,69 +136,3 @@ def _demand(condition: bool, sentence: str) -> None:
 
 async def ten_thousand_days(world: World) -> dict[str, Any]:
     return await days(world, 10_000, SchedulePolicy(missed="all", overlap="queue", crashed="again"))
-
-
-async def some_days(world: World) -> dict[str, Any]:
-    return await days(world, 300, SchedulePolicy(missed="all", overlap="queue", crashed="again"))
-
-
-def unconditional() -> None:
-    """The record and the claim are written whatever they have become, so several nodes decide one tick."""
-
-    class Blind:
-        def __new__(cls, puts: Any = (), deletes: Any = (), checks: Any = (), fences: Any = ()) -> Any:
-            return Commit(puts, deletes, (), fences)
-
-    runner.Commit = claims.Commit = Blind  # type: ignore[attr-defined]
-    runner._STAGGER_S = 0.0  # This one is not for safety: it spares the Store the others' attempts.
-
-
-def crashed_runs_forgotten() -> None:
-    """Nobody looks for runs whose node died."""
-    decide = schedule_machine.decide
-
-    def blind(plan: Any, policy: Any, record: Any, alive: Any, **others: Any) -> Any:
-        every = set() if record is None else {run.tick for run in record.runs if run.status == "running"}
-        return decide(plan, policy, record, every, **others)
-
-    runner.decide = blind
-
-
-def unfenced() -> None:
-    """A run that lost its lease may still write."""
-    Tick.checks = property(lambda self: ())  # type: ignore[assignment,method-assign]
-    Tick.fences = property(lambda self: ())  # type: ignore[assignment,method-assign]
-    Tick.when_lost = lambda self, callback: None  # type: ignore[method-assign]
-    close = Coordination.close
-
-    async def crash(self: Site, name: str) -> None:
-        task, here = self.nodes.pop(name)
-        await close(here)
-        # What it was about to do, it still does: it was only paused.
-        asyncio.get_running_loop().call_later(120.0, task.cancel)
-        self.crashes += 1
-
-    Site.crash = crash  # type: ignore[method-assign]
-
-
-def missed_are_forgotten() -> None:
-    """Only ticks in time are run."""
-    globals()["SchedulePolicy"] = lambda **options: _SchedulePolicy(**{**options, "missed": "skip"})
-
-
-_SchedulePolicy = SchedulePolicy
-
-MUTANTS: dict[str, Callable[[], None]] = {
-    mutant.__name__: mutant
-    for mutant in (unconditional, crashed_runs_forgotten, unfenced, missed_are_forgotten)
-}
-
-
-def mutated(name: str) -> Callable[[World], Any]:
-    """Return the scenario with a mutant at work."""
-
-    async def play(world: World) -> Any:
-        MUTANTS[name]()
-        return await some_days(world)
-
-    return play

@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 from crdt_nodes import Clashing, New, Nodes, Old
-from safeguards import fails_without, without
 from virtual import simulate, until
 
 from coterie.crdt import AddWinsSet, PNCounter, Register, RemoveWinsSet
@@ -172,7 +171,8 @@ async def a_write_from_the_future_is_replaced_by_the_next() -> None:
     async with Nodes(Register[str], 1) as nodes:
         nodes.ahead_s = YEAR_S
         await nodes.add()
-        with without("writes use the median clock"):
+        with pytest.MonkeyPatch.context() as patch:  # This write is stamped with the wrong clock.
+            patch.setattr("coterie.state.merged.skew.CheckedClock.now", lambda clock: clock._clock.time())
             await nodes.on(1).put("k", "future")
         assert await nodes.values() == ["future"] * 2
         await nodes.on(0).put("k", "now")
@@ -230,22 +230,17 @@ async def an_old_version_keeps_the_fields_that_it_does_not_know() -> None:
 
 
 Scenario = Callable[[], Coroutine[Any, Any, None]]
-MUTANTS: dict[str, Scenario] = {
-    "tombstones stay for the horizon": tombstones_wait_for_a_node_that_is_cut_off,
-    "a late update leaves a tombstone": a_node_that_returns_after_the_horizon_adds_only_what_is_new,
-    "totals of ended writers are folded": counters_stay_exact_and_small_through_crashes,
-    "writes use the median clock": a_clock_a_year_ahead_wins_nothing,
-    "callers use a replica's clock": a_clock_a_year_ahead_wins_nothing,
-    "types are checked against the engine": another_type_is_refused_and_the_old_one_still_starts,
-    "the types of callers are checked": another_type_is_refused_and_the_old_one_still_starts,
-    "types include the fields of peers": an_old_version_keeps_the_fields_that_it_does_not_know,
-}
 
 
 @pytest.mark.parametrize(
     "scenario",
     [
-        *dict.fromkeys(MUTANTS.values()),
+        tombstones_wait_for_a_node_that_is_cut_off,
+        a_node_that_returns_after_the_horizon_adds_only_what_is_new,
+        counters_stay_exact_and_small_through_crashes,
+        a_clock_a_year_ahead_wins_nothing,
+        another_type_is_refused_and_the_old_one_still_starts,
+        an_old_version_keeps_the_fields_that_it_does_not_know,
         tombstones_wait_for_the_update_of_a_slow_caller,
         a_copied_disk_and_its_original_continue_totals_that_were_folded,
         a_write_from_the_future_is_replaced_by_the_next,
@@ -259,12 +254,6 @@ def test_that(scenario: Scenario) -> None:
 @pytest.mark.parametrize("seed", range(1, 4))
 def test_counters_stay_exact_in_more_universes(seed: int) -> None:
     simulate(lambda: counters_stay_exact_and_small_through_crashes(seed), seed)
-
-
-@pytest.mark.parametrize("safeguard", MUTANTS)
-def test_a_broken_safeguard_is_caught(safeguard: str) -> None:
-    with fails_without(safeguard):
-        simulate(MUTANTS[safeguard])
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager
 from functools import partial
 
 from coterie import App, CoterieError, deadline
-from coterie.kernel.membership import MemberDirectory
 from coterie.node import Connection, NodeConfig, NodeStatus, connect
 from coterie.ports.context import current
 from coterie.testing.simulation import Violation, World
@@ -79,12 +78,6 @@ async def a_killed_node(world: World) -> list[str]:
 
 
 async def a_frozen_node(world: World) -> list[str]:
-    return await notices(world, "pause")
-
-
-async def a_frozen_node_that_nobody_avoids(world: World) -> list[str]:
-    """The mutant: suspicion is not heeded."""
-    MemberDirectory.suspect = lambda self, ids: None  # type: ignore[method-assign]
     return await notices(world, "pause")
 
 

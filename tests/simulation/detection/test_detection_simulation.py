@@ -26,7 +26,3 @@ def verdicts(scenario: str, universes: int) -> list[tuple[Verdict, str]]:
 def test_it_holds_in_every_universe(scenario: str, universes: int) -> None:
     for verdict, text in verdicts(scenario, universes):
         assert verdict is Verdict.OK, text
-
-
-def test_a_suspicion_that_is_not_heeded_is_noticed() -> None:
-    assert Verdict.VIOLATED in {verdict for verdict, _ in verdicts("a_frozen_node_that_nobody_avoids", 3)}

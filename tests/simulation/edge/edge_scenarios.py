@@ -8,8 +8,6 @@ from collections import Counter as Tally
 from contextlib import suppress
 from functools import partial
 
-from safeguards import switch_off
-
 from coterie import App, CoterieError
 from coterie.crdt import AddWinsSet, PNCounter, Record
 from coterie.edge import Edge, client, copy, feeds
@@ -162,18 +160,3 @@ async def month(world: World) -> None:
     assert oracle.calls["e1"].bindings[Edge].status().pending_keys == 2
     world.heal()
     await settle(world, oracle)
-
-
-async def one_writer_for_ever(world: World) -> None:
-    switch_off("edges have unique writers")
-    await storm(world)
-
-
-async def forgets_unsent(world: World) -> None:
-    switch_off("edges keep unsent writes")
-    await storm(world)
-
-
-async def forgets_removals(world: World) -> None:
-    switch_off("edges keep unsent removals")
-    await storm(world)

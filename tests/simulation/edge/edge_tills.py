@@ -3,7 +3,7 @@
 import uuid
 from contextlib import suppress
 
-from safeguards import switch_off
+import pytest
 
 from coterie import App, CoterieError, idempotent
 from coterie.crdt import PNCounter
@@ -43,10 +43,6 @@ async def no_order_counts_twice() -> bool:
 
 
 def never_uploads(trial: Trial) -> Scenario:
-    switch_off("edges upload")
-    return scenario(trial)
-
-
-def never_downloads(trial: Trial) -> Scenario:
-    switch_off("edges download")
+    """A mutant: an edge reports its updates as sent, but leaves out their entries."""
+    pytest.MonkeyPatch().setattr("coterie.edge.copy._with_removals", lambda _pending, _added: ([], False))
     return scenario(trial)

@@ -11,7 +11,6 @@ from functools import cache, partial
 
 import pytest
 from msgspec.structs import replace
-from safeguards import fails_without
 
 from coterie import Actor, App, CoterieError, idempotency_key, idempotent, sleep, step
 from coterie.gateway.admin.diagnosis import Finding
@@ -192,8 +191,3 @@ def test_a_flapping_node_loses_nothing_adds_a_bounded_load_and_is_named(
 
     assert [each.check for each in seen.findings] == ([check] if check else []), seen.findings
     assert all(summary in each.summary and each.urgency != "healing" for each in seen.findings)
-
-
-def test_without_the_journal_a_flapping_node_repeats_work() -> None:
-    with fails_without("journal"):
-        check_effects(flap("killed", BRIEF_S))

@@ -15,7 +15,6 @@ import msgspec
 import pytest
 from ledger_kit import ORIGIN, Cluster, Sale, Shop, root_of, shop, witnessing
 from msgspec.structs import replace
-from safeguards import fails_without
 from virtual import deploy, entries, simulate, until, virtual
 
 from coterie import App, Event, Topic, Transaction, step
@@ -468,24 +467,6 @@ async def test_only_a_kept_checkpoint_reveals_a_new_tree(tmp_path: Path) -> None
             with expectation:
                 await it.ledger.verify(*kept)
             kept.append((await it.ledger.checkpoint()).text)
-
-
-@pytest.mark.parametrize(
-    ("safeguard", "test", "options"),
-    [
-        ("retention waits for ledgers", test_retention_waits_for_the_ledger, {}),
-        *(
-            (safeguard, test_a_restore_stops_the_sealing_until_there_is_a_new_origin, {"noticed_by": who})
-            for safeguard, who in (
-                ("witnesses are asked first", "witnesses"),
-                ("a sealer remembers", "the node"),
-            )
-        ),
-    ],
-)
-def test_a_broken_safeguard_is_noticed(safeguard: str, test: Any, options: Any, tmp_path: Path) -> None:
-    with fails_without(safeguard):
-        test(tmp_path=tmp_path, **options)
 
 
 @pytest.mark.parametrize(

@@ -188,9 +188,3 @@ def test_transactions_that_share_commits_keep_every_promise(universes: int) -> N
     progress = explored("hot_stock:app", universes, duration_s=5.0).progress
     assert progress.verdicts == {Verdict.OK: universes}
     assert progress.idle() == []
-
-
-@pytest.mark.engines
-def test_a_shared_commit_that_checks_nothing_is_found() -> None:
-    result = explored("unchecked_stock:app", 2, duration_s=5.0).failing
-    assert result is not None

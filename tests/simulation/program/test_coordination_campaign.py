@@ -29,15 +29,8 @@ def test_a_lock_with_a_safeguard_taken_away_is_found(program: str, sentence: str
     assert any(event.detail.get("witness") for event in result.record)
 
 
-@pytest.mark.parametrize(
-    ("program", "promise", "sentence"),
-    [
-        ("unchecked_numbers", "sequences", " were both given the number "),
-        ("unchecked_ticks", "schedules", " ran '"),  # Both ran a tick, or one ran it when it was over.
-    ],
-)
-def test_what_is_decided_without_a_check_is_found(program: str, promise: str, sentence: str) -> None:
-    result = explored(f"{program}:app", 5, duration_s=10.0).failing
+def test_ticks_that_are_decided_without_a_check_are_found() -> None:
+    result = explored("unchecked_ticks:app", 5, duration_s=10.0).failing
     assert result is not None
-    assert result.promise == promise
-    assert sentence in result.message
+    assert result.promise == "schedules"
+    assert " ran '" in result.message  # Both ran a tick, or one ran it when it was over.

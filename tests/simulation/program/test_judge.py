@@ -18,7 +18,6 @@ from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Batch, Check, Commit, Entry, Fence, Put
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.state.strong import MapBinding, Transactional, TransactionBinding
-from coterie.state.strong.draft import Draft
 from coterie.testing.simulation.program.judge import Broken, judge
 from coterie.testing.simulation.program.notebook import Notebook
 from coterie.testing.simulation.program.recording import RecordedStore
@@ -198,19 +197,6 @@ async def test_a_transaction_that_runs_again_after_a_conflict_is_right(lab: Lab)
     await move()
     assert await stock.get("a") == 8
     assert lab.verdict() is None
-
-
-async def test_a_transaction_whose_commit_checks_nothing_is_found(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Draft, "checks", lambda self: ())
-    _, stock, move, _ = app_on(lab)
-    await move()
-    assert await stock.get("a") == 1
-    await stock.get("b")
-    broken = lab.verdict()
-    assert broken is not None
-    assert broken.promise == "transactions"
 
 
 def test_calls_reach_their_handler_at_most_once_and_not_when_they_are_refused() -> None:

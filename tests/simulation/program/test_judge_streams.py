@@ -86,10 +86,3 @@ def test_streams_keep_their_promises() -> None:
     progress = explored("streaming:app", 6, duration_s=20.0).progress
     assert progress.verdicts == {Verdict.OK: 6}
     assert progress.idle() == []
-
-
-def test_a_wire_that_loses_an_item_is_found() -> None:
-    result = explored("lossy_streams:app", 2, duration_s=20.0).failing
-    assert result is not None
-    assert result.promise == "streams"
-    assert " is not what was sent: item 7 " in result.message

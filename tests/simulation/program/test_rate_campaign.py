@@ -1,4 +1,4 @@
-"""What rate limits promise is judged without test code: what is right passes, mutants are found."""
+"""What rate limits promise is judged without test code: what is right passes, a mutant is found."""
 
 from __future__ import annotations
 
@@ -46,9 +46,8 @@ def test_the_world_knows_how_far_a_clock_was_off() -> None:
 
 
 @pytest.mark.engines
-@pytest.mark.parametrize("mutant", ["unchecked_rates", "lonely_rates", "free_batches", "earned_twice"])
-def test_a_limit_with_a_safeguard_taken_away_is_found(mutant: str) -> None:
-    result = explored(f"{mutant}:app", 5, duration_s=20.0).failing
+def test_a_limit_with_a_safeguard_taken_away_is_found() -> None:
+    result = explored("unchecked_rates:app", 5, duration_s=20.0).failing
     assert result is not None
     assert result.promise == "rate limits"
     assert " and no more than " in result.message

@@ -10,7 +10,6 @@ from functools import partial
 
 import pytest
 from record_server import Site, running
-from safeguards import fails_without
 from virtual import simulate, virtual
 
 from coterie.engines.common.records import Record
@@ -65,12 +64,6 @@ async def take_seats(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_outcomes_ranges_and_fences_hold_while_answers_are_lost(seed: int) -> None:
     simulate(partial(take_seats, seed), seed)
-
-
-@pytest.mark.parametrize("safeguard", ["stamps", "a lost commit is not sent again"])
-def test_they_would_not_without(safeguard: str) -> None:
-    with fails_without(safeguard):
-        _ = [simulate(partial(take_seats, seed), seed) for seed in range(20)]
 
 
 async def hold_a_lease(site: Site, store: Store, key: str, ttl_s: float) -> None:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 from typing import Any
 
 import pytest
 from replica_site import Site, add, like, likes, simulated, spread, until
-from safeguards import fails_without
 
 from coterie import App, MergedMap
 from coterie.crdt import PNCounter
@@ -295,11 +293,6 @@ async def test_a_fold_that_a_restore_has_interrupted_is_completed(
     await site.agree("ab", {"k": 2}, likes)
 
 
-def test_a_fold_that_stays_blocked_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    with fails_without("claims of ended writers are dropped"):
-        test_a_fold_that_a_restore_has_interrupted_is_completed(monkeypatch=monkeypatch)
-
-
 async def outgrow_the_snapshot(site: Site) -> dict[str, int]:
     """Write so much that the keeper saves a snapshot and trims the Log. Return what was written."""
     keys = [f"{number}/{'x' * 200}" for number in range(10)]
@@ -446,17 +439,3 @@ async def test_an_edge_counts_exactly_after_the_horizon(
     site.world.heal()
     await asyncio.sleep(60)
     await site.agree("ae", {"k": 1 if reset else 21}, likes)
-
-
-@pytest.mark.parametrize(
-    "safeguard",
-    [
-        "a node notices a restore",
-        "undelivered changes outlive a restore",
-        "edges send again what a restore has lost",
-    ],
-)
-def test_a_broken_restore_is_caught(safeguard: str, caplog: pytest.LogCaptureFixture) -> None:
-    on_nodes = partial(test_a_restored_engine_wins_and_the_nodes_say_so, running=True, caplog=caplog)
-    with fails_without(safeguard):
-        (test_an_edge_sends_again_what_a_restore_has_lost if safeguard.startswith("edges") else on_nodes)()

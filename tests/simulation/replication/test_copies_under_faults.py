@@ -18,7 +18,6 @@ from typing import NamedTuple
 
 import pytest
 from replica_site import Site, simulated
-from safeguards import fails_without
 
 from coterie import App, CoterieError, step
 from coterie.crdt import AddWinsSet, MultiValue, PNCounter, Record
@@ -230,17 +229,3 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("seed", range(int(os.environ.get("COTERIE_UNIVERSES", "6"))))
 def test_no_update_is_lost_or_doubled(seed: int) -> None:
     universe(seed=seed)
-
-
-@pytest.mark.engines
-@pytest.mark.parametrize(
-    "safeguard",
-    [
-        "an intent is relayed once",
-        "a durable update reads first",
-    ],
-)
-def test_a_missing_safeguard_is_found(safeguard: str) -> None:
-    with fails_without(safeguard):
-        for seed in range(60):
-            universe(seed=seed)

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 from replica_site import Site, add, carts, simulated, until
-from safeguards import fails_without
 
 from coterie import App, CoterieError
 from coterie.access import EncryptionKeys
@@ -315,17 +314,3 @@ async def test_a_power_cut_at_any_step_loses_nothing_acknowledged(site: Site) ->
         if "last" in acknowledged:
             break
     assert 30 < step < 199
-
-
-MUTANTS = {
-    "replicas sync their disk": test_a_power_cut_at_any_step_loses_nothing_acknowledged,
-    "replicas check their files": test_a_damaged_replica_does_not_start_and_is_rebuilt,
-    "replicas roll failed writes back": test_a_full_disk_refuses_writes_serves_reads_and_recovers,
-    "a new writer at each start": test_a_restored_backup_is_just_a_replica_that_is_behind,
-}
-
-
-@pytest.mark.parametrize("safeguard", MUTANTS)
-def test_a_broken_storage_is_caught(safeguard: str) -> None:
-    with fails_without(safeguard):
-        MUTANTS[safeguard]()

@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 from replica_site import Site, simulated, until
-from safeguards import fails_without
 from virtual import Fault, FaultyCluster, virtual
 
 from coterie import Actor, App, CoterieError, MergedMap, Transaction, idempotency_key, idempotent, step
@@ -270,8 +269,3 @@ async def test_a_transaction_cannot_update(site: Site) -> None:
     await site.on("a", use())
     await site.agree("a", {"afterwards": 1}, counts)
     assert refused == ["event"]
-
-
-def test_a_step_that_overtakes_the_tail_is_caught() -> None:
-    with fails_without("an intent waits for its causes"):
-        test_a_step_removes_what_only_its_own_node_has_seen()

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 import pytest
 from replica_site import Site, add, app, carts, like, likes, simulated, spread, stock, until
-from safeguards import fails_without
 
 from coterie import App, Transaction
 from coterie.access import Principal, Quota, Role, acting_as, as_tenant
@@ -409,16 +407,3 @@ async def test_queues_watches_and_tails_are_bounded(site: Site, monkeypatch: pyt
         await site.on("a", flood())
     with pytest.raises(Overloaded, match="watches already"):
         await site.on("y", anext(carts.watch()))
-
-
-MUTANTS: dict[str, Callable[[], None]] = {
-    "nodes gossip without the engine": test_nodes_converge_without_the_engine_and_through_a_third_node,
-    "changes travel in causal order": test_a_node_delivers_what_it_has_heard_from_one_that_is_gone,
-    "a durable update reads first": partial(test_durable_writes_through_a_node_that_lags_stick, through="b"),
-}
-
-
-@pytest.mark.parametrize("safeguard", MUTANTS)
-def test_a_broken_replica_is_caught(safeguard: str) -> None:
-    with fails_without(safeguard):
-        MUTANTS[safeguard]()

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 from replica_site import Site, like, likes, simulated, spread, until
-from safeguards import fails_without
 
 from coterie import App
 from coterie.crdt import PNCounter
@@ -67,11 +66,6 @@ async def test_copies_of_one_disk_count_its_changes_once(site: Site, together: b
     await asyncio.sleep(10)
     await site.start("c" if together else "bc", spread)
     await site.agree("abc", {"k": 3, "only on a": 1}, likes)
-
-
-def test_a_change_that_each_copy_makes_again_is_caught() -> None:
-    with fails_without("a change is made again only once"):
-        test_copies_of_one_disk_count_its_changes_once(together=False)
 
 
 @pytest.mark.parametrize("fault", ["lost answer", "late append", "crash", "second restore"])

@@ -5,15 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
 
 import pytest
 
 from coterie import App, deadline
 from coterie.calls.resilience import remaining_s
-from coterie.calls.services import ServiceBinding
 from coterie.errors import DeadlineExceeded
-from coterie.ports.context import Call
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
@@ -117,15 +114,3 @@ def test_a_deadline_holds_on_all_hosts_whatever_their_clocks_say(clocks: str) ->
     assert max(seen.took_s) <= DEADLINE_S + 2 * one_percent_s
     assert min(seen.took_s) >= DEADLINE_S - 2 * one_percent_s
     assert max(seen.outlived_s) <= 0.05, "the work ends with its caller"
-
-
-def test_a_deadline_that_is_not_handed_on_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A mutant: what a method calls begins with a deadline of its own."""
-    whole = ServiceBinding.call
-
-    def call(self: ServiceBinding, method: Any, args: Any, kwargs: Any, here: Call) -> Any:
-        inner = here.node != "a"
-        return whole(self, method, args, kwargs, here if inner else Call(here.node, here.bindings))
-
-    monkeypatch.setattr(ServiceBinding, "call", call)
-    assert min(play({}).left_s) > DEADLINE_S

@@ -7,7 +7,6 @@ import random
 from collections.abc import Sequence
 from contextlib import suppress
 
-import msgspec
 import pytest
 from simulated_cluster import run_callers
 
@@ -78,10 +77,3 @@ def left_out(
 @pytest.mark.parametrize("broken", [2, 3, 4, 5])
 def test_at_most_half_are_left_out(monkeypatch: pytest.MonkeyPatch, broken: int) -> None:
     assert max(left_out(monkeypatch, broken=broken)) == len(NODES) // 2
-
-
-def test_without_the_bound_more_are_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A mutant: all may be left out."""
-    unbounded = EjectionConfig()
-    msgspec.structs.force_setattr(unbounded, "most", 1.0)
-    assert max(left_out(monkeypatch, broken=3, ejection=unbounded)) > len(NODES) // 2

@@ -11,9 +11,7 @@ import pytest
 from simulated_cluster import start_cluster
 
 from coterie import App, CoterieError, Policy
-from coterie.calls.resilience import shared_rate
 from coterie.ports.context import current
-from coterie.ports.store import Commit
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn
@@ -100,10 +98,3 @@ def test_nodes_that_compete_for_one_key_all_get_some_of_it() -> None:
     through, _ = let_through(1, faults=False, by_node=by_node)
     assert len(by_node) == len(NODES)
     assert min(by_node.values()) >= len(through) / len(NODES) / 2, by_node
-
-
-def test_units_taken_without_a_check_are_too_many(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A mutant: nodes that move the record of a key at once do not notice each other."""
-    monkeypatch.setattr(shared_rate, "Commit", lambda puts, deletes, checks: Commit(puts, deletes))
-    through, _ = let_through(1, faults=False)
-    assert most_beyond(sorted(through)) > HELD

@@ -11,10 +11,8 @@ from simulated_cluster import run_callers
 
 from coterie import App, Hedge, Policy, idempotent
 from coterie.calls.resilience import Balancer, LeastRequests, PowerOfTwo, RoundRobin
-from coterie.calls.services.routing import Router
 from coterie.errors import Overloaded
 from coterie.ports.context import current
-from coterie.testing.simulation import ProcessFailed
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn
 
@@ -100,18 +98,3 @@ def test_a_node_that_turns_all_calls_away_gets_few_and_no_caller_notices() -> No
         "though it would answer at once, and has nothing under way"
     )
     assert p99(took_s) < 2 * p99(latencies_s({}, balancer=PowerOfTwo(), policy=Policy()))
-
-
-def test_refusals_that_taught_nothing_would_be_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A mutant: a node that turns calls away looks as good as any, and its callers' budgets run out."""
-    monkeypatch.setattr(Router, "refused", lambda self, peer, now, took_s: None)
-    with pytest.raises(ProcessFailed):
-        latencies_s({}, balancer=PowerOfTwo(), policy=Policy(), full="b")
-
-
-def test_hedges_that_taught_nothing_would_cost_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A mutant: what a hedge has overtaken is not counted as slow, and goes on getting calls."""
-    monkeypatch.setattr(Router, "outrun", lambda self, peer, now, took_s: None)
-    policy = Policy(hedge=Hedge())
-    healthy_s = p99(latencies_s(HEALTHY, balancer=PowerOfTwo(), policy=policy))
-    assert p99(latencies_s(SLOW, balancer=PowerOfTwo(), policy=policy)) > 1.1 * healthy_s

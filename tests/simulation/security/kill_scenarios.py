@@ -10,8 +10,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
-from safeguards import switch_off
-
 from coterie import App, CoterieError, Transaction, idempotency_key, idempotent
 from coterie.access import EncryptionKeys, Role, principal
 from coterie.engines.memory.watches import MemoryWatch
@@ -128,13 +126,10 @@ async def exporting(world: World, engine: StandIn, victim: str) -> Killer:
 
 
 SCENARIOS = {"operator": rekeying, "provider": exporting}
-MUTANTS = {"operator": "checks of rekey", "provider": "idempotency keys of each principal"}
 
 
-def dying(victim: str, mutant: bool) -> Any:
+def dying(victim: str) -> Any:
     async def scenario(world: World) -> int:
-        if mutant:
-            switch_off(MUTANTS[victim])
         engine = StandIn(world)
         await engine.start()
         return (await SCENARIOS[victim](world, engine, victim)).commits

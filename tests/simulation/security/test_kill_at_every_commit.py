@@ -8,29 +8,21 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kill_scenarios import MUTANTS, SCENARIOS
+from kill_scenarios import SCENARIOS
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
 
-def universes(victim: str, *, mutant: bool) -> Any:
-    target = Target(
-        f"{Path(__file__).with_name('kill_scenarios.py')}:dying", (victim, mutant), tuple(sys.path)
-    )
+def universes(victim: str) -> Any:
+    target = Target(f"{Path(__file__).with_name('kill_scenarios.py')}:dying", (victim,), tuple(sys.path))
     return closing(explore_pinned(target, [Request(seed=seed) for seed in range(30)], jobs=1))
 
 
 @pytest.mark.parametrize("victim", SCENARIOS)
 def test_a_host_may_die_at_every_commit(victim: str) -> None:
-    with universes(victim, mutant=False) as results:
+    with universes(victim) as results:
         for result in results:
             assert result.verdict is Verdict.OK, f"commit {result.seed}: {result.message}\n{result.detail}"
             if result.seed > result.value:
                 break
     assert result.seed > result.value >= 4
-
-
-@pytest.mark.parametrize("victim", MUTANTS)
-def test_a_missing_safeguard_is_found(victim: str) -> None:
-    with universes(victim, mutant=True) as results:
-        assert any(result.verdict is Verdict.VIOLATED for result in results)

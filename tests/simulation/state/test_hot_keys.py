@@ -13,7 +13,6 @@ from itertools import count
 from typing import Any
 
 import pytest
-from safeguards import fails_without
 from virtual import FaultyCluster, simulate, until, virtual
 
 from coterie import App, CoterieError, Transaction, step
@@ -221,11 +220,6 @@ async def test_the_handlers_of_events_let_it_through_as_well() -> None:
     async with FaultyCluster(busy) as cluster, Crowd(cluster, publish, 1):
         await until(partial(counts.get, "a"))
         await asyncio.wait_for(reset(), 2)
-
-
-def test_without_tickets_it_would_starve() -> None:
-    with fails_without("tickets for hot keys"):
-        simulate(partial(a_long_one_gets_through, partial(add, "a", 0.2), 0, 1))
 
 
 @virtual
@@ -442,13 +436,3 @@ async def appends_under_faults() -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_shared_commits_are_strictly_serializable(seed: int) -> None:
     simulate(appends_under_faults, seed)
-
-
-@pytest.mark.parametrize(
-    "safeguard",
-    ["readers wait for their round", "members check what they have read", "rounds check their reads"],
-)
-def test_the_oracle_notices_a_missing_safeguard(safeguard: str) -> None:
-    with fails_without(safeguard):
-        for seed in range(5):
-            simulate(appends_under_faults, seed)

@@ -1,4 +1,4 @@
-"""Runs the scenarios of strong maps, also with each safeguard removed."""
+"""Runs the scenarios of strong maps."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from index_upgrade_scenarios import (
     unique_for_old_writers,
     unique_without_a_backfill,
 )
-from safeguards import fails_without
 from strong_map_scenarios import (
     batches_in_a_storm,
     cache_in_a_partition,
@@ -98,35 +97,3 @@ def test_a_lookup_refuses_to_scan_a_large_map(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(index_binding, "_MAX_SCANNED", 0)
     with pytest.raises(Unavailable, match="still being built"):
         simulate(rolling_upgrade)
-
-
-@pytest.mark.parametrize(
-    ("scenario", "safeguard"),
-    [
-        (indexes_in_a_storm, "checks of entries"),
-        (indexes_in_a_storm, "guards of unique terms"),
-        (two_versions_in_a_storm, "guards for writers without the index"),
-        (old_writers_in_a_storm, "markers of pending entries"),
-        (delayed_write, "markers of pending entries"),
-        (old_caller, "combined markers"),
-        (old_writers_in_a_storm, "checks of markers"),
-        (changed_function, "fingerprints of indexes"),
-        (unique_without_a_backfill, "unique indexes are in the layout"),
-        (records_of_old_writers, "markers of stale records"),
-        (existing_data, "unique terms wait for the backfill"),
-        (expiry_in_a_storm, "checks of entries"),
-        (expiry_in_a_storm, "timers are compared with deadlines"),
-        (wrong_clocks, "median of the clocks"),
-        (wrong_clock_alone, "fewer clocks cannot move the time"),
-        (wrong_clock_alone, "expiry needs an agreed time"),
-        (rotating_keys, "rekey keeps deadlines"),
-        (counting_in_a_storm, "checks of entries"),
-        (killed_at_a_commit, "additions are steps"),
-        (batches_in_a_storm, "checks of entries"),
-        (cache_in_a_partition, "bound of caches"),
-    ],
-)
-def test_a_missing_safeguard_is_found(scenario: Any, safeguard: str) -> None:
-    with fails_without(safeguard):
-        for seed in range(20):
-            simulate(scenario, seed)

@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from safeguards import switch_off
 from tls_scenarios import FAULTS, LIFETIME_S, NODES, Cluster, app
 
 from coterie import CoterieError
@@ -216,27 +215,11 @@ async def post(node: str, key: str, what: str) -> bytes:
     return await send(node, 80, f"POST /Vault/swap HTTP/1.0\r\n{head}\r\n\r\n{body}".encode())
 
 
-MUTANTS = {  # What the oracle must report without each safeguard.
-    "'expired' was executed": "expiry of certificates",
-    "'premature' was executed": "start of certificates",
-    "'other-app' was executed": "accepted identities",
-    "'stolen' was executed": "review of open connections",
-    "which was for": "identity at an address",
-    "'forged' was executed": "secret of API keys",
-    "'flood' was executed": "rate of a tenant in the cluster",
-    "attacker has read": "prefix of each tenant",
-    "in plaintext": "encryption of maps",
-    "'old-root' was executed": "removal of roots",
-}
+def siege(faults: bool) -> Any:
+    return partial(_siege, faults)
 
 
-def siege(faults: bool, mutant: str = "") -> Any:
-    return partial(_siege, faults, mutant)
-
-
-async def _siege(faults: bool, mutant: str, world: World) -> None:
-    if mutant:
-        switch_off(MUTANTS[mutant])
+async def _siege(faults: bool, world: World) -> None:
     cluster = Siege(world, faults=faults)
     await world.start("attacker", cluster.sit_on_the_path)
     await cluster.start()

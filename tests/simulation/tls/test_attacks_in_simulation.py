@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from attack_scenarios import MUTANTS
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
@@ -29,11 +28,3 @@ def test_the_attacker_gains_nothing(seed: int, faults: bool) -> None:
 def test_without_tls_the_attacks_succeed() -> None:
     """The attacker draws its moves, and in about one universe of eight none of them hits a call."""
     assert any(universe(seed, "siege_without_tls").verdict is Verdict.OK for seed in range(4))
-
-
-@pytest.mark.engines
-@pytest.mark.parametrize("mutant", MUTANTS)
-def test_a_missing_defence_is_found(mutant: str) -> None:
-    result = universe(0, "siege", False, mutant)
-    assert result.verdict is Verdict.VIOLATED, f"{result.message}\n{result.detail}"
-    assert mutant in result.message

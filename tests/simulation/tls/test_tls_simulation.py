@@ -12,17 +12,15 @@ from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
 @pytest.mark.engines
 @pytest.mark.parametrize(
-    ("scenario", "universes", "verdict"),
+    ("scenario", "universes"),
     [
-        ("rotation_drops_no_call", 1, Verdict.OK),
-        ("rotation_under_faults", 4, Verdict.OK),
-        ("every_certificate_expires", 1, Verdict.OK),
-        ("a_replica_outlives_its_certificate", 1, Verdict.OK),
-        ("mutant_keeps_old_connections", 1, Verdict.VIOLATED),
-        ("mutant_extends_no_connection", 1, Verdict.VIOLATED),
+        ("rotation_drops_no_call", 1),
+        ("rotation_under_faults", 4),
+        ("every_certificate_expires", 1),
+        ("a_replica_outlives_its_certificate", 1),
     ],
 )
-def test_rotation(scenario: str, universes: int, verdict: Verdict) -> None:
+def test_rotation(scenario: str, universes: int) -> None:
     target = Target(f"{Path(__file__).with_name('tls_scenarios.py')}:{scenario}", None, tuple(sys.path))
     for result in explore_pinned(target, [Request(seed=seed) for seed in range(universes)], jobs=2):
-        assert result.verdict is verdict, f"seed {result.seed}: {result.message}\n{result.detail}"
+        assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from coterie import App, CoterieError
 from coterie.crdt import PNCounter
-from coterie.engines.tcp.channel import CallingConnection
 from coterie.node import Node, NodeConfig, Ports, connect
 from coterie.node.engines import open_credentials, open_wire
 from coterie.ports.context import CURRENT
@@ -210,13 +209,3 @@ async def every_certificate_expires(world: World) -> None:
     await asyncio.sleep(60)
     cluster.failures.clear()
     await cluster.finish_roll_and_judge()
-
-
-async def mutant_keeps_old_connections(world: World) -> None:
-    CallingConnection.rotate = lambda self, outdated: None
-    await rotation_drops_no_call(world)
-
-
-async def mutant_extends_no_connection(world: World) -> None:
-    CallingConnection.vouch_for = lambda self, name, others: False
-    await rotation_drops_no_call(world)

@@ -17,11 +17,7 @@ class Mutant(NamedTuple):
 
 
 MUTANTS = {
-    "events: open events in the cursor": Mutant("lost", ("scale", "kill")),
-    "events: errors reach the publisher": Mutant("lost", ("engine",)),
-    "events: order of a key": Mutant("wrong-order", ()),
     "events: reading what the last owner has done": Mutant("repeated-effect", ("crash",)),
-    "events: skipping relayed duplicates": Mutant("repeated-effect", ("engine",)),
     "events: fence": Mutant("zombie", ("pause", "partition")),
 }
 

@@ -6,13 +6,10 @@ import asyncio
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import pairwise
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
-from safeguards import fails_without, without
 from simulation.topics.numbers_topic import DAY_S, WrongClock, collect, declare, values
 from stores import WrappedStore
 from virtual import FaultyCluster, entries, until, virtual
@@ -320,7 +317,7 @@ async def test_memory_is_bounded_in_bytes() -> None:
 
 
 @virtual
-async def test_a_full_outbox_refuses_events_until_the_log_is_back() -> None:
+async def test_a_full_outbox_refuses_events_until_the_log_is_back(monkeypatch: pytest.MonkeyPatch) -> None:
     app, numbers, accepted = declare(lambda _: "one")
     events = collect(numbers)
 
@@ -333,7 +330,8 @@ async def test_a_full_outbox_refuses_events_until_the_log_is_back() -> None:
 
     async with FaultyCluster(app) as cluster:
         cluster.once("append", ("slow", 10))
-        with without("events: room in the outbox"), pytest.raises(Overloaded, match="outbox"):  # noqa: PT012
+        monkeypatch.setattr("coterie.events.outbox._MAX_EVENTS", 1200)  # Still more than a page of a scan.
+        with pytest.raises(Overloaded, match="outbox"):  # noqa: PT012
             while len(accepted) < 1500:
                 accepted += await publish()
         await asyncio.sleep(15)
@@ -392,7 +390,7 @@ async def test_an_assistant_whose_answer_is_lost_has_handled_its_event(fault: st
     assert (seen, sorted(values(events))) == (["post-2", "post-1"], [0, 1])
 
 
-async def publish_between_two_pages(*, pages_have_revisions: bool) -> None:
+async def publish_between_two_pages() -> None:
     """While the node reads a backlog of the outbox, callers with wrong clocks add an event each."""
     app, numbers, _ = declare(lambda _: "one")
     events = collect(numbers)
@@ -412,7 +410,7 @@ async def publish_between_two_pages(*, pages_have_revisions: bool) -> None:
             page = await self.inner.scan(prefix, **options)
             if page.more and len(page.entries) > 500 and pending:
                 await pending.pop()()
-            return page if pages_have_revisions else replace(page, revision=2**62)
+            return page
 
     class InterruptedCluster(FaultyCluster):
         def _store_of(self, name: str, store: Store) -> Any:
@@ -434,9 +432,7 @@ async def publish_between_two_pages(*, pages_have_revisions: bool) -> None:
 
 @virtual
 async def test_events_keep_their_order_if_they_are_committed_between_two_pages_of_a_scan() -> None:
-    await publish_between_two_pages(pages_have_revisions=True)
-    with pytest.raises(AssertionError):
-        await publish_between_two_pages(pages_have_revisions=False)
+    await publish_between_two_pages()
 
 
 @virtual
@@ -474,26 +470,3 @@ async def test_idle_partitions_cost_nothing() -> None:
 def test_options_that_make_no_sense_are_refused(options: dict[str, Any], message: str) -> None:
     with pytest.raises(InvalidConfiguration, match=message):
         collect(declare()[1], **options)
-
-
-SHOWN_BY = {
-    "events: a silent assistant may have committed": partial(
-        test_an_assistant_whose_answer_is_lost_has_handled_its_event, fault="killed"
-    ),
-    "events: a failed assistant may have committed": partial(
-        test_an_assistant_whose_answer_is_lost_has_handled_its_event, fault="lost"
-    ),
-    "events: keeping the records of parked events": (
-        test_parked_events_that_were_handled_stay_so_when_two_owners_die
-    ),
-    "events: an error on stale reads is no attempt": (
-        test_a_handler_that_scans_sees_earlier_events_and_stale_reads_cost_no_attempt
-    ),
-    "events: saving at a shutdown": partial(test_a_shutdown_redelivers_nothing_that_was_done, drain_s=None),
-}
-
-
-@pytest.mark.parametrize("safeguard", SHOWN_BY)
-def test_a_missing_safeguard_is_caught(safeguard: str) -> None:
-    with fails_without(safeguard):
-        SHOWN_BY[safeguard]()

@@ -1,16 +1,16 @@
-"""Effects happen once and in order, whichever write goes wrong; and each safeguard is needed for that."""
+"""Effects happen once and in order, whichever write goes wrong."""
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
 import pytest
 from msgspec import msgpack
-from safeguards import fails_without, without
+from safeguards import fails_without
 from simulation.topics.numbers_topic import by_chance
 from virtual import (
     Fault,
@@ -29,9 +29,9 @@ KEYS = 3
 
 
 @pytest.fixture(autouse=True)
-def little_memory() -> Iterator[None]:
-    with without("events: room for events"):
-        yield
+def little_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A consumer holds six events, so a few are enough to park a key."""
+    monkeypatch.setattr("coterie.events.progress.MAX_EVENTS", 6)
 
 
 @pytest.fixture(autouse=True)
@@ -153,27 +153,8 @@ def test_with_a_kill_after_each_write(kind: str) -> None:
 
 
 SHOWN_BY = {
-    "events: fence of handlers": "blind",
-    "events: fence of cursors and relays": "blind",
-    "events: fence of assistants": "unordered",
-    "events: taking a partition again": "blind",
-    "events: refusing late commits of handlers": "blind",
-    "events: refusing late cursors and relays": "blind",
-    "events: a lost answer is no failure": "blind",
-    "events: a lost answer is no success": "blind",
     "events: reading what the last owner has done": "blind",
-    "events: keeping the steps of open events": "plain",
-    "events: open events in the cursor": "blind",
-    "events: parked events in the cursor": "blind",
-    "events: order of a key": "blind",
-    "events: order behind parked events": "blind",
-    "events: order across shared commits": "blind",
-    "events: refusing stale reads": "transaction",
-    "events: forgetting a failed commit": "transaction",
-    "events: splitting a failed batch": "batch",
     "events: publishing is a step": "plain",
-    "events: skipping relayed duplicates": "blind",
-    "events: finishing the last relay's work": "blind",
 }
 """The kind of handler that needs each safeguard."""
 

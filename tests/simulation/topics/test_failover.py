@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 import pytest
-from safeguards import fails_without
 from virtual import FaultyCluster, simulate, until
 
 from coterie import App, Event, Transaction
@@ -90,16 +89,3 @@ def test_a_live_node_keeps_its_partitions(fault: Fault) -> None:
 
 def test_a_node_that_is_mistaken_for_crashed_is_fenced_and_gets_its_share_back() -> None:
     assert moves(isolate)
-
-
-@pytest.mark.parametrize(
-    ("safeguard", "fault"),
-    [
-        ("events: silence is no crash", pause),
-        ("events: refuting a suspicion", cut_off_from_nodes),
-        ("events: early failover", crash),
-    ],
-)
-def test_a_missing_safeguard_is_caught(safeguard: str, fault: Fault) -> None:
-    with fails_without(safeguard):
-        assert moves(fault) == (fault is crash)

@@ -1,4 +1,4 @@
-"""`coterie sim` judges topics without test code, and each of its oracles can fail."""
+"""`coterie sim` judges topics without test code, and finds repeated effects and zombies."""
 
 from __future__ import annotations
 

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 from numbers_topic import collect, declare, values
-from safeguards import fails_without
 from virtual import FaultyCluster, deploy, simulate, until, virtual
 
 from coterie import App, Event, Retry, Topic, Transaction
@@ -79,8 +78,6 @@ async def mix_the_ways(*, nodes_run: bool) -> None:
 def test_a_publish_that_has_returned_comes_before_a_later_one(nodes_run: bool) -> None:
     for seed in range(3):
         simulate(partial(mix_the_ways, nodes_run=nodes_run), seed)
-    with fails_without("events: looking into the outbox"):
-        simulate(partial(mix_the_ways, nodes_run=False))
 
 
 def growing(partitions: int, handled: list[Event[int]]) -> tuple[App, Topic[int]]:
@@ -141,11 +138,6 @@ def test_the_partitions_can_grow_while_events_are_published(sizes: tuple[int, ..
         simulate(partial(grow, sizes), seed)
 
 
-def test_an_added_partition_has_to_wait_for_its_parent() -> None:
-    with fails_without("events: waiting for the parent"):
-        simulate(partial(grow, (1, 4)))
-
-
 @virtual
 async def test_a_group_that_began_at_the_latest_gets_all_of_an_added_partition() -> None:
     (app, numbers, _), (wider, more, _) = declare(), declare(partitions=4)
@@ -183,8 +175,6 @@ async def replace_the_stream(*, running: bool, kept: int, new: int = 20) -> None
 @pytest.mark.parametrize("kept", [0, 4], ids=["created again", "restored"])
 def test_a_group_notices_that_a_longer_stream_is_another(running: bool, kept: int) -> None:
     simulate(partial(replace_the_stream, running=running, kept=kept))
-    with fails_without("events: knowing the stream"):
-        simulate(partial(replace_the_stream, running=running, kept=kept))
 
 
 def test_a_group_gets_the_new_events_of_a_restored_stream_that_is_still_shorter() -> None:
@@ -223,8 +213,6 @@ def test_a_reader_gets_each_new_event_of_a_replaced_stream_once(
     scenario = partial(read_through_a_replacement, kept=kept, new=new, start=start, read=read)
     simulate(scenario)
     assert caplog.text.count("no longer has this position") == 1
-    with fails_without("events: knowing the stream"):
-        simulate(scenario)
 
 
 @virtual

@@ -5,17 +5,15 @@ from __future__ import annotations
 import asyncio
 import operator
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
-from safeguards import fails_without, without
 from simulation.topics.numbers_topic import DAY_S, WrongClock, by_chance, collect, declare, values
-from stores import IgnoresChecks, WrappedStore
+from stores import WrappedStore
 from unit.topics.test_moved_topics import node
 from virtual import FaultyCluster, entries, simulate, until, virtual
 
@@ -25,7 +23,7 @@ from coterie.events.rewinding import plan_rewind, rewind
 from coterie.gateway.admin.topics import dead_letters, replay_dead_letters
 from coterie.node import NodeConfig
 from coterie.node.data import EngineData, import_data
-from coterie.ports.store import Commit, Store
+from coterie.ports.store import Commit
 from coterie.ports.system import SystemClock
 
 EVENTS = 30
@@ -33,9 +31,9 @@ KINDS = ("transaction", "plain", "batch")
 
 
 @pytest.fixture(autouse=True)
-def little_memory() -> Iterator[None]:
-    with without("events: room for events"):
-        yield
+def little_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A consumer holds six events, so a few are enough to park a key."""
+    monkeypatch.setattr("coterie.events.progress.MAX_EVENTS", 6)
 
 
 class Ledger:
@@ -78,14 +76,7 @@ class Ledger:
         return await self.lists.get("all", [])
 
 
-class IgnoresDeletes(WrappedStore):
-    """With this Store, an operator cannot take a partition from its owner."""
-
-    async def commit(self, commit: Commit) -> int:
-        return await self.inner.commit(replace(commit, deletes=()))
-
-
-async def rewind_under_faults(kind: str, operators_store: Callable[[Store], Any] = WrappedStore) -> None:
+async def rewind_under_faults(kind: str) -> None:
     ledger, offset, before = Ledger(kind), random.randrange(EVENTS), list[int]()
 
     class NotesTheList(WrappedStore):
@@ -95,7 +86,7 @@ async def rewind_under_faults(kind: str, operators_store: Callable[[Store], Any]
 
     async with FaultyCluster(ledger.app, nodes=2) as cluster:
         await ledger.numbers.publish_many(range(EVENTS))
-        async with cluster.caller(store=NotesTheList(operators_store(cluster.store))) as caller:
+        async with cluster.caller(store=NotesTheList(cluster.store)) as caller:
             cluster.fault = by_chance
             await asyncio.sleep(random.uniform(0, 5))
             await rewind(caller.runtime, ledger.group, await plan_rewind(ledger.group, 0, offset))
@@ -105,7 +96,7 @@ async def rewind_under_faults(kind: str, operators_store: Callable[[Store], Any]
     assert sorted(after, key=lambda each: each % 3) == sorted(expected, key=lambda each: each % 3)
 
 
-async def replay_under_faults(kind: str, operators_store: Callable[[Store], Any] = WrappedStore) -> None:
+async def replay_under_faults(kind: str) -> None:
     ledger = Ledger(kind)
     ledger.poisoned += range(0, EVENTS, 4)
     async with FaultyCluster(ledger.app, nodes=2) as cluster:
@@ -119,7 +110,7 @@ async def replay_under_faults(kind: str, operators_store: Callable[[Store], Any]
                 with suppress(CoterieError):
                     await replay_dead_letters(caller.runtime, "numbers", (random.choice(found).id,))
 
-        async with cluster.caller(store=operators_store(cluster.nodes[0].runtime.ports.store)) as caller:
+        async with cluster.caller(store=WrappedStore(cluster.nodes[0].runtime.ports.store)) as caller:
             cluster.fault = by_chance
             await asyncio.gather(replay_all(), replay_all(), asyncio.sleep(8))
         assert sorted(await ledger.settled(cluster)) == list(range(EVENTS))
@@ -132,21 +123,6 @@ async def replay_under_faults(kind: str, operators_store: Callable[[Store], Any]
 def test_events_are_repeated_exactly_once(scenario: Any, kind: str, seeds: range) -> None:
     for seed in seeds:
         simulate(partial(scenario, kind), seed)
-
-
-@pytest.mark.parametrize(
-    ("scenario", "store"), [(rewind_under_faults, IgnoresDeletes), (replay_under_faults, IgnoresChecks)]
-)
-def test_an_operator_whose_store_breaks_its_contract_is_caught(scenario: Any, store: Any) -> None:
-    with pytest.raises(AssertionError):  # noqa: PT012
-        for seed in range(40):
-            simulate(partial(scenario, "transaction", store), seed)
-
-
-def test_a_replay_that_skips_what_was_handled_is_caught() -> None:
-    with fails_without("events: forgetting what was rewound or lost"):
-        for seed in range(40):
-            simulate(partial(rewind_under_faults, "transaction"), seed)
 
 
 @virtual

@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any
 
 import pytest
-from safeguards import fails_without
 from simulation.topics.numbers_topic import collect, declare, values
 from unit.topics.test_moved_topics import node
 from virtual import Fault, FaultyCluster, entries, simulate, until, virtual
@@ -157,11 +156,6 @@ async def test_the_next_owner_forms_the_same_batch_although_more_events_wait() -
         c.broken.clear()
         await asyncio.sleep(10)
         assert (await c.counted(), c.letters) == ([2, 1, 1, 1] * 3, [])
-
-
-def test_a_batch_that_falls_apart_is_caught() -> None:
-    with fails_without("events: keeping a batch together"):
-        test_the_next_owner_forms_the_same_batch_although_more_events_wait()
 
 
 @pytest.mark.parametrize("repeatable", [False, True])

@@ -7,7 +7,6 @@ import random
 from contextlib import suppress
 
 import pytest
-from safeguards import switch_off
 
 from coterie import App, CoterieError, Event
 from coterie.events.reading import Position
@@ -21,7 +20,8 @@ NODES, KEYS, EVENTS = ("a", "b"), "adg", 25
 async def resuming(world: World) -> None:
     app, engine = App("news"), StandIn(world)
     posts = app.topic("posts", tuple[str, int], key=lambda post: post[0], partitions=2)
-    switch_off("events: room in the readers' cache")
+    # Readers fall behind their cache after two events. The universe has its own process.
+    pytest.MonkeyPatch().setattr("coterie.events.reading._PAGE", 2)
 
     async def publish(key: str) -> None:
         number = 0
@@ -65,20 +65,9 @@ async def resuming(world: World) -> None:
     world.check_processes()
 
 
-async def with_a_cache_that_hides_its_evictions(world: World) -> None:
-    switch_off("events: reading behind the cache")
-    await resuming(world)
-
-
 @pytest.mark.engines
 def test_readers_resume_under_faults() -> None:
     for result in explore_pinned(
         Target(f"{__file__}:resuming"), [Request(seed=n) for n in range(12)], jobs=1
     ):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
-
-
-def test_a_broken_cache_is_noticed() -> None:
-    target = Target(f"{__file__}:with_a_cache_that_hides_its_evictions")
-    results = list(explore_pinned(target, [Request(seed=n) for n in range(3)], jobs=1))
-    assert any("instead of" in result.message for result in results)

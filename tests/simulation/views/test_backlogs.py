@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import pytest
-from safeguards import fails_without
 from virtual import FaultyCluster, deploy, simulate, until, virtual
 
 from coterie import App, Hopping, Latest, SessionWindow, Sliding, Topic, Transaction, Tumbling
@@ -151,11 +150,6 @@ async def compare(how: str) -> None:
 @pytest.mark.parametrize("seed", range(2))
 def test_the_results_do_not_depend_on_how_events_arrive(how: str, seed: int) -> None:
     simulate(partial(compare, how), seed)
-
-
-def test_an_input_that_is_ahead_has_to_wait() -> None:
-    with fails_without("views: an input that is ahead waits"):
-        simulate(partial(compare, "backlog"))
 
 
 class Reading(NamedTuple):

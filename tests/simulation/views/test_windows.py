@@ -7,7 +7,7 @@ from contextlib import aclosing, suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
-from safeguards import switch_off
+import pytest
 from virtual import entries, on_cluster
 
 from coterie import App, Sliding, Transaction, Tumbling
@@ -112,7 +112,8 @@ async def test_bad_events_harm_no_others(world: World) -> None:
 
 @simulated
 async def test_contention_loses_no_event(world: World) -> None:
-    switch_off("views: retrying conflicts")
+    # Each conflict of a transaction is its last. The universe has its own process.
+    pytest.MonkeyPatch().setattr("coterie.kernel.Attempts.MAX", 1)
     await asyncio.sleep(3)
     await click("ada", *[0] * 50, then_wait_s=0)
     for _ in range(500):

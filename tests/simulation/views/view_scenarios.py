@@ -1,4 +1,4 @@
-"""Views, windows and a join under faults, while their version changes; and mutants of their safeguards.
+"""Views, windows and a join under faults, while their version changes.
 
 Each partition has one sender, whose events are at most `LATE_S` out of order. So no event is late, and what
 the views must compute follows from the events alone.
@@ -10,14 +10,12 @@ import asyncio
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from itertools import count
 from typing import Any, NamedTuple, TypeVar
 from zlib import crc32
-
-from safeguards import switch_off
 
 from coterie import App, CoterieError, Sliding, Transaction, Tumbling
 from coterie.engines.memory.watches import MemoryWatch
@@ -162,10 +160,8 @@ async def _client(engine: StandIn, versions: tuple[int, ...], duration_s: float)
             reading.result()
 
 
-def deploying(versions: tuple[int, ...], faults: bool, mutant: str = "") -> Callable[[World], Any]:
+def deploying(versions: tuple[int, ...]) -> Callable[[World], Any]:
     """Return the scenario in which the nodes get these versions, one node after the other."""
-    if mutant:
-        switch_off(mutant)
 
     async def play(world: World) -> None:
         engine, duration_s = StandIn(world), 16.0 * len(versions)
@@ -178,7 +174,7 @@ def deploying(versions: tuple[int, ...], faults: bool, mutant: str = "") -> Call
         for name in NODES:
             await world.start(name, node, name)
         await world.start("client", _client, engine, versions, duration_s)
-        async with world.storm(duration_s, hosts=[*NODES, engine.name]) if faults else nullcontext():
+        async with world.storm(duration_s, hosts=[*NODES, engine.name]):
             await asyncio.sleep(14)
             for version in versions[1:]:
                 overlap_s = random.choice((0, 12))  # Without one, the rebuild starts with no live version.
@@ -195,10 +191,8 @@ def deploying(versions: tuple[int, ...], faults: bool, mutant: str = "") -> Call
     return play
 
 
-def racing(mutant: str = "") -> Callable[[World], Any]:
-    """Return the scenario in which a distant node takes a view over while events pour in."""
-    if mutant:
-        switch_off(mutant)
+async def racing(world: World) -> None:
+    """A distant node takes a view over while events pour in."""
 
     def program(version: int) -> App:
         app = App("views")
@@ -211,22 +205,19 @@ def racing(mutant: str = "") -> Callable[[World], Any]:
         app.view(topic, into=totals, fold=lambda n, _: n + 1, initial=0, then=note, version=version)
         return app
 
-    async def play(world: World) -> None:
-        engine = StandIn(world)
-        await engine.start()
-        await world.start("old", run_node, engine, program(1))
-        async with connected(engine, program(2)) as app:
-            for number in range(100):
-                if number == 20:
-                    await world.start("new", run_node, engine, program(2))
-                    world.link("new", engine.name, latency_s=(0.02, 0.06))
-                await app.topics["sales"].publish_many("x" * (100 if number == 0 else 1))
-                await asyncio.sleep(0.2)
-            assert (await app.views["totals"].status()).ready, "the takeover waits for the events to stop"
-            await asyncio.sleep(15)
-            assert await app.maps["calls"].get("x") == list(range(1, 200))
-
-    return play
+    engine = StandIn(world)
+    await engine.start()
+    await world.start("old", run_node, engine, program(1))
+    async with connected(engine, program(2)) as app:
+        for number in range(100):
+            if number == 20:
+                await world.start("new", run_node, engine, program(2))
+                world.link("new", engine.name, latency_s=(0.02, 0.06))
+            await app.topics["sales"].publish_many("x" * (100 if number == 0 else 1))
+            await asyncio.sleep(0.2)
+        assert (await app.views["totals"].status()).ready, "the takeover waits for the events to stop"
+        await asyncio.sleep(15)
+        assert await app.maps["calls"].get("x") == list(range(1, 200))
 
 
 async def dying(world: World) -> int:

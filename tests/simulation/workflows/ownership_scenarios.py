@@ -13,9 +13,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 from operating import operating
 from safeguards import switch_off
+from safeguards.wrapping import await_nothing
 from stores import WrappedStore
 
 from coterie import App, Handle, Retry, gather, sleep, step, wait_for
@@ -188,7 +190,8 @@ async def a_replaced_owner_does_not_retry(world: World, program: Program, show: 
 
 @on_nodes(2)
 async def a_replaced_owner_starts_no_other_step(world: World, program: Program, show: Show) -> None:
-    switch_off("workflows: interrupting lost runs")  # That may come too late, so the fence must do it alone.
+    # The interruption of a lost run may come too late, so the fence must do it alone.
+    pytest.MonkeyPatch().setattr("coterie.work.workflows.Runner._stop_if_replaced", await_nothing)
     assert await replace_the_owner(world, program, show, "naps") == []
 
 
@@ -253,7 +256,8 @@ async def a_waiting_branch_does_not_hide_a_bug_in_another(world: World, program:
 async def parents_that_fill_a_node_make_room_for_their_children(
     world: World, program: Program, show: Show
 ) -> None:
-    switch_off("workflows: room for runs")
+    for module in ("workload", "runner"):
+        pytest.MonkeyPatch().setattr(f"coterie.work.workflows.{module}.MAX_RUNS", 5)
     await asyncio.gather(*(program.run("parent") for _ in range(12)))
     assert program.effects == ["mail"] * 12, program.effects
 

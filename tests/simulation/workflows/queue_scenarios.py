@@ -1,4 +1,4 @@
-"""Runs in a queue on nodes under every fault; and the same with a safeguard taken away.
+"""Runs in a queue on nodes under every fault.
 
 Each run signs in and out, in transactions. So the map of those that are inside always says who has a place,
 and each run has written down how full it was when it came. Whatever happens to the nodes and the engine:
@@ -11,11 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
 from typing import Any
 
 from operating import check_nothing_is_left
-from safeguards import switch_off
 
 from coterie import App, CoterieError, Transaction, sleep, step
 from coterie.errors import Cancelled
@@ -112,9 +110,3 @@ async def under_faults(world: World) -> dict[str, Any]:
             raise Violation(f"{most[0]} runs were under way at once, {most[1]} of one key", promise=PROMISE)
     await check_nothing_is_left(engine, office.app)
     return {"most": most[0], "of_a_key": most[1]}
-
-
-def without(safeguard: str) -> Callable[[World], Any]:
-    """Return the scenario, which then runs without a safeguard."""
-    switch_off(safeguard)
-    return under_faults

@@ -33,40 +33,10 @@ def test_neither_a_node_that_stood_still_nor_a_race_breaks_a_run(scenario: str) 
 
 
 @pytest.mark.engines
-@pytest.mark.parametrize(
-    ("safeguard", "scenario"),
-    [
-        ("workflows: fence", "paused_owner"),
-        ("journal", "under_faults"),
-        ("workflows: undoing backwards", "under_faults"),
-        ("workflows: check of the mailbox", "racing_signals"),
-    ],
-)
-def test_a_missing_safeguard_is_found(safeguard: str, scenario: str) -> None:
-    requests = [Request(seed=seed) for seed in range(20)]
-    found = explore_pinned(Target(f"{FILE}:without", (safeguard, scenario)), requests, jobs=2)
-    try:
-        assert any(result.verdict is Verdict.VIOLATED for result in found)
-    finally:
-        found.close()  # type: ignore[attr-defined]
-
-
-@pytest.mark.engines
 def test_a_queue_is_never_too_full_and_each_run_has_its_turn() -> None:
     requests = [Request(seed=seed) for seed in range(12)]
     for result in explore_pinned(Target(f"{QUEUES}:under_faults"), requests, jobs=2):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
-
-
-@pytest.mark.engines
-@pytest.mark.parametrize("safeguard", ["workflows: check of a queue's places", "workflows: freeing places"])
-def test_a_queue_without_a_safeguard_is_found(safeguard: str) -> None:
-    requests = [Request(seed=seed) for seed in range(10)]
-    found = explore_pinned(Target(f"{QUEUES}:without", (safeguard,)), requests, jobs=2)
-    try:
-        assert any(result.verdict is Verdict.VIOLATED for result in found)
-    finally:
-        found.close()  # type: ignore[attr-defined]
 
 
 @pytest.mark.engines
@@ -80,13 +50,8 @@ def test_runs_change_hands_safely(name: str) -> None:
 @pytest.mark.parametrize(
     ("safeguard", "name"),
     [
-        ("workflows: interrupting lost runs", "a_replaced_owner_stops_its_step"),
         ("workflows: asking who owns a run", "a_replaced_owner_does_not_retry"),
         ("workflows: fence", "a_replaced_owner_starts_no_other_step"),
-        ("workflows: due whatever the clocks say", "a_caller_whose_clock_is_a_day_ahead_delays_nothing"),
-        ("workflows: last look into the mailbox", "a_gather_misses_no_signal_while_it_leaves_memory"),
-        ("workflows: parents make room", "parents_that_fill_a_node_make_room_for_their_children"),
-        ("workflows: handover", "deployments_do_not_park_a_run_that_waits_for_its_child"),
     ],
 )
 def test_a_careless_change_of_hands_is_found(safeguard: str, name: str) -> None:

@@ -1,4 +1,4 @@
-"""Trips that are booked by workflows on nodes under every fault; and the same with a safeguard taken away.
+"""Trips that are booked by workflows on nodes under every fault.
 
 Each booking adds a word to the story of its trip, in a transaction, and so does each undoing. So the story
 shows what happened, how often and in which order. Whatever happens to the nodes and the engine:
@@ -13,13 +13,11 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 from operating import check_nothing_is_left, operating
-from safeguards import switch_off
 
 from coterie import App, CoterieError, Transaction, gather, sleep, step, step_key, wait_for
 from coterie.errors import Cancelled, Conflict
@@ -260,9 +258,3 @@ async def racing_signals(world: World) -> dict[str, Any]:
     await world.wait("client")
     world.check_processes()
     return {}
-
-
-def without(safeguard: str, scenario: str) -> Callable[[World], Any]:
-    """Return a scenario that runs without a safeguard."""
-    switch_off(safeguard)
-    return {each.__name__: each for each in (under_faults, paused_owner, racing_signals)}[scenario]

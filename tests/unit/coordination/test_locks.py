@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
 import msgspec
 import pytest
 from coordination_place import LEASE_S, Place, app, in_memory, numbers, on, start, until
-from safeguards import without
 from virtual import virtual
 
 from coterie import CoterieError, Lease, deadline
@@ -230,9 +228,8 @@ async def test_waits_are_bounded_and_leave_nothing_behind(place: Place) -> None:
 
 
 @pytest.fixture
-def room_for_two() -> Iterator[None]:
-    with without("locks: room in a queue"):
-        yield
+def room_for_two(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coterie.state.coordination.queueing.MAX_WAITING", 2)
 
 
 @pytest.mark.usefixtures("room_for_two")

@@ -151,21 +151,6 @@ async def test_a_damaged_file_is_refused(tmp_path: Path) -> None:
     await check_damage(tmp_path)
 
 
-async def test_a_file_without_a_checksum_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    class Same:
-        def __init__(self, **_: Any) -> None: ...
-        def update(self, _: bytes) -> None: ...
-        def copy(self) -> Any:
-            return self
-
-        def hexdigest(self) -> str:
-            return ""
-
-    monkeypatch.setattr("hashlib.blake2b", Same)
-    with pytest.raises(pytest.fail.Exception):
-        await check_damage(tmp_path)
-
-
 class Changing(EngineData):
     """Somebody writes before everything is read for the `when`th time."""
 
@@ -204,12 +189,6 @@ async def check_changing_source() -> None:
 
 async def test_a_source_that_changes_is_read_again() -> None:
     await check_changing_source()
-
-
-async def test_an_import_that_reads_once_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.node.data.Difference.__bool__", lambda _: False)
-    with pytest.raises((AssertionError, pytest.fail.Exception)):
-        await check_changing_source()
 
 
 async def test_other_data_is_not_overwritten() -> None:

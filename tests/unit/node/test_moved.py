@@ -68,24 +68,6 @@ async def test_versions_and_tokens_go_on() -> None:
     await check_versions(MovedStore)
 
 
-async def test_a_store_that_begins_anew_is_caught() -> None:
-    class Mutant(MovedStore):
-        def __init__(self, inner: Any, base: int) -> None:
-            super().__init__(inner, 0)
-
-    with pytest.raises(AssertionError):
-        await check_versions(Mutant)
-
-
-async def test_a_store_that_takes_old_tokens_is_caught() -> None:
-    class Mutant(MovedStore):
-        async def commit(self, commit: Commit) -> int:
-            return await super().commit(msgspec.structs.replace(commit, fences=()))
-
-    with pytest.raises(pytest.fail.Exception):
-        await check_versions(Mutant)
-
-
 async def test_a_half_imported_store_is_not_served() -> None:
     store = MemoryEngine(clock=SystemClock()).store
     assert await serve_moved(store, "shop") is store

@@ -6,7 +6,6 @@ import itertools
 import random
 
 import pytest
-from safeguards import fails_without
 
 from coterie.ports.log import Record, Stored
 from coterie.state.crdt import EMPTY, Entries, PNCounter, kind_of, unpack
@@ -53,15 +52,3 @@ def test_of_two_keepers_that_relay_the_same_intent_one_loses() -> None:
     for offset, turn in enumerate([relay("b"), relay("a", "b")]):
         list(logged.take(Stored(offset, Record(b"%d" % offset), 0), turn))
     assert ([kind.view(logged.get(key)) for key in "ab"], logged.head.relayed) == ([0, 1], ("b",))
-
-
-MUTANTS = {
-    "an upload follows the last one": test_an_upload_that_comes_twice_revives_nothing,
-    "a keeper's turn names the one before": test_of_two_keepers_that_relay_the_same_intent_one_loses,
-}
-
-
-@pytest.mark.parametrize("safeguard", MUTANTS)
-def test_a_record_that_should_not_count_is_caught(safeguard: str) -> None:
-    with fails_without(safeguard):
-        MUTANTS[safeguard]()

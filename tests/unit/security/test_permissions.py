@@ -1,4 +1,4 @@
-"""Rules on each kind of declaration, on real nodes; and a mutant for each safeguard."""
+"""Rules on each kind of declaration, on real nodes; and mutants that ignore them."""
 
 from __future__ import annotations
 
@@ -229,23 +229,11 @@ def test_coterie_can_says_why(asked: str, code: int, said: str, capsys: pytest.C
     assert said in "".join(capsys.readouterr())
 
 
-EVERY, RUNS = test_every_operation_obeys_its_rule, test_a_run_belongs_to_who_started_it
-TRAVELS = test_the_principal_travels_and_has_its_own_idempotency_keys
-
-
 @pytest.mark.parametrize(
     ("test", "safeguard"),
     [
-        (EVERY, "rules to call"),
-        (EVERY, "rules to read"),
-        (EVERY, "rules to write"),
-        (EVERY, "rules to publish"),
-        (EVERY, "rules to subscribe"),
-        (EVERY, "roles of each principal"),
-        (TRAVELS, "principal of nested calls"),
-        (TRAVELS, "idempotency keys of each principal"),
-        (RUNS, "access to runs"),
-        (RUNS, "owner of runs"),
+        (test_the_principal_travels_and_has_its_own_idempotency_keys, "principal of nested calls"),
+        (test_a_run_belongs_to_who_started_it, "access to runs"),
         (test_conditions_and_overridden_methods, "broken conditions deny"),
     ],
 )

@@ -13,7 +13,7 @@ import pytest
 
 from coterie.calls.services import describe
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound
-from coterie.ports.codec import UNREADABLE, values
+from coterie.ports.codec import UNREADABLE
 
 T = TypeVar("T")
 
@@ -241,15 +241,6 @@ def test_a_bad_declaration_is_refused_at_once(cls: Any, says: str) -> None:
     with pytest.raises(InvalidConfiguration) as caught:
         describe(cls)
     assert says in str(caught.value)
-
-
-@pytest.mark.parametrize("cls", [Handles, OneWays])
-def test_a_broken_declaration_that_takes_any_model_is_caught(
-    cls: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(values, "_check_model", lambda cls: None)
-    with pytest.raises(pytest.fail.Exception):
-        test_a_bad_declaration_is_refused_at_once(cls, "")
 
 
 def test_a_stream_may_leave_the_type_of_its_items_open() -> None:

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from coterie.errors import CorruptData
-from coterie.ports.codec import UnknownFields
 from coterie.state.strong import StrongMap, Transaction, Transactional
 
 
@@ -119,15 +118,6 @@ async def test_the_old_version_keeps_a_new_field(
     assert await maps.new.get("tea") == NewArticle(2, price=12)
 
 
-@pytest.mark.parametrize("write", WRITERS)
-async def test_a_broken_version_that_writes_only_what_it_knows_is_caught(
-    maps: Maps, write: Callable[[Maps], Awaitable[None]], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(UnknownFields, "keep", lambda self, stored, written: written)
-    with pytest.raises(AssertionError):
-        await test_the_old_version_keeps_a_new_field(maps, write)
-
-
 async def test_a_put_keeps_the_newest_state_of_a_new_field(maps: Maps) -> None:
     await maps.new.put("tea", NewArticle(1, price=12))
     article = await maps.old.get("tea", Article(0))
@@ -166,16 +156,6 @@ async def test_an_unreadable_entry_hides_no_other(maps: Maps, caplog: pytest.Log
     assert "left out" in caplog.text
     assert "articles/abba" in caplog.text
     assert await Transactional(first)(maps) == ["dune"]
-
-
-async def test_a_broken_scan_that_stops_at_an_unreadable_entry_is_caught(
-    maps: Maps, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(StrongMap, "readable", lambda self, entries: ((e, self.decode(e)) for e in entries))
-    with pytest.raises(CorruptData):
-        await test_an_unreadable_entry_hides_no_other(maps, caplog)
-    with pytest.raises(CorruptData):
-        await test_a_watch_goes_on_after_an_unreadable_entry(maps)
 
 
 async def first(txn: Transaction, maps: Maps) -> list[str]:

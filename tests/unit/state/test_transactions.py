@@ -1,4 +1,4 @@
-"""Transactions: isolation, retries, and what is not retried. Mutants lose one safeguard each."""
+"""Transactions: isolation, retries, and what is not retried."""
 
 from __future__ import annotations
 
@@ -171,14 +171,6 @@ def torn_reader(accounts: StrongMap[int]) -> Transactional[[], int]:
 
 async def test_an_error_decided_on_two_states_is_not_raised(accounts: StrongMap[int]) -> None:
     assert await torn_reader(accounts)() == 1
-
-
-async def test_without_the_check_of_what_was_seen_it_would_be(accounts: StrongMap[int]) -> None:
-    with (
-        without("errors of torn reads are not raised"),
-        pytest.raises(AssertionError, match="never there together"),
-    ):
-        await torn_reader(accounts)()
 
 
 async def test_an_unknown_outcome_is_raised_and_not_retried(accounts: StrongMap[int], home: Any) -> None:

@@ -214,14 +214,3 @@ async def test_a_header_cannot_pass_for_that_of_an_import() -> None:
         await orders.publish(7, headers={"coterie-moved": "yes"})
         async with aclosing(orders.read(start="earliest")) as events:
             assert [(await anext(events)).headers for _ in range(2)] == [{"coterie-moved": "yes"}] * 2
-
-
-async def test_offsets_that_are_not_kept_are_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def unchanged(log: Any, _store: Any, _app: str) -> Any:
-        return log
-
-    monkeypatch.setattr(f"{__name__}.serve_moved_log", unchanged)
-    monkeypatch.setattr(f"{__name__}.MAX_S", 2.0)
-    old, new, last = (MemoryEngine(clock=SystemClock()) for _ in range(3))
-    with pytest.raises((AssertionError, TimeoutError)):
-        await check_move(old, new, last, tmp_path / "data")

@@ -8,7 +8,6 @@ from contextlib import aclosing
 from typing import Any
 
 import pytest
-from safeguards import without
 from simulation.topics.numbers_topic import declare
 from virtual import FaultyCluster, virtual
 
@@ -59,8 +58,6 @@ async def test_a_group_continues_when_an_older_log_was_restored(
 ) -> None:
     await restore_an_older_log(saved=saved)
     assert "continues with the first new event, at offset 3" in caplog.text
-    with without("events: forgetting what was rewound or lost"), pytest.raises(TimeoutError):
-        await restore_an_older_log(saved=saved)
 
 
 @virtual

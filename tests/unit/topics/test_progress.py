@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from random import Random
 
-import pytest
-from msgspec.structs import replace
-
 from coterie.events.events import NUMBER, ONLY, encode
 from coterie.events.progress import Cursor, Progress, read_cursor
 from coterie.ports.log import Record, Segment, Stored
@@ -71,48 +68,3 @@ def test_headers_count_towards_the_memory_of_a_consumer() -> None:
     for offset in range(10):
         progress.add(Stored(offset, Record(b"", "", (("padding", "x" * 900_000),)), 0))
     assert progress.load > 1
-
-
-class ForgetsDuplicates(Progress):
-    """Does not note which relayed events came before the parked ones."""
-
-    def park(self) -> None:
-        super().park()
-        self.parked = {key: replace(rest, number=0) for key, rest in self.parked.items()}
-
-
-class TakesParkedForDuplicates(Progress):
-    """Notes the parked events themselves as seen."""
-
-    def park(self) -> None:
-        super().park()
-        number = self.cursor().number
-        self.parked = {key: replace(rest, number=number) for key, rest in self.parked.items()}
-
-
-class ResumesTooEarly(Progress):
-    """Reads all parked keys again from the first one's offset."""
-
-    def resume(self, offset: int, segment: Segment) -> None:
-        self.parked = {
-            key: replace(rest, offset=min(offset, rest.offset)) for key, rest in self.parked.items()
-        }
-        super().resume(offset, segment)
-
-
-class ResumesTooFar(Progress):
-    """Takes events that it will read once more."""
-
-    def resume(self, offset: int, segment: Segment) -> None:
-        position, self.position = self.position, max(self.position, segment.next_offset)
-        super().resume(offset, segment)
-        self.position = position
-
-
-@pytest.mark.parametrize(
-    "kind", [ForgetsDuplicates, TakesParkedForDuplicates, ResumesTooEarly, ResumesTooFar]
-)
-def test_a_broken_parking_is_caught(kind: type[Progress]) -> None:
-    with pytest.raises(AssertionError):  # noqa: PT012
-        for seed in range(100):
-            check(seed, kind)

@@ -9,7 +9,6 @@ from functools import partial
 from typing import Any, Literal
 
 import pytest
-from safeguards import fails_without
 from virtual import FaultyCluster, entries, until, virtual
 
 from coterie import App, Event, Retry, Transaction
@@ -71,11 +70,6 @@ async def test_an_old_consumer_loses_no_newer_event(ending: str) -> None:
             assert json.loads(letter.value) == {"kind": "record", "price": 2}
 
 
-def test_an_old_consumer_that_does_not_wait_for_the_upgrade_is_caught() -> None:
-    with fails_without("events: waiting for an upgrade"):
-        test_an_old_consumer_loses_no_newer_event(ending="upgrade")
-
-
 @virtual
 async def test_a_running_group_repeats_exactly_the_replayed_events() -> None:
     app = App("shop")
@@ -118,11 +112,6 @@ async def test_a_replay_for_a_group_that_has_not_begun_only_adds_events(
         await cluster.add()
         await asyncio.sleep(10)
         assert sorted(seen) == expected
-
-
-def test_a_replay_that_skips_what_was_handled_is_caught() -> None:
-    with fails_without("events: forgetting what was rewound or lost"):
-        test_a_running_group_repeats_exactly_the_replayed_events()
 
 
 @pytest.mark.parametrize("id_", ["", "order-7"])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from safeguards import without
 from stores import WrappedStore
 from virtual import on_cluster, simulate, until, virtual
 
@@ -210,9 +209,10 @@ async def downloads() -> int:
 
 
 @virtual
-async def test_a_run_ends_although_its_history_is_too_large_to_keep() -> None:
-    with without("workflows: room for values"):
-        assert await run_workflow(app, downloads, crash_at="") == 40_000
+async def test_a_run_ends_although_its_history_is_too_large_to_keep(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("ownership", "payloads"):
+        monkeypatch.setattr(f"coterie.work.workflows.{module}.MAX_BYTES", 35_000)
+    assert await run_workflow(app, downloads, crash_at="") == 40_000
 
 
 progress = app.query("progress", int)

@@ -6,7 +6,6 @@ import asyncio
 from typing import Any
 
 import pytest
-from safeguards import without
 from virtual import deploy, entries, on_cluster, virtual
 
 from coterie import App, step, wait_for
@@ -123,13 +122,12 @@ async def test_a_query_lasts_when_the_run_begins_anew_and_ends_with_it(cluster: 
 
 
 @on_cluster(app)
-async def test_a_value_above_the_limit_is_refused() -> None:
-    with without("workflows: room for values"), pytest.raises(TooLarge, match="the limit is"):
+async def test_a_value_above_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("ownership", "payloads"):
+        monkeypatch.setattr(f"coterie.work.workflows.{module}.MAX_BYTES", 35_000)
+    with pytest.raises(TooLarge, match="the limit is"):
         await large.start("x" * 200_000, 1)
-    with (
-        without("workflows: room for values"),
-        pytest.raises(Parked, match="the result of the step 'grow' cannot be stored"),
-    ):
+    with pytest.raises(Parked, match="the result of the step 'grow' cannot be stored"):
         await large("x", 200_000)
 
 

@@ -7,7 +7,6 @@ import time
 from typing import Any
 
 import pytest
-from safeguards import without
 from virtual import FaultyCluster, deploy, entries, on_cluster, until, virtual
 
 from coterie import App, sleep, step, wait_for
@@ -158,7 +157,9 @@ async def test_a_key_at_its_limit_does_not_hold_up_the_others() -> None:
 
 
 @virtual
-async def test_runs_that_no_node_knows_any_more_do_not_hold_up_the_others() -> None:
+async def test_runs_that_no_node_knows_any_more_do_not_hold_up_the_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     before = App("printing")
     narrow = before.queue("printers", concurrency=1)
 
@@ -166,16 +167,16 @@ async def test_runs_that_no_node_knows_any_more_do_not_hold_up_the_others() -> N
     async def forgotten(number: int) -> None:
         await sleep(3600)
 
-    with without("workflows: long pages"):
-        async with Cluster(before, nodes=1) as cluster:
-            await forgotten.start_many([(number,) for number in range(100)], id=str, queue=narrow)
-            await deploy(cluster, app)
-            assert await (await print_page.options(queue=printers).start(1)).result() == 1
-            await deploy(cluster, before)
-            for number in (1, 99):  # They are still there, and wait for their turn again.
-                await forgotten.handle(str(number)).cancel()
-                with pytest.raises(Cancelled):
-                    await forgotten.handle(str(number)).result()
+    monkeypatch.setattr("coterie.work.workflows.runner._PAGE", 20)
+    async with Cluster(before, nodes=1) as cluster:
+        await forgotten.start_many([(number,) for number in range(100)], id=str, queue=narrow)
+        await deploy(cluster, app)
+        assert await (await print_page.options(queue=printers).start(1)).result() == 1
+        await deploy(cluster, before)
+        for number in (1, 99):  # They are still there, and wait for their turn again.
+            await forgotten.handle(str(number)).cancel()
+            with pytest.raises(Cancelled):
+                await forgotten.handle(str(number)).result()
 
 
 @on_cluster(app, nodes=3)

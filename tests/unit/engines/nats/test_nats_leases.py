@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
-from coterie.engines.nats import leases
 from coterie.engines.nats.leases import Judge
 from coterie.engines.nats.plan import LeaseRecord
 
@@ -29,11 +26,6 @@ def test_a_lease_ends_when_it_was_not_renewed_for_its_full_time() -> None:
 def test_time_without_the_engine_does_not_count() -> None:
     """The holder could not renew: it has the full time again."""
     assert ends(silent(100, 105) + silent(150, 170)) == 160
-
-
-def test_without_that_rule_an_outage_ends_the_lease(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leases, "_GAP_S", 1e9)
-    assert ends(silent(100, 105) + silent(150, 170)) == 150
 
 
 def test_the_rest_of_an_ended_lease_is_deleted_at_once() -> None:

@@ -1,0 +1,52 @@
+"""Leases, which tell an owner when to stop and the other nodes when to take over."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coterie.calls.services import Replies
+from coterie.kernel import StoreLease, claims
+from coterie.ports.store import Put
+from coterie.work.schedules import runner
+from coterie.work.workflows.ownership import OwnedRun
+
+from .switches import safeguard
+from .wrapping import await_nothing
+
+
+@safeguard("lease expiry")
+def believe_for_ever(patch: pytest.MonkeyPatch) -> None:
+    """A node relies on its lease whatever its own clock says."""
+    patch.setattr(StoreLease, "valid_for_s", property(lambda _: 1e6))
+
+
+@safeguard("takeover")
+def never_take_over(patch: pytest.MonkeyPatch) -> None:
+    """The calls and the ticks of a dead node stay its own."""
+    decide = runner.decide
+
+    def as_if_alive(plan: Any, policy: Any, record: Any, _alive: Any, **others: Any) -> Any:
+        running = {run.tick for run in (record.runs if record else ()) if run.status == "running"}
+        return decide(plan, policy, record, running, **others)
+
+    patch.setattr(claims, "Put", lambda key, value, _lease: Put(key, value))
+    patch.setattr(runner, "decide", as_if_alive)
+    patch.setattr(Replies, "_free_when_gone", await_nothing)
+
+
+@safeguard("locks: doubting a lease in time")
+def believes_too_long(patch: pytest.MonkeyPatch) -> None:
+    """A holder relies on its lease for twice its time."""
+
+    def valid_for_s(self: StoreLease) -> float:
+        return max(0.0, self.renewed_at + 2 * self.ttl_s - self._clock.boottime())
+
+    patch.setattr(StoreLease, "valid_for_s", property(valid_for_s))
+
+
+@safeguard("workflows: asking who owns a run")
+def never_ask(patch: pytest.MonkeyPatch) -> None:
+    """A node that has lost a run wakes from a sleep or a pause, and starts the next attempt or step."""
+    patch.setattr(OwnedRun, "check_owned", await_nothing)

@@ -1,0 +1,50 @@
+"""Permissions, which decide what a caller may do."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from coterie.calls.services import binding
+from coterie.security.permissions import Permissions
+from coterie.work.workflows import runs
+
+from .switches import safeguard
+from .wrapping import around, await_nothing
+
+
+@safeguard("closed by default")
+def let_strangers_in(patch: pytest.MonkeyPatch) -> None:
+    """What has no rule is open to callers from outside the app."""
+    patch.setattr(Permissions, "check", lambda *_: None)
+
+
+@safeguard("broken conditions deny")
+def allow_if_a_condition_raises(patch: pytest.MonkeyPatch) -> None:
+    """A condition that raises lets the caller in."""
+
+    def meets(_: Permissions, when: Any, question: Any) -> bool:
+        with suppress(Exception):
+            return when(question)
+        return True
+
+    patch.setattr(Permissions, "_meets", meets)
+
+
+@safeguard("access to runs")
+def open_runs_to_all(patch: pytest.MonkeyPatch) -> None:
+    """Whoever knows the id of a run can read and cancel it."""
+    patch.setattr(runs.Runs, "check_access", await_nothing)
+
+
+@safeguard("principal of nested calls")
+def drop_the_principal(patch: pytest.MonkeyPatch) -> None:
+    """A call to another node is made as the app itself."""
+
+    @around(patch, binding, "_outgoing")
+    def _(original: Any, call: Any) -> Any:
+        metadata = original(call)
+        return metadata and replace(metadata, principal=None)
