@@ -14,7 +14,9 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any
 
 import pytest
+import servers
 from hypothesis import HealthCheck, settings
+from seeds import SEED
 
 from coterie.kernel.telemetry import logs
 
@@ -22,8 +24,13 @@ pytest_plugins = ("gate",)
 
 _tests_begun = itertools.count()
 
-# A slow machine is no bug.
-settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# A slow machine is no bug. Like the seeds, the examples are fixed unless `make test-all` has drawn a seed.
+settings.register_profile(
+    "patient",
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    derandomize="COTERIE_TEST_SEED" not in os.environ,
+)
 settings.load_profile("patient")
 
 # A shell starts what runs in the background with Ctrl-C ignored, and every program inherits that; what the
@@ -44,6 +51,12 @@ def forget_secrets() -> Iterator[None]:
     """A process masks every secret that it has seen. That must not change the messages of later tests."""
     yield
     logs._secrets.clear()
+
+
+@pytest.fixture
+def postgres_url() -> str:
+    """Return the URL of an engine in an empty schema of this worker's PostgreSQL."""
+    return servers.postgres_url()
 
 
 @pytest.fixture(params=["in C", "in Python"])
@@ -71,8 +84,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.obj = _bounded(item.obj, 0.9 * (float(marker.args[0]) if marker else default_s))
 
 
-def pytest_collection_finish() -> None:
+def pytest_report_header() -> str:
+    return f"COTERIE_TEST_SEED={SEED}"
+
+
+def pytest_sessionstart() -> None:
     gc.set_threshold(20_000)  # Most objects die by themselves before then, and are never looked at.
+
+
+def pytest_sessionfinish() -> None:
+    """Stop the shared servers. In a fixture, their CPU time would count towards the last test."""
+    servers.stop_all()
 
 
 def pytest_runtest_setup() -> None:
@@ -80,7 +102,7 @@ def pytest_runtest_setup() -> None:
 
     Once is not enough, since each simulation unfreezes them. Old garbage is collected here, between tests.
     """
-    if next(_tests_begun) % 200:
+    if next(_tests_begun) % 1000:
         gc.collect(1)
     else:
         gc.unfreeze()

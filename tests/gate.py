@@ -1,32 +1,40 @@
-"""Which `make` target runs a test, and whether the test may be repeated. Only its marks decide.
+"""A pytest plugin that sorts the tests into three tiers, and reports on what a run cost and left out.
 
-    no mark                  `make test`
-    servers("postgres")      `make test`
-    servers("etcd", ...)     `make test-engines`, as with any other server, or "browser"
-    servers("consul", ...)   `make test-integrations`, as with ZooKeeper, Spanner and Dask
-    servers()                the same, for the servers that the test's parameters name, if any
-    engines                  `make test-engines`: long universes, root, system packages, other Pythons
-    integrations             `make test-integrations`
+Only its markers decide to which tier a test belongs. The first row that matches wins:
 
-A test with real servers is repeated once if it fails, and is then named as flaky. No other test is.
+    end_to_end                 `make test`, although it is slow; the list is short on purpose
+    exhaustive                 `make test-all`
+    servers("consul", ...)     `make test-all`, as with every server that CI does not install
+    slow, or servers(...)      `make test-slow`
+    no marker                  `make test`; the test takes less than about 0.25 s of CPU time
 
-Nothing can install Spanner's emulator. Where it is missing its tests are skipped, and the summary says so.
+`servers()` without names stands for the servers that the test's parameters name, if there are any.
+
+A test that lacks a program or a privilege calls `not_tested` (see `requirements.py`). That is a failure in
+the two tiers that CI runs, and a loud skip otherwise.
+
+A test with real servers is repeated once if it fails, and is then reported as flaky. No other test is.
 """
 
 from __future__ import annotations
 
+import functools
 import re
+import resource
+from collections import Counter
 from collections.abc import Generator
+from typing import Any, Literal
 
 import pytest
+from requirements import NOT_TESTED, not_tested
 
 from coterie.testing.lab import LabError
-from coterie.testing.lab.registry import POOLS, PROGRAMS, find, recipe_of
+from coterie.testing.lab.registry import POOLS, PROGRAMS, find
 
+Tier = Literal["fast", "slow", "all"]
+TARGETS: dict[Tier, str] = {"fast": "make test", "slow": "make test-slow", "all": "make test-all"}
 SERVERS = {*PROGRAMS, *POOLS, "browser"}
-FOREIGN = {"consul", "dask", "spanner", "zookeeper"}
-"""These are tested by hand, like Cassandra and Ray: with them, `.ci/run` takes too long on two cores."""
-NOT_TESTED = "Spanner NOT TESTED"
+SERVERS_IN_CI = {"browser", "etcd", "kafka", "pgbouncer", "postgres", "rabbitmq", "redis", "valkey"}
 
 
 def servers_of(item: pytest.Item) -> set[str]:
@@ -39,45 +47,158 @@ def servers_of(item: pytest.Item) -> set[str]:
     return found
 
 
-@pytest.hookimpl(tryfirst=True)  # Before `-m` chooses.
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def tier_of(item: pytest.Item) -> Tier:
+    """Return the tier of a test, by the table at the top of this file."""
+    servers = servers_of(item)
+    if item.get_closest_marker("end_to_end"):
+        return "fast"
+    if item.get_closest_marker("exhaustive") or servers - SERVERS_IN_CI:
+        return "all"
+    return "slow" if servers or item.get_closest_marker("slow") else "fast"
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--tier", choices=list(TARGETS), default="all", help="which tests to run; see tests/gate.py"
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(Summary(), "gate-summary")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
         if item.get_closest_marker("flaky"):
             raise pytest.UsageError(f"{item.nodeid}: only tests with real servers are repeated")
-        if servers := servers_of(item):
-            item.add_marker(pytest.mark.flaky(reruns=1))
-        if servers - {"postgres"}:
-            item.add_marker("engines")
-        if servers & FOREIGN:
-            item.add_marker("integrations")
-        if "spanner" in servers:
-            try:
-                find("spanner")
-            except LabError as error:
-                item.add_marker(pytest.mark.skip(f"{NOT_TESTED}: {error.message}"))
+        if servers_of(item):
+            item.add_marker(pytest.mark.flaky(reruns=1, rerun_except=NOT_TESTED))
+    if (tier := config.getoption("tier")) != "all":
+        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != tier])
+        items[:] = [item for item in items if tier_of(item) == tier]
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Hide from a test of `make test` the servers that it has not named, as a fresh machine would."""
-    if item.get_closest_marker("engines") or item.get_closest_marker("integrations"):
-        return (yield)
+    """Hide the servers that a test's tier does not install, as a fresh machine would."""
+    installed = {"fast": servers_of(item), "slow": SERVERS_IN_CI, "all": SERVERS}[tier_of(item)]
     with pytest.MonkeyPatch.context() as patch:
-        for name in set(PROGRAMS) - servers_of(item):
+        for name in set(PROGRAMS) - installed:
             patch.setenv(f"COTERIE_LAB_{name.upper()}", "needs-the-mark-servers")
         return (yield)
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Name the tests that were repeated, with the end of their first failure and the way to it.
+@pytest.hookimpl(tryfirst=True)  # Before a fixture tries to start the server.
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    for name in sorted(servers_of(item) - {"browser"}):
+        if reason := _why_missing(name):
+            not_tested(reason)
 
-    Also say if Spanner was not tested.
+
+@functools.cache
+def _why_missing(server: str) -> str | None:
+    try:
+        find(server)
+    except LabError as error:
+        return f"{error.message}; {error.hint}" if error.hint else error.message
+    return None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Turn `not_tested` into a failure in the tiers that CI runs."""
+    report = yield
+    if item.config.getoption("tier") != "all" and (reason := _not_tested_because(report)):
+        report.outcome, report.longrepr = "failed", f"{NOT_TESTED}: {reason}"
+    return report
+
+
+def _not_tested_because(report: pytest.TestReport) -> str:
+    """Return the reason that the test gave to `not_tested`, or an empty string."""
+    if report.skipped and isinstance(report.longrepr, tuple):
+        return report.longrepr[2].partition(f"{NOT_TESTED}: ")[2]
+    return ""
+
+
+def _cpu_time_s() -> float:
+    """Return the CPU time of this process and of the child processes that have ended."""
+    usages = map(resource.getrusage, (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
+    return sum(usage.ru_utime + usage.ru_stime for usage in usages)
+
+
+class Summary:
+    """Prints where the CPU time went, which tests were flaky, and what did not run.
+
+    With pytest-xdist the workers measure and count, and the controlling process prints.
     """
-    for report in terminalreporter.stats.get("rerun", []):
-        terminalreporter.write_sep("!", f"FLAKY, and repeated: {report.nodeid}", red=True, bold=True)
-        lines = report.longreprtext.splitlines()
-        places = [line for line in lines[:-25] if re.match(r"\S+\.py:\d+:", line)]
-        terminalreporter.write_line("\n".join([*places[-20:], *lines[-25:]]))
-    if skipped := sum(NOT_TESTED in each.longreprtext for each in terminalreporter.stats.get("skipped", [])):
-        terminalreporter.write_sep("!", f"{NOT_TESTED}: {skipped} skipped", red=True, bold=True)
-        terminalreporter.write_line(f"To test it, {recipe_of('spanner').by_hand}.")
+
+    def __init__(self) -> None:
+        self._measured_at_s = 0.0
+        self._cpu_s: Counter[str] = Counter()
+        self._left_out: Counter[Tier] = Counter()
+
+    def pytest_deselected(self, items: list[pytest.Item]) -> None:
+        self._left_out.update(map(tier_of, items))
+
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        getattr(session.config, "workeroutput", {})["left_out"] = dict(self._left_out)
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_testnodedown(self, node: Any) -> None:
+        """Take the counts of a worker. All workers collect the same tests."""
+        self._left_out |= Counter(getattr(node, "workeroutput", {}).get("left_out"))
+
+    def pytest_runtest_logstart(self) -> None:
+        self._measured_at_s = _cpu_time_s()
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+        report = yield
+        before_s, self._measured_at_s = self._measured_at_s, _cpu_time_s()
+        report.user_properties.append(("cpu_s", self._measured_at_s - before_s))
+        return report
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        self._cpu_s[report.nodeid] += dict(report.user_properties).get("cpu_s", 0.0)
+
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        self._print_cpu_time(terminalreporter)
+        self._print_flaky_tests(terminalreporter)
+        self._print_what_did_not_run(terminalreporter)
+
+    def _print_cpu_time(self, terminal: pytest.TerminalReporter) -> None:
+        if not self._cpu_s:
+            return
+        by_folder: Counter[str] = Counter()
+        for test, cpu_s in self._cpu_s.items():
+            folders = test.partition("::")[0].split("/")[:-1]
+            by_folder["/".join(folders[:3])] += cpu_s
+        terminal.write_sep("-", f"CPU time by folder: {by_folder.total():.0f} s in all")
+        folders = by_folder.most_common()
+        others_s = sum(cpu_s for _, cpu_s in folders[20:])
+        for folder, cpu_s in [*folders[:20], *([("all other folders", others_s)] if others_s else [])]:
+            terminal.write_line(f"{cpu_s:7.1f} s  {folder}")
+        terminal.write_sep("-", "The ten slowest tests, by CPU time")
+        for test, cpu_s in self._cpu_s.most_common(10):
+            terminal.write_line(f"{cpu_s:7.1f} s  {test}")
+
+    def _print_flaky_tests(self, terminal: pytest.TerminalReporter) -> None:
+        """Name the tests that were repeated, with the end of their first failure and the way to it."""
+        for report in terminal.stats.get("rerun", []):
+            terminal.write_sep("!", f"FLAKY, and repeated: {report.nodeid}", red=True, bold=True)
+            lines = report.longreprtext.splitlines()
+            places = [line for line in lines[:-25] if re.match(r"\S+\.py:\d+:", line)]
+            terminal.write_line("\n".join([*places[-20:], *lines[-25:]]))
+
+    def _print_what_did_not_run(self, terminal: pytest.TerminalReporter) -> None:
+        reasons = Counter(filter(None, map(_not_tested_because, terminal.stats.get("skipped", []))))
+        if reasons:
+            terminal.write_sep("!", f"{NOT_TESTED}: {reasons.total()} skipped", red=True, bold=True)
+            for reason, count in reasons.most_common():
+                terminal.write_line(f"{count:7}  {reason}")
+        terminal.write_sep("-", "Left out")
+        for tier, target in TARGETS.items():
+            if count := self._left_out[tier]:
+                terminal.write_line(f"{count:7}  of the tests of `{target}`")
+        if not self._left_out:
+            terminal.write_line("No test was left out by its markers.")

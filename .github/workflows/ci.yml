@@ -13,11 +13,11 @@ jobs:
   make:
     name: make ${{ matrix.target }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
-        target: [test, test-engines, dist]
+        target: [check, test, test-slow, dist]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -26,14 +26,14 @@ jobs:
         with:
           python-version: "3.11"
       - uses: actions/setup-go@v6
-        if: matrix.target == 'test-engines'
+        if: matrix.target == 'test-slow'
         with:
           go-version: stable
           cache: false
       - uses: mamba-org/setup-micromamba@v2
-        if: matrix.target != 'test'
+        if: matrix.target == 'test-slow' || matrix.target == 'dist'
       # Root installs the system's packages, and makes network namespaces.
       - run: sudo env "PATH=$PATH" make PYTHON=python3.11 ${{ matrix.target }}
-        if: matrix.target == 'test-engines'
+        if: matrix.target == 'test-slow'
       - run: make PYTHON=python3.11 ${{ matrix.target }}
-        if: matrix.target != 'test-engines'
+        if: matrix.target != 'test-slow'

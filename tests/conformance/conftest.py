@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-
-from . import servers
+import servers
 
 
 @pytest.fixture(scope="package", autouse=True)
 def _servers() -> Iterator[None]:
     """Idle servers would use the processor for the rest of the run."""
     yield
-    servers.end_all()
+    servers.stop_all(keep_postgres=True)

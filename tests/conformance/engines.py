@@ -10,6 +10,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TypeVar
 
+from servers import fresh_name, pooler, shared
+
 from coterie.engines import configurations
 from coterie.engines.memory.network import MemoryNetwork
 from coterie.engines.tcp import TcpWire
@@ -19,8 +21,6 @@ from coterie.ports.store import Commit
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing.conformance import LogFixture, StoreFixture, WireFixture, log_fixture, store_fixture
 from coterie.testing.lab.registry import SERVERS
-
-from .servers import fresh_name, pooler, shared
 
 T = TypeVar("T")
 StoreFactory = Callable[[Path], AbstractAsyncContextManager[StoreFixture]]

@@ -27,14 +27,23 @@ from .engines import CLOCKS, ENTROPIES, LOGS, NOT_PROMISED, STORES, WIRES
 
 pytestmark = pytest.mark.servers
 
-NEEDS = {"postgres-pooled": pytest.mark.servers("pgbouncer")}
+MARKS = {
+    "postgres-store": pytest.mark.end_to_end,
+    "postgres-pooled-store": pytest.mark.servers("pgbouncer"),
+    "postgres-pooled-log": pytest.mark.servers("pgbouncer"),
+}
 
 
 def each(engines: Iterable[str], suite: Suite[Any]) -> pytest.MarkDecorator:
     return pytest.mark.parametrize(
         ("engine", "check"),
         [
-            pytest.param(engine, check, id=f"{engine}-{suite.port}-{check.name}", marks=NEEDS.get(engine, ()))
+            pytest.param(
+                engine,
+                check,
+                id=f"{engine}-{suite.port}-{check.name}",
+                marks=MARKS.get(f"{engine}-{suite.port}", ()),
+            )
             for engine in engines
             for check in suite.checks()
         ],

@@ -7,13 +7,13 @@ import socket
 from contextlib import suppress
 
 import pytest
+from servers import shared
 
 from coterie.node.engines import open_engine
 from coterie.ports.store import Commit, Put
 from coterie.ports.system import SystemClock, SystemEntropy
 
 from .engines import server_url
-from .servers import shared
 
 pytestmark = pytest.mark.servers
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import asyncpg
 import pytest
+from servers import fresh_name, shared
 
 from coterie.engines.postgres.engine import PostgresEngine, open_engine
 from coterie.engines.postgres.hints import checksum
@@ -21,7 +22,6 @@ from coterie.ports.store import Commit, Put, Watch
 from coterie.ports.system import SystemClock, SystemEntropy
 
 from .engines import pooled_url
-from .servers import fresh_name, shared
 
 pytestmark = pytest.mark.servers("postgres")
 

@@ -144,5 +144,6 @@ def test_each_check_has_a_name_of_its_own_and_says_a_sentence(suite: Suite[Any])
         assert len(each.promise) < 130, each.name
 
 
+@pytest.mark.slow
 def test_a_promise_is_one_line() -> None:
     assert keeps.promise == "It keeps its word."

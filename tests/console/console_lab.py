@@ -16,6 +16,7 @@ from typing import Any
 
 import httpx
 from playwright.sync_api import Browser, Page, expect, sync_playwright
+from requirements import program
 
 PATIENCE_S = 120
 VIEWS = (
@@ -101,10 +102,10 @@ def running_shop(
 
 @contextmanager
 def chromium() -> Iterator[Browser]:
-    """Start the Chromium on the PATH, or else the one that `playwright install chromium` has installed."""
+    """Start the Chromium on the PATH."""
     expect.set_options(timeout=1000 * PATIENCE_S)
     with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=shutil.which("chromium"))
+        yield playwright.chromium.launch(executable_path=program("chromium"))
 
 
 @contextmanager

@@ -147,6 +147,7 @@ def test_a_dead_letter_is_replayed_and_its_markup_stays_text(page: Page, shop: S
     expect(letter).to_be_hidden()
 
 
+@pytest.mark.exhaustive
 def test_a_killed_node_comes_back(page: Page, shop: Shop) -> None:
     before = shop.starts("shop-3")
     page.goto("#chaos")
@@ -161,6 +162,7 @@ def test_a_killed_node_comes_back(page: Page, shop: Shop) -> None:
     expect(panel(page, "Who calls whom")).to_contain_text(f"process {restarted['pid']}")
 
 
+@pytest.mark.exhaustive
 def test_a_partition_shows_in_the_topology_until_it_is_healed(page: Page) -> None:
     page.goto("#chaos")
     act(row(panel(page, "Network"), "zone b"), "Partition", Seconds="300")
@@ -169,6 +171,7 @@ def test_a_partition_shows_in_the_topology_until_it_is_healed(page: Page) -> Non
     expect(page.locator(".topology .down")).to_have_count(0)
 
 
+@pytest.mark.exhaustive
 def test_a_paused_node_stops_until_it_is_woken(page: Page, shop: Shop) -> None:
     def stopped() -> bool:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("T")
@@ -183,6 +186,7 @@ def test_a_paused_node_stops_until_it_is_woken(page: Page, shop: Shop) -> None:
     expect(row(panel(page, "Faults"), "Pause shop-3")).to_contain_text("Over")
 
 
+@pytest.mark.exhaustive
 def test_a_slow_link_delays_calls_between_nodes(page: Page, shop: Shop) -> None:
     page.goto("#chaos")
     act(row(panel(page, "Network"), "shop-1"), "Slow down", Delay="0.25", Seconds="300")
@@ -445,6 +449,7 @@ def test_an_observer_logs_in_gets_no_buttons_and_is_told_when_the_node_hangs(
         expect(page.locator(".banner")).to_be_hidden()
 
 
+@pytest.mark.exhaustive
 def test_the_demo_shows_each_side_of_its_partition_and_then_agreement(page: Page) -> None:
     with running_demo() as (consoles, play):
         page.goto(f"{consoles['berlin']}#demo")

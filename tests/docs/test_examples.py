@@ -67,13 +67,14 @@ def name(page: Path) -> str:
     return page.relative_to(ROOT).as_posix()
 
 
-def with_its_servers(page: Path) -> object:
+def with_its_markers(page: Path) -> object:
     servers = re.findall(r'lab\.start\("(\w+)"', page.read_text())
-    return pytest.param(page, marks=[pytest.mark.servers(*servers)] if servers else [])
+    tier = pytest.mark.end_to_end if page.name == "README.md" else pytest.mark.slow
+    return pytest.param(page, marks=[tier, pytest.mark.servers(*servers)])
 
 
 @pytest.mark.parametrize(
-    "page", [with_its_servers(page) for page in PAGES if examples(page.read_text())], ids=name
+    "page", [with_its_markers(page) for page in PAGES if examples(page.read_text())], ids=name
 )
 def test_examples_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

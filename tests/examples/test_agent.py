@@ -15,6 +15,8 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "examples"))
 
 import agent
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:

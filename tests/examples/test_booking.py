@@ -13,6 +13,8 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "examples"))
 
 import booking
 
+pytestmark = pytest.mark.slow
+
 
 async def total() -> tuple[int, int]:
     return (

@@ -6,9 +6,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 EXAMPLE = Path(__file__).parents[2] / "examples" / "deliveries.py"
 
 
+@pytest.mark.slow
 def test_the_check_names_the_record(tmp_path: Path) -> None:
     assert subprocess.check_output([sys.executable, EXAMPLE], cwd=tmp_path, text=True).splitlines() == [
         "The bakery checks: all is as it was",

@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import call, patch
 
+import pytest
+
 from coterie.testing import cluster_fixture
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "examples"))
@@ -16,6 +18,7 @@ import from_celery
 cluster = cluster_fixture(from_celery.app)
 
 
+@pytest.mark.slow
 def test_the_editor_hears_last_although_a_mail_fails(cluster: Any) -> None:
     with patch("from_celery.deliver", side_effect=[OSError("busy"), None, None, None]) as deliver:
         assert from_celery.publish.sync(7, ["ada", "bob"]) == 2

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from seeds import exhaustive
 
 KILL_NOTICED = re.compile(
     r"\S+Z shop-\d WARNING coterie.detection: shop-\d has crashed; its work moves to other nodes\n"
@@ -52,6 +53,7 @@ def ask(line: str) -> str:
         return str(answer.readline().decode())
 
 
+@pytest.mark.slow
 def test_the_books_balance(tmp_path: Path) -> None:
     done = main_job(cwd=tmp_path)
     assert (done.returncode, KILL_NOTICED.sub("", done.stderr)) == (0, "")
@@ -69,6 +71,7 @@ def test_the_books_balance(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_the_shop_stays_open_for_a_person_to_play_with(tmp_path: Path) -> None:
     job = subprocess.Popen(**how("--serve", cwd=tmp_path), stdout=subprocess.PIPE)
     try:
@@ -100,6 +103,7 @@ def test_the_shop_stays_open_for_a_person_to_play_with(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_an_engine_that_there_is_not_is_told(tmp_path: Path) -> None:
     done = main_job("--engine", "mongo", cwd=tmp_path)
     assert (done.returncode, done.stdout) == (1, "")
@@ -112,7 +116,7 @@ def test_an_engine_that_there_is_not_is_told(tmp_path: Path) -> None:
     "engine",
     [
         *("etcd", "nats", "etcd+nats", "postgres", "postgres+kafka", "redis"),
-        *(pytest.param(name, marks=pytest.mark.integrations) for name in ("zookeeper+nats", "consul")),
+        *(pytest.param(name, marks=pytest.mark.exhaustive) for name in ("zookeeper+nats", "consul")),
     ],
 )
 def test_the_books_balance_on_an_engine_that_is_hurt_as_well(tmp_path: Path, engine: str) -> None:
@@ -127,7 +131,7 @@ def test_the_books_balance_on_an_engine_that_is_hurt_as_well(tmp_path: Path, eng
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.integrations
+@pytest.mark.exhaustive
 @pytest.mark.servers("spanner", "nats")
 def test_the_books_balance_on_the_emulator_of_spanner(tmp_path: Path) -> None:
     done = main_job("--engine", "spanner+nats", cwd=tmp_path)
@@ -136,14 +140,14 @@ def test_the_books_balance_on_the_emulator_of_spanner(tmp_path: Path) -> None:
         assert words in done.stdout
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shop", "complaint"),
     [
         ("lost_update", r"\d+ delivered is not \d+ left and \d+ sold"),
-        ("forgotten_sale", r"lost: buyers hold receipts for \d+ articles, the books have \d+"),
-        ("sold_again", r"sold twice: the books have \d+ articles sold, buyers ordered \d+"),
-        ("shipped_again", r"shipped twice: \d+ parcels for \d+ orders"),
+        exhaustive("forgotten_sale", r"lost: buyers hold receipts for \d+ articles, the books have \d+"),
+        exhaustive("sold_again", r"sold twice: the books have \d+ articles sold, buyers ordered \d+"),
+        exhaustive("shipped_again", r"shipped twice: \d+ parcels for \d+ orders"),
     ],
 )
 def test_a_broken_shop_is_caught(tmp_path: Path, shop: str, complaint: str) -> None:
@@ -155,7 +159,8 @@ def test_a_broken_shop_is_caught(tmp_path: Path, shop: str, complaint: str) -> N
 
 def test_make_run_installs_what_the_job_imports() -> None:
     """Here the developers' tools are installed as well; where `make run` comes first they are not."""
-    rule = re.search(r"^\$\(RUN\):.*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    script = (ROOT / "scripts/install.sh").read_text()
+    rule = re.search(r"^install_run\(\) {\n((?:  .*\n)+)", script, re.MULTILINE)
     assert rule is not None
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     installed = {

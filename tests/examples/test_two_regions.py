@@ -11,6 +11,8 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "examples"))
 
 import two_regions
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.mark.servers("nats")
 async def test_prices_cross_the_border_and_orders_do_not(capsys: pytest.CaptureFixture[str]) -> None:

@@ -13,8 +13,11 @@ from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import httpx
 import pytest
 from free_ports import free_ports
+
+pytestmark = pytest.mark.end_to_end
 
 README = (Path(__file__).parents[2] / "README.md").read_text()
 PROGRAM = next(
@@ -26,6 +29,9 @@ STEPS = re.findall(r"^\$ (.+)\n((?:(?!\$ |```).*\n)*)", README, re.MULTILINE)
 
 def run(command: str, folder: Path) -> str:
     words = shlex.split(command)
+    if words[0] == "curl":  # `make test` needs no system packages.
+        _, _, url, _, body = words
+        return httpx.post(url, json=json.loads(body), timeout=None, trust_env=False).text
     if words[0] == "coterie":
         words[0] = COTERIE
     ran = subprocess.run(words, cwd=folder, capture_output=True, text=True, check=False)

@@ -1,4 +1,4 @@
-"""The README and the simulator on every Python that Coterie supports. `make pythons` installs them."""
+"""Coterie on each Python that it supports. CI takes the oldest and the newest, and `make test-all` all."""
 
 from __future__ import annotations
 
@@ -8,21 +8,30 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from requirements import python
 
-pytestmark = pytest.mark.engines
+pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 CLASSIFIERS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
 VERSIONS = re.findall(r"Python :: (3\.\d+)", "\n".join(CLASSIFIERS))
+OLDEST, NEWEST = VERSIONS[0], VERSIONS[-1]
 SHOP = str(ROOT / "examples" / "shop.py")
+HAS_THE_MARKER = re.compile(r"pytest\.mark\.end_to_end")
+
+
+def each_version(*in_ci: str) -> pytest.MarkDecorator:
+    """Run a test with each version. Those that are not named are left to `make test-all`."""
+    marks = {version: [] if version in in_ci else [pytest.mark.exhaustive] for version in VERSIONS}
+    return pytest.mark.parametrize("version", [pytest.param(each, marks=marks[each]) for each in VERSIONS])
 
 
 def run(version: str, *arguments: str, folder: Path = ROOT, status: int = 0) -> str:
     """Run that Python with `arguments`, and return what it prints."""
-    python = ROOT / ".venv" / "pythons" / version / "bin" / "python"
-    assert python.exists(), f"Python {version} is not installed: run `make pythons`"
-    ran = subprocess.run([python, *arguments], cwd=folder, capture_output=True, text=True, check=False)
+    ran = subprocess.run(
+        [python(version), *arguments], cwd=folder, capture_output=True, text=True, check=False
+    )
     assert ran.returncode == status, ran.stdout + ran.stderr
     return ran.stdout
 
@@ -32,28 +41,32 @@ def run_tests(version: str, folder: Path, *tests: str) -> None:
     assert "skipped" not in printed.splitlines()[-1], printed
 
 
-@pytest.mark.parametrize("version", VERSIONS)
-def test_the_readme(version: str, tmp_path: Path) -> None:
-    programs = "tests/docs/test_examples.py::test_examples_run[README.md]"
-    run_tests(version, tmp_path, programs, "tests/integration/test_readme.py")
+@each_version(OLDEST, NEWEST)
+def test_the_end_to_end_tests_pass(version: str, tmp_path: Path) -> None:
+    """Only the files that have such tests are collected, since the others need more packages."""
+    files = [path for path in HERE.parent.rglob("test_*.py") if HAS_THE_MARKER.search(path.read_text())]
+    run_tests(version, tmp_path, "-m", "end_to_end", *map(str, files))
+
+
+@each_version()
+def test_the_main_job_balances_the_books(version: str, tmp_path: Path) -> None:
     main_job = run(version, str(ROOT / "examples" / "main_job.py"), "--orders", "300", folder=tmp_path)
     assert "The books balance." in main_job
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@each_version(NEWEST)
 def test_what_stands_on_the_internals_of_python(version: str, tmp_path: Path) -> None:
     parts = ("parity", "loop", "tasks", "hosts", "modules", "files", "system")
     simulator = (f"tests/simulation/test_{part}.py" for part in parts)
     run_tests(version, tmp_path, *simulator, "tests/unit/engines/common/test_wire_steps.py")
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@each_version()
 def test_synchronous_code(version: str, tmp_path: Path) -> None:
-    """These Pythons have no SQLAlchemy, so the one test that needs it runs only in `make test`."""
-    run_tests(version, tmp_path, "tests/integration/tasks/test_sync.py", "-knot shares_no_connection")
+    run_tests(version, tmp_path, "tests/integration/tasks/test_sync.py")
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@each_version()
 def test_the_simulator_passes_the_shop_and_fails_it_on_a_weak_engine(version: str, tmp_path: Path) -> None:
     sim = ("-m", "coterie", "sim", SHOP, "--jobs", "1", "--time", "10s", "--universes", "3")
     run(version, *sim, folder=tmp_path)
@@ -65,7 +78,7 @@ def test_the_simulator_passes_the_shop_and_fails_it_on_a_weak_engine(version: st
 @pytest.mark.parametrize(
     ("program", "version"),
     [
-        (program, version)
+        pytest.param(program, version, marks=[] if version == NEWEST else [pytest.mark.exhaustive])
         for program, since in (("type_parameters", "3.12"), ("deferred_annotations", "3.14"))
         for version in VERSIONS[VERSIONS.index(since) :]
     ],

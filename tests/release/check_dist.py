@@ -57,7 +57,7 @@ def case(extra: str, tools: str, tests: str, *marks: pytest.MarkDecorator) -> ob
     return pytest.param(extra, tools, tests, id=extra or "core", marks=marks)
 
 
-ENGINES, INTEGRATIONS = pytest.mark.engines, pytest.mark.integrations
+SLOW, EXHAUSTIVE = pytest.mark.slow, pytest.mark.exhaustive
 CASES = [
     case(
         "",
@@ -85,13 +85,13 @@ CASES = [
     case("ethereum", "", "unit/ethereum"),
     case("spanner", "", "unit/engines/test_spanner_config.py"),
     case("yarn", "", "integration/hadoop/test_yarn_jobs.py -k refused"),
-    case("etcd", "", conformance("etcd"), ENGINES),
-    case("kafka", "", conformance("kafka"), ENGINES),
-    case("rabbitmq", "", "integration/rabbitmq -k 'arrive or routes or reported'", ENGINES),
-    case("cassandra", "cryptography", "integration/cassandra -k logins", INTEGRATIONS),
-    case("ray", "fsspec", "integration/pools/test_pools.py -k ray", INTEGRATIONS),
-    case("lambda", "awslambdaric", "integration/pools/test_pools.py -k 'contract and lambda'", INTEGRATIONS),
-    case("spark", "pydantic", "integration/hadoop/test_spark_source.py -k columns", INTEGRATIONS),
+    case("etcd", "", conformance("etcd"), SLOW),
+    case("kafka", "", conformance("kafka"), SLOW),
+    case("rabbitmq", "", "integration/rabbitmq -k 'arrive or routes or reported'", SLOW),
+    case("cassandra", "cryptography", "integration/cassandra -k logins", EXHAUSTIVE),
+    case("ray", "fsspec", "integration/pools/test_pools.py -k ray", EXHAUSTIVE),
+    case("lambda", "awslambdaric", "integration/pools/test_pools.py -k 'contract and lambda'", EXHAUSTIVE),
+    case("spark", "pydantic", "integration/hadoop/test_spark_source.py -k columns", EXHAUSTIVE),
 ]
 """An extra, what else its tests need, and a few of them. A mark names the target that has their servers."""
 

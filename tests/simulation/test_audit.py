@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from seeds import exhaustive
 
 from coterie.testing.simulation import Target
 from coterie.testing.simulation.program import Trial
@@ -15,19 +16,25 @@ HERE = Path(__file__).parent
 EXAMPLES = HERE.parents[1] / "examples"
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "seeds"),
-    [("scenarios.py:noisy", 60), ("scenarios.py:forgetful", 30), ("shop_scenario.py:shop", 20)],
+    [
+        ("scenarios.py:noisy", 60),
+        ("scenarios.py:forgetful", 30),
+        ("shop_scenario.py:shop", 2),
+        exhaustive("shop_scenario.py:shop", 20),
+    ],
 )
 def test_every_seed_does_the_same_twice(scenario: str, seeds: int) -> None:
     target = Target(str(HERE / scenario), None, (str(EXAMPLES), *sys.path))
     assert [str(each) for each in audit(target, range(seeds), jobs=2)] == []
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("app", "seeds"), [("shop:app", 8), ("counters:keyed", 3), ("coordinated:locked", 3)]
+    ("app", "seeds"),
+    [("shop:app", 2), exhaustive("shop:app", 8), exhaustive("counters:keyed", 3), ("coordinated:locked", 3)],
 )
 def test_every_trial_of_an_app_does_the_same_twice(app: str, seeds: int) -> None:
     path = (str(EXAMPLES), str(HERE / "program" / "programs"), *sys.path)
@@ -36,7 +43,7 @@ def test_every_trial_of_an_app_does_the_same_twice(app: str, seeds: int) -> None
     assert [str(each) for each in audit(target, range(seeds), jobs=2)] == []
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["reads_a_real_clock", "sends_an_address"])
 def test_what_escapes_is_found(scenario: str) -> None:
     (found,) = audit(Target(str(HERE / f"scenarios.py:{scenario}")), [7])

@@ -120,6 +120,7 @@ def test_hosts_have_disks_of_their_own_and_they_outlive_a_kill(tmp_path: Path) -
     assert seen == [None, None, "of a"]
 
 
+@pytest.mark.slow
 def test_a_crash_loses_what_was_not_synced_and_keeps_what_was(tmp_path: Path) -> None:
     path = tmp_path / "log"
 
@@ -139,6 +140,7 @@ def test_a_crash_loses_what_was_not_synced_and_keeps_what_was(tmp_path: Path) ->
     assert len(left) > 10
 
 
+@pytest.mark.slow
 def test_os_sync_keeps_all_files_of_the_host(tmp_path: Path) -> None:
     names = ["one", "two"]
 
@@ -153,6 +155,7 @@ def test_os_sync_keeps_all_files_of_the_host(tmp_path: Path) -> None:
     assert all(on_host(write, seed=seed, then=read) == names for seed in range(10))
 
 
+@pytest.mark.slow
 def test_a_crash_may_undo_renames_but_only_the_newest(tmp_path: Path) -> None:
     def write(world: World) -> None:
         for number in range(5):

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 FILES = {
     "site-packages/plugin/__init__.py": "",
     "site-packages/plugin/signals.py": "from django.dispatch import Signal\nvisited = Signal()",

@@ -107,6 +107,7 @@ def test_the_cause_is_named(fault: str) -> None:
     in_a_busy_shop(scenario)
 
 
+@pytest.mark.slow
 def test_an_engine_that_was_away_explains_what_failed_meanwhile() -> None:
     async def scenario(world: World, examine: Examine) -> None:
         world.kill("engine")
@@ -131,6 +132,7 @@ def flapping(findings: list[Finding]) -> list[str]:
     return [each.subjects[0] for each in findings if each.check == "node_flapping"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("some", "others", "named"), [("de", "abc", ["d", "e"]), ("b", "a", [])])
 def test_only_a_majority_can_tell_which_nodes_flap(some: str, others: str, named: list[str]) -> None:
     async def scenario(world: World, examine: Examine) -> None:
@@ -140,6 +142,7 @@ def test_only_a_majority_can_tell_which_nodes_flap(some: str, others: str, named
     in_a_busy_shop(scenario, others + some)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("some", "others"), [("b", "a"), ("cd", "ab")])
 def test_without_a_majority_the_link_between_them_is_named(some: str, others: str) -> None:
     async def scenario(world: World, examine: Examine) -> None:
@@ -150,6 +153,7 @@ def test_without_a_majority_the_link_between_them_is_named(some: str, others: st
     in_a_busy_shop(scenario, others + some)
 
 
+@pytest.mark.slow
 def test_a_node_that_has_stopped_flapping_is_not_blamed_for_the_fault_of_another() -> None:
     async def scenario(world: World, examine: Examine) -> None:
         await cut_thrice(world, "b", "ac")
@@ -164,6 +168,7 @@ def test_a_node_that_has_stopped_flapping_is_not_blamed_for_the_fault_of_another
     in_a_busy_shop(scenario)
 
 
+@pytest.mark.slow
 def test_the_engine_explains_only_the_leases_that_were_lost_while_it_was_away() -> None:
     async def scenario(world: World, examine: Examine) -> None:
         await cut_thrice(world, ["engine"], NODES)
@@ -176,6 +181,7 @@ def test_the_engine_explains_only_the_leases_that_were_lost_while_it_was_away() 
     in_a_busy_shop(scenario, lease_s=3)
 
 
+@pytest.mark.slow
 def test_faults_without_consequences_need_nobody() -> None:
     async def scenario(world: World, examine: Examine) -> None:
         for name in NODES:

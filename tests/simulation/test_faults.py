@@ -73,6 +73,7 @@ def test_a_storm_has_only_the_classes_that_it_is_given() -> None:
         run(main, seed=seed)
 
 
+@pytest.mark.slow
 def test_after_a_storm_everything_is_as_before() -> None:
     async def main(world: World) -> None:
         await start(world, "a", "b", "c")

@@ -160,6 +160,7 @@ async def test_a_workflow_that_one_node_of_many_knows_is_on_time() -> None:
     assert max(map(max, late.values())) < 0.2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_alone", "within_s"), [(False, 6), (True, 61)])
 @pytest.mark.parametrize("after_s", [0, 1])
 @virtual
@@ -267,6 +268,7 @@ async def test_a_commit_is_filtered_once_for_all_that_watch_the_same() -> None:
         assert (await anext(one)).changes is (await anext(other)).changes
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_node_takes_connections_from_more_than_a_thousand_others() -> None:
     """All nodes ask the same few for the time. If those refused, they would be taken for crashed."""

@@ -11,7 +11,7 @@ from coterie.testing.simulation import Request, Target, Verdict, run_pinned
 FILE = Path(__file__).parent / "library_scenarios.py"
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "library"),
     [

@@ -7,6 +7,8 @@ import signal
 import socket
 from collections import Counter
 
+import pytest
+
 from coterie.testing.simulation import Members, World, run
 
 DRAIN_S = 0.5
@@ -85,6 +87,7 @@ def test_a_node_that_does_not_come_to_an_end_is_killed_before_it_joins_again() -
     run(main)
 
 
+@pytest.mark.slow
 def test_in_a_storm_nodes_join_and_leave_and_in_the_end_all_is_as_before() -> None:
     said: set[str] = set()
 
@@ -120,6 +123,7 @@ def test_other_faults_reach_those_that_joined_while_they_are_there() -> None:
     run(main)
 
 
+@pytest.mark.slow
 def test_the_last_node_is_not_told_to_leave() -> None:
     async def main(world: World) -> None:
         members = await begin(world, Cluster(), 2)

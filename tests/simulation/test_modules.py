@@ -67,6 +67,7 @@ def program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Generator[Path]:
         del sys.modules[name]
 
 
+@pytest.mark.slow
 def test_each_host_has_its_own_copy_of_all_modules_of_the_program(
     program: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -104,7 +104,7 @@ def quiet() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize("declare", [as_tick, as_step, as_handler, as_reminder])
 def test_how_often_a_failing_function_runs(declare: Callable[[App, Function], Function]) -> None:
     without_limit = pytest.approx(1200 / 3.75, rel=0.05)  # The pauses grow to between 2.5 and 5 seconds.

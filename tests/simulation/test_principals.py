@@ -50,7 +50,7 @@ async def visit() -> None:
             assert answer == user != "eve"
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_nobody_gets_the_answer_of_another(tmp_path: Path) -> None:
     command = [
         sys.executable,

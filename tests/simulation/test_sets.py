@@ -63,6 +63,7 @@ def on_hosts(expression: str, folder: Path) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "expression",
     [

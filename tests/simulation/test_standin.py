@@ -115,7 +115,7 @@ def conform(check: Any, fixture: Any) -> bool:
     return kept[0]
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize("check", StoreSuite().checks(), ids=lambda check: check.name)
 def test_the_store_conforms(check: Any) -> None:
     async def fixture(world: World) -> Stores:

@@ -211,6 +211,7 @@ class Plain:
     """Its objects are hashed by their address."""
 
 
+@pytest.mark.slow
 def test_garbage_from_before_a_universe_is_not_finalized_on_a_host() -> None:
     pids: list[int] = []
     held: list[Any] = [Plain()]
@@ -238,6 +239,7 @@ async def sets(world: World) -> list[int]:
     ]
 
 
+@pytest.mark.slow
 def test_sets_of_any_objects_have_one_order_everywhere(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -266,6 +268,7 @@ async def spins(world: World) -> None:
     await world.wait("busy")
 
 
+@pytest.mark.slow
 def test_a_universe_that_hangs_says_where_each_task_is() -> None:
     result = run_pinned(Target(f"{FILE}:spins"), Request(seed=1), Settings(timeout_s=0.5))
     assert (result.verdict, result.promise) == (Verdict.CRASHED, "hung")

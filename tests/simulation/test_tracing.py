@@ -6,6 +6,8 @@ import asyncio
 import socket
 from contextlib import suppress
 
+import pytest
+
 from coterie import App, CoterieError, step
 from coterie.kernel import NodeConfig
 from coterie.node import Node
@@ -13,6 +15,8 @@ from coterie.ports.context import CURRENT, trace_ids
 from coterie.testing.simulation import Request, Target, Verdict, World, explore_pinned
 from coterie.testing.simulation.nodes import WIRE_PORT, open_ports
 from coterie.testing.simulation.standin import StandIn
+
+pytestmark = pytest.mark.exhaustive
 
 NODES = ("a", "b")
 

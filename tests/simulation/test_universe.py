@@ -66,6 +66,7 @@ def test_a_universe_that_never_ends_in_virtual_time_is_ended() -> None:
     assert (result.verdict, result.promise) == (Verdict.CRASHED, "BudgetExhausted")
 
 
+@pytest.mark.slow
 def test_forked_universes_are_isolated_and_do_not_take_the_parent_with_them() -> None:
     requests = [Request(seed=1)]
     assert run_forked(scenarios.dies, requests[0]).promise == "died"
@@ -77,6 +78,7 @@ def test_forked_universes_are_isolated_and_do_not_take_the_parent_with_them() ->
     assert (odd.verdict, odd.value) == (Verdict.OK, None)
 
 
+@pytest.mark.slow
 def test_a_universe_that_hangs_is_not_run_again() -> None:
     runs: list[Request] = []
 
@@ -88,6 +90,7 @@ def test_a_universe_that_hangs_is_not_run_again() -> None:
     assert (finding.result.promise, len(runs)) == ("hung", 1)
 
 
+@pytest.mark.slow
 def test_leaving_the_iterator_ends_what_is_under_way() -> None:
     results: Iterator[Result] = explore(
         scenarios.hangs, [Request(seed=seed) for seed in range(4)], Settings(timeout_s=0.3), jobs=2
@@ -96,6 +99,7 @@ def test_leaving_the_iterator_ends_what_is_under_way() -> None:
     results.close()  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 def test_universes_are_the_same_in_every_interpreter() -> None:
     first, second = pinned("noisy", 12), pinned("noisy", 12)
     assert {seed: each.digest for seed, each in first.items()} == {
@@ -106,16 +110,19 @@ def test_universes_are_the_same_in_every_interpreter() -> None:
     assert len({fired.kind for each in first.values() for fired in each.fired}) > 5
 
 
+@pytest.mark.slow
 def test_the_hash_seed_is_pinned_in_a_fork_server() -> None:
     first, second = (run_pinned(target("depends_on_the_hash_seed"), Request(seed=1)) for _ in range(2))
     assert first.value == second.value
     assert first.digest == second.digest
 
 
+@pytest.mark.slow
 def test_a_target_may_be_made_by_a_function() -> None:
     assert run_pinned(target("made", "an answer"), Request(seed=1)).value == "an answer"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["nothing", f"{FILE}:nothing", "no_such_module:x", "no_such_file.py:x"])
 def test_a_target_that_is_not_there_is_named(name: str) -> None:
     with pytest.raises(InvalidArgument, match=r"nothing|no_such"):
@@ -130,6 +137,7 @@ def failing() -> Result:
     raise AssertionError("no universe has failed")
 
 
+@pytest.mark.slow
 def test_a_failure_is_shrunk_to_the_one_fault_that_matters(failing: Result) -> None:
     assert (failing.promise, failing.message) == ("durable", "acknowledged increments are lost")
     shrunk = shrink(lambda request: run_forked(scenarios.forgetful, request), failing)
@@ -162,6 +170,7 @@ def test_a_good_universe_is_not_shrunk() -> None:
     assert shrink(lambda request: result, result).runs == 0
 
 
+@pytest.mark.slow
 def test_a_recording_does_not_change_what_happens(failing: Result) -> None:
     request = Request(seed=failing.seed, record=10_000)
     recorded = run_forked(scenarios.forgetful, request)

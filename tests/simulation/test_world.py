@@ -59,6 +59,7 @@ def test_hosts_are_reached_by_their_names() -> None:
     run(main)
 
 
+@pytest.mark.slow
 def test_a_universe_is_the_same_in_every_run_and_differs_by_seed() -> None:
     def universe(seed: int) -> tuple[str, Any]:
         seen: list[Any] = []
@@ -78,6 +79,7 @@ def test_a_universe_is_the_same_in_every_run_and_differs_by_seed() -> None:
     assert universe(1) != universe(2)
 
 
+@pytest.mark.slow
 def test_a_killed_process_runs_no_finally_and_its_peers_see_the_end() -> None:
     seen: list[str] = []
     ticks: list[int] = []

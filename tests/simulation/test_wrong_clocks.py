@@ -89,6 +89,7 @@ class Timers(FaultyCluster):
         assert {name: s for name, s in delays.items() if not DELAY_S <= s <= DELAY_S + late_s} == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrong_s", [DAY_S, -DAY_S])
 @virtual
 async def test_one_wrong_clock_among_three_moves_no_timer(wrong_s: float) -> None:
@@ -97,6 +98,7 @@ async def test_one_wrong_clock_among_three_moves_no_timer(wrong_s: float) -> Non
         await cluster.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrong_s", [20, -20])
 @virtual
 async def test_two_clocks_that_never_agreed_delay_timers_until_one_is_gone(wrong_s: float) -> None:

@@ -1,19 +1,25 @@
-"""Each test belongs to one target, and only those with real servers get a second chance."""
+"""Markers sort the tests into tiers, and a run says what it cost and what it did not test."""
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 TESTS = """
+import time
 from pathlib import Path
+
 import pytest
-from coterie.testing.lab import LabError
-from coterie.testing.lab.registry import find
+from requirements import program
+
+from coterie.testing.lab import LabError, find
 
 def fails_once(name):
     first = not Path(name).exists()
@@ -23,58 +29,68 @@ def fails_once(name):
 def test_plain():
     fails_once("plain")
 
-@pytest.mark.engines
-def test_long():
-    fails_once("long")
-
-@pytest.mark.servers
-@pytest.mark.parametrize("engine", ["sqlite", "postgres", "postgres+kafka", "consul+nats"])
-def test_on(engine):
-    fails_once(engine)
-
 def test_finds_no_server_that_it_has_not_named():
     with pytest.raises(LabError, match="needs-the-mark-servers"):
         find("postgres")
+
+@pytest.mark.end_to_end
+@pytest.mark.slow
+def test_whole():
+    until = time.process_time() + 0.5
+    while time.process_time() < until:
+        pass
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seeds", [1, pytest.param(9, marks=pytest.mark.exhaustive)])
+def test_long(seeds):
+    pass
+
+@pytest.mark.slow
+def test_lacks_a_program():
+    program("no-such-program")
+
+@pytest.mark.servers
+@pytest.mark.parametrize("engine", ["sqlite", "postgres", "spanner+postgres"])
+def test_on(engine):
+    fails_once(engine)
 """
 
 
-@pytest.mark.parametrize(
-    ("marks", "failed", "flaky"),
-    [
-        ("not engines", {"test_plain", "test_on[sqlite]"}, {"test_on[postgres]"}),
-        ("engines and not integrations", {"test_long"}, {"test_on[postgres+kafka]"}),
-        ("integrations", set(), {"test_on[consul+nats]"}),
-    ],
-)
-def test_only_a_test_with_servers_is_repeated(
-    marks: str, failed: set[str], flaky: set[str], tmp_path: Path
-) -> None:
-    (tmp_path / "test_sample.py").write_text(TESTS)
-    ran = subprocess.run(
-        [sys.executable, "-m", "pytest", "-p", "gate", "-m", marks, "--tb=line"],
-        cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[1])},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-
-    def named(word: str) -> set[str]:
-        return {line.split("::")[1].split()[0] for line in ran.stdout.splitlines() if word in line}
-
-    assert (named("FAILED test_"), named("FLAKY")) == (failed, flaky), ran.stdout
+def run(tier: str, folder: Path, *options: str) -> str:
+    (folder / "test_sample.py").write_text(TESTS)
+    command = [sys.executable, "-m", "pytest", "-p", "gate", "--tier", tier, "-rA", "--tb=line", *options]
+    environment = {name: value for name, value in os.environ.items() if name != "COTERIE_LAB_POSTGRES"}
+    environment |= {"PYTHONPATH": os.pathsep.join(sys.path), "COTERIE_LAB_SPANNER": "nowhere"}
+    return subprocess.run(
+        command, cwd=folder, env=environment, capture_output=True, text=True, check=False
+    ).stdout
 
 
-def test_the_summary_says_if_spanner_was_not_tested(tmp_path: Path) -> None:
-    (tmp_path / "test_sample.py").write_text(
-        "import pytest\n@pytest.mark.servers('spanner')\ndef test(): ..."
-    )
-    printed = subprocess.check_output(
-        [sys.executable, "-m", "pytest", "-p", "gate"],
-        cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), "COTERIE_LAB_SPANNER": "nowhere"},
-        text=True,
-    )
-    assert "! Spanner NOT TESTED: 1 skipped !" in printed
-    assert "google-cloud-cli-spanner-emulator" in printed
-    assert "passed" not in printed
+def named(word: str, printed: str) -> set[str]:
+    return set(re.findall(rf"{word} test_sample.py::(\S+)", printed))
+
+
+def test_the_fast_tier_reports_its_cpu_time_and_what_it_left_out(tmp_path: Path) -> None:
+    printed = run("fast", tmp_path, "-n2")
+    assert named("PASSED", printed) == {"test_whole", "test_finds_no_server_that_it_has_not_named"}, printed
+    assert named("FAILED", printed) == {"test_plain", "test_on[sqlite]"}
+    assert "3  of the tests of `make test-slow`\n      2  of the tests of `make test-all`" in printed
+    [cpu_s] = re.findall(r"([\d.]+) s  test_sample.py::test_whole", printed)
+    assert float(cpu_s) >= 0.5
+
+
+def test_the_slow_tier_fails_without_a_program_and_repeats_only_tests_with_servers(tmp_path: Path) -> None:
+    printed = run("slow", tmp_path)
+    assert named("PASSED", printed) == {"test_long[1]", "test_on[postgres]"}, printed
+    assert named("FLAKY, and repeated:", printed) == {"test_on[postgres]"}
+    assert named("FAILED", printed) == {"test_lacks_a_program"}
+    assert "NOT TESTED: no-such-program is not installed" in printed
+
+
+def test_a_run_of_all_tests_lists_what_is_missing(tmp_path: Path) -> None:
+    printed = run("all", tmp_path)
+    assert {"test_whole", "test_long[1]", "test_long[9]"} < named("PASSED", printed), printed
+    missing = printed.partition("! NOT TESTED: 2 skipped !")[2]
+    assert "1  no-such-program is not installed" in missing
+    assert "1  COTERIE_LAB_SPANNER=nowhere is not an executable program" in missing
+    assert "No test was left out" in printed

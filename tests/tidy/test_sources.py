@@ -14,6 +14,7 @@ from pathlib import Path
 from pkgutil import walk_packages
 
 import grimp
+import pytest
 
 import coterie
 from coterie.engines import all_engines
@@ -40,7 +41,7 @@ EXTRAS += [
 ]
 NEED_A_PROJECT = {f"coterie.django.{name}" for name in ("backend", "models", "setup", "simulation")}
 NEEDS_SPARK = "coterie.integrations.spark"
-"""Only `make test-integrations` installs that."""
+"""Only `make test-all` installs that."""
 
 
 @functools.cache
@@ -73,6 +74,7 @@ def lines_of_docstring(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     return lines_of(function.body[0]) if ast.get_docstring(function) else 0
 
 
+@pytest.mark.slow
 def test_a_function_fits_a_screen() -> None:
     """Its docstring does not count: that of a command is its whole `--help`."""
     long_functions = {
@@ -92,6 +94,7 @@ def test_a_file_says_what_it_is() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_a_file_says_what_it_offers() -> None:
     silent = []
     for name, tree in trees().items():
@@ -110,6 +113,7 @@ def test_a_file_says_what_it_offers() -> None:
     assert not silent
 
 
+@pytest.mark.slow
 def test_an_engine_is_named_only_by_itself_and_by_what_its_descriptor_names() -> None:
     # The memory engine is what tests are made of, and its wire is one way to listen.
     engines = [engine for engine in all_engines() if engine.name != "memory"]
@@ -148,6 +152,7 @@ def test_time_and_chance_come_from_the_ports() -> None:
     assert not found
 
 
+@pytest.mark.slow
 def test_no_modules_import_each_other_in_a_circle() -> None:
     """Imports inside functions count, and so do those that only a type checker sees."""
     graph = grimp.build_graph("coterie", cache_dir=None)
@@ -155,6 +160,7 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
     graphlib.TopologicalSorter(imports).prepare()  # raises CycleError, which names the circle
 
 
+@pytest.mark.slow
 def test_only_what_needs_an_extra_is_imported_late() -> None:
     needs_aiohttp = ["HttpConnection", "websocket import dial"]
     needs_an_extra = re.compile(
@@ -207,6 +213,7 @@ def loaded_by(program: str) -> set[str]:
     return set(out.split())
 
 
+@pytest.mark.slow
 def test_engines_and_extras_are_loaded_only_when_they_are_used() -> None:
     loaded = loaded_by("import coterie; coterie.App('shop').map('stock', int)")
     assert not loaded & set(EXTRAS)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import sys
 from collections.abc import Iterator
@@ -10,12 +9,16 @@ from pathlib import Path
 
 import pytest
 from power_disk import Record, Step, after_power_loss
+from seeds import SEED
 
 from coterie.engines.sqlite.engine import open_engine
 from coterie.ports.store import Commit, Put
 from coterie.ports.system import SystemClock, SystemEntropy
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="SQLite's library is found by way of /proc")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux", reason="SQLite's library is found by way of /proc"),
+]
 COMMITS = 60
 KEYS = 8
 SIZE = 80_000
@@ -25,9 +28,7 @@ CRASHES = 30
 
 @pytest.fixture
 def choices() -> random.Random:
-    seed = int(os.environ.get("COTERIE_CRASH_SEED") or random.randrange(2**32))
-    print(f"COTERIE_CRASH_SEED={seed}")
-    return random.Random(seed)
+    return random.Random(SEED)
 
 
 async def recorded(folder: Path, query: str) -> list[Step]:

@@ -97,7 +97,7 @@ def start(folder: Path, *options: str) -> closing[Coterie]:
     return closing(Coterie(words, folder, {"COTERIE_LEASE_S": "2"}))
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.servers
 @pytest.mark.parametrize("engine", ENGINES)
 async def test_no_message_is_lost_or_repeated_and_no_read_is_stale(engine: str, tmp_path: Path) -> None:
@@ -135,7 +135,7 @@ async def test_no_message_is_lost_or_repeated_and_no_read_is_stale(engine: str, 
         await writers.check()
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_commands_http_and_moving_the_data(tmp_path: Path) -> None:
     def run(*words: str) -> str:
         ended = command(*words, folder=tmp_path)

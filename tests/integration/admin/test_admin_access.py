@@ -85,6 +85,7 @@ async def test_mounted(console: bool | None, client: str, status: int) -> None:
         assert (await Api(http).post("nodes")).status_code == status
 
 
+@pytest.mark.slow
 async def test_roles() -> None:
     async with serving(TOKEN, api_keys=True) as (node, api):
 

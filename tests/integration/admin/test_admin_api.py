@@ -26,6 +26,7 @@ def _no_sharing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admin, "_NODE_TIMEOUT_S", 30.0)
 
 
+@pytest.mark.slow
 async def test_each_query_answers_or_names_the_missing_argument() -> None:
     async with serving() as (_, api):
         for name, endpoint in endpoints().items():
@@ -158,6 +159,7 @@ async def test_an_extra_run_does_not_overlap_another() -> None:
         assert [run.attempt for run in await slow.history()] == [1]
 
 
+@pytest.mark.slow
 async def test_many_tabs_share_one_query_and_their_number_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admin, "_FRESH_S", 3600.0)
     monkeypatch.setattr(admin, "_MAX_QUERIES", 3)

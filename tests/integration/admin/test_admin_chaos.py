@@ -16,6 +16,8 @@ from coterie.cli.faults import FaultInjector
 from coterie.errors import InvalidConfiguration
 from coterie.node import NodeConfig
 
+pytestmark = pytest.mark.exhaustive
+
 PROGRAM = str(Path(__file__).with_name("admin_sample.py"))
 
 
@@ -34,7 +36,6 @@ def test_chaos_is_refused_beyond_this_machine(setting: dict[str, Any]) -> None:
         FaultInjector("shop", [NodeConfig(**setting)])
 
 
-@pytest.mark.engines
 @pytest.mark.skipif(sys.platform != "linux", reason="faults of links need Linux")
 async def test_each_fault_is_real_and_ends(tmp_path: Path) -> None:
     async def start(command: str, words: str) -> asyncio.subprocess.Process:

@@ -16,6 +16,7 @@ from coterie.gateway.admin.workflows import list_runs, show_run
 from coterie.node import Node, NodeConfig
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "status"), [("run", 404), ("up --nodes 1", 404), ("up --nodes 1 --console", 200)]
 )

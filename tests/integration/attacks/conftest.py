@@ -6,13 +6,11 @@ from pathlib import Path
 
 import pytest
 from attack_hosts import Hosts
-
-from coterie.testing.lab.namespaces import find_obstacle
+from requirements import require_network_namespaces
 
 
 @pytest.fixture
 async def hosts(tmp_path: Path) -> AsyncIterator[Hosts]:
-    if obstacle := find_obstacle():
-        pytest.skip(f"NOT TESTED: attacks need network namespaces, but {obstacle}")
+    require_network_namespaces()
     async with AsyncExitStack() as stack:
         yield Hosts(tmp_path, stack)

@@ -76,6 +76,7 @@ async def test_only_a_server_with_a_proper_certificate_is_told_anything(
     assert any(heard) == (not flaw)
 
 
+@pytest.mark.slow
 async def test_the_greeting_of_nats_cannot_switch_tls_off(tmp_path: Path) -> None:
     certify(tmp_path, "")
     async with posing(None, auth_required=True) as (address, heard):

@@ -9,17 +9,18 @@ from typing import Any
 
 import pytest
 from attack_hosts import HTTP_PORT, KEY, PORT, Hosts
+from requirements import not_tested
 
 from coterie.testing.lab.tls import make_certificates
 
-pytestmark = pytest.mark.engines
+pytestmark = pytest.mark.slow
 
 
 async def flood(hosts: Hosts, port: int, start: Any, call: Any) -> list[Any]:
     """Start the victim, flood its port, and return the results of three honest calls during the flood."""
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limits[1] < 11_000:
-        pytest.skip("NOT TESTED: the attacker needs 11,000 descriptors; raise `ulimit -Hn`")
+        not_tested("the attacker needs 11,000 descriptors; raise `ulimit -Hn`")
     sources = [f"{hosts.network.address('attacker')}{digit}" for digit in range(10)]
     for source in sources:
         hosts.run("attacker", f"ip address add {source}/24 dev eth0")

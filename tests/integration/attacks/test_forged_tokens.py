@@ -40,6 +40,7 @@ async def trusting(**options: str) -> AsyncIterator[Any]:
             yield provider, node, lambda token: web.post("/Shop/buy", headers=bearer(token))
 
 
+@pytest.mark.slow
 async def test_each_forgery_is_refused_with_its_reason() -> None:
     async with trusting() as (provider, _, buy):
         token = provider.token
@@ -113,6 +114,7 @@ async def test_claims_become_the_principal() -> None:
             assert (await buy(provider.token(**claims | wrong))).status_code == 401
 
 
+@pytest.mark.slow
 async def test_keys_rotate_and_the_issuer_may_be_away() -> None:
     async with trusting() as (provider, node, buy):
         old, new, brief = provider.token(), provider.token(NEW), provider.token(exp=provider.now + 1)
@@ -158,6 +160,7 @@ async def test_api_keys_and_the_default_for_strangers() -> None:
         assert (await web.post("/Shop/buy", headers=bearer(key))).status_code == 401
 
 
+@pytest.mark.slow
 async def test_topics_and_tickets_obey_the_rule() -> None:
     async with served(api_keys=True, topics=["orders", "internal"]) as (node, web):
         ada = bearer(await ApiKeys(node.runtime).create(Principal("user", "ada"), 600))
@@ -198,6 +201,7 @@ async def test_a_copy_of_the_engine_issues_no_ticket_for_the_original() -> None:
             assert b"unknown" in await answer.aread()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_https_and_client_certificates(run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(https, "_MAX_HANDSHAKES", 4)

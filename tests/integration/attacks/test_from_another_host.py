@@ -34,7 +34,7 @@ from coterie.security.pki.authority import Authority
 from coterie.testing.lab.linux import entered
 from coterie.testing.lab.tls import make_certificates
 
-pytestmark = pytest.mark.engines
+pytestmark = pytest.mark.slow
 
 SETTINGS = """
 [gateway]

@@ -5,11 +5,14 @@ from __future__ import annotations
 from contextlib import AsyncExitStack
 
 import httpx
+import pytest
 
 from coterie import App
 from coterie.access import Principal, Role
 from coterie.node import Node, NodeConfig
 from coterie.security.api_keys import ApiKeys
+
+pytestmark = pytest.mark.exhaustive
 
 
 async def test_a_tenant_leaves_places_for_the_others() -> None:

@@ -20,6 +20,8 @@ from coterie.node import Node, NodeConfig
 from coterie.security.api_keys import ApiKeys
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.exhaustive
+
 app = App("saas")
 CUSTOMER = app.grant(Role("customer"), to=["service:*"])
 app.tenants(Quota(in_flight=2, stored_bytes=10_000), flooder=Quota(calls_per_s=0.0001, burst=5))

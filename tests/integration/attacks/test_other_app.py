@@ -153,6 +153,7 @@ async def test_an_unusual_node_name_does_not_make_a_member(company: Company) -> 
             await connection.runtime.channels[at].request("Billing.refund", b"\x90", timeout_s=60)
 
 
+@pytest.mark.slow
 async def test_a_foreign_identity_is_neither_a_member_nor_an_app(company: Company) -> None:
     provider, web, rogue = billing(), App("web"), App("billing")
     provider.grant(PARTNER, to=["cert:*"])
@@ -177,6 +178,7 @@ async def test_a_node_says_when_its_exports_are_not_isolated(company: Company) -
         replace(with_key, tls="mesh", tls_peers="spiffe://coterie/app/web/node/*")
 
 
+@pytest.mark.slow
 async def test_an_app_cannot_pose_as_the_provider(company: Company) -> None:
     for identity in ("spiffe://coterie/app/blog/node/1", "spiffe://test/app/billing/node/1"):
         at, web = (await company.serve(billing(), company.named(identity))).runtime.address, App("web")

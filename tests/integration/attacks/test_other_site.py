@@ -69,6 +69,7 @@ async def test_cors_is_open_only_to_named_origins(api_keys: bool) -> None:
                 assert answer.headers.get("access-control-allow-origin") == allowed
 
 
+@pytest.mark.slow
 async def test_nobody_is_logged_in_with_the_attackers_code(monkeypatch: pytest.MonkeyPatch) -> None:
     from authlib.oauth2.rfc7636 import create_s256_code_challenge
     from oidc_provider_mock import run_server_in_thread

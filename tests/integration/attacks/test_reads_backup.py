@@ -21,6 +21,8 @@ from coterie.ports.store import Commit, Put
 from coterie.security.rekey import rekey
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.exhaustive
+
 OLD, NEW, OWN = "o" * 32, "n" * 32, "t" * 32
 
 

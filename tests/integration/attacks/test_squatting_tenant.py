@@ -13,6 +13,8 @@ from coterie.errors import Cancelled, InvalidArgument, InvalidConfiguration, Not
 from coterie.node.compatibility import compare
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.exhaustive
+
 app = App("saas")
 one_each = app.queue("one-each", per_key=1)
 marks = app.map("marks", bool, per_tenant=True)

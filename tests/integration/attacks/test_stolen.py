@@ -15,7 +15,7 @@ from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.security.pki.authority import Authority
 from coterie.security.pki.credentials import FileCredentials
 
-pytestmark = pytest.mark.engines
+pytestmark = pytest.mark.slow
 
 
 async def intrude(hosts: Hosts, admitted: asyncio.Event) -> str:
@@ -55,6 +55,7 @@ async def test_a_stolen_node_is_shut_out_when_denied_or_expired(hosts: Hosts) ->
     await hosts.logged("one", "certificate has expired")
 
 
+@pytest.mark.exhaustive
 async def test_the_old_key_is_worthless_after_a_move_to_the_ca(hosts: Hosts) -> None:
     old = await hosts.node("two", cluster_key=KEY)
     await hosts.coterie("one", "security ca init", "--from-key", "--name", "one", cluster_key=KEY)

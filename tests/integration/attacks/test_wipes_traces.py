@@ -20,6 +20,8 @@ from coterie.security import permission_block
 from coterie.security.audit import AuditEvent, AuditLog, Checkpoint
 from coterie.security.permission_block import PermissionBlock
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.mark.parametrize("attack", ["edit", "garble", "remove", "behead", "truncate", "wipe", "rebuild"])
 async def test_every_way_to_wipe_shows(attack: str, caplog: pytest.LogCaptureFixture) -> None:

@@ -16,7 +16,7 @@ from coterie.node import NodeConfig, connect
 from coterie.testing import lab
 from coterie.testing.verify import VerifyConfig, verify
 
-pytestmark = [pytest.mark.integrations, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(1500)]
 
 
 class Post(Record):

@@ -98,6 +98,7 @@ async def test_the_deadline_ends_the_wait(split: Cluster) -> None:
             await notes.get("key")
 
 
+@pytest.mark.slow
 async def test_a_durable_write_that_misses_the_engine_still_binds_the_session(split: Cluster) -> None:
     def lose_the_engine(note: Register[str]) -> None:
         note.set("written")

@@ -114,7 +114,7 @@ async def handled(key: str) -> str:
     return seen
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize("publish", [news.publish, announce, lambda key: news.publish_many([key])])
 async def test_handlers_and_readers_continue_the_session_of_the_publisher(
     lagging: Cluster, publish: Callable[[str], Awaitable[None]]

@@ -7,6 +7,8 @@ from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from servers import postgres_url
+
 from coterie.testing import lab
 
 __all__ = ["ENGINES", "engine_url"]
@@ -21,6 +23,9 @@ async def engine_url(name: str, folder: Path) -> AsyncIterator[str]:
     """Start the engine, with one member, if it needs starting."""
     if name == "sqlite":
         yield f"sqlite:///{folder}/engine.db"
+        return
+    if name == "postgres":
+        yield postgres_url()
         return
     # NATS syncs several times for a commit. On a busy disk that outlasts the leases of these tests.
     in_memory = name == "nats" and _MEMORY.is_dir()

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from commands import coterie
 
 PROGRAM = """
 import asyncio
@@ -63,9 +64,7 @@ class Depot:
         return self.process.stdout.readline().rstrip("\n")
 
     def coterie(self, *words: str) -> tuple[int, str, str]:
-        command = [sys.executable, "-m", "coterie", *words]
-        ran = subprocess.run(command, cwd=self.folder, capture_output=True, text=True, check=False)
-        return ran.returncode, ran.stdout, ran.stderr
+        return coterie(*words, cwd=self.folder)
 
     def facts(self) -> dict[str, Any]:
         code, out, err = self.coterie("locks", "depot.py", "--json")
@@ -83,7 +82,7 @@ def depot(tmp_path: Path) -> Iterator[Depot]:
     depot.process.communicate()
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_locks_are_listed_a_deadlock_is_named_and_a_lock_taken_away(depot: Depot) -> None:
     while not (facts := depot.facts())["deadlocks"]:
         pass
@@ -112,8 +111,8 @@ def test_locks_are_listed_a_deadlock_is_named_and_a_lock_taken_away(depot: Depot
     assert code == 1
 
 
+@pytest.mark.slow
 def test_without_locks_it_says_so(tmp_path: Path) -> None:
     (tmp_path / "depot.py").write_text(PROGRAM)
-    command = [sys.executable, "-m", "coterie", "locks", "list", "depot.py"]
-    ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert ran.stdout == "Nothing is held.\n"
+    ran = coterie("locks", "list", "depot.py", cwd=tmp_path)
+    assert (ran.returncode, ran.stdout) == (0, "Nothing is held.\n")

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from commands import coterie
 
 PROGRAM = """
 import asyncio
@@ -53,9 +54,7 @@ class Place:
         assert '"ready"' in self.node.stdout.readline()
 
     def schedules(self, *words: str) -> tuple[int, str, str]:
-        command = [sys.executable, "-m", "coterie", "schedules", "ticking.py", *words]
-        ran = subprocess.run(command, cwd=self.folder, capture_output=True, text=True, check=False)
-        return ran.returncode, ran.stdout, ran.stderr
+        return coterie("schedules", "ticking.py", *words, cwd=self.folder)
 
     def facts(self, *words: str) -> dict[str, Any]:
         code, out, err = self.schedules(*words, "--json")
@@ -83,7 +82,7 @@ def place(tmp_path: Path) -> Iterator[Place]:
         pass
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_what_is_scheduled_is_shown_while_it_runs_and_afterwards(place: Place) -> None:
     found = place.until(
         lambda schedules: (

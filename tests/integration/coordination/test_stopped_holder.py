@@ -12,7 +12,7 @@ from workers import check_increments, worker
 pytestmark = pytest.mark.servers
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ENGINES)
 @pytest.mark.parametrize("what", ["lock", "lead"])
 async def test_a_stopped_holder_cannot_write_when_it_goes_on(what: str, name: str, tmp_path: Path) -> None:

@@ -51,6 +51,7 @@ async def clear(store: Store) -> None:
         await store.commit(Commit((), (key,)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ENGINES)
 async def test_the_scenarios_of_the_unit_tests(name: str, tmp_path: Path) -> None:
     async with engine_url(name, tmp_path) as url:

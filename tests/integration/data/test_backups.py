@@ -19,6 +19,7 @@ import httpx
 import nats
 import pytest
 from redis.asyncio import Redis
+from requirements import not_tested
 
 from coterie import App, Transaction
 from coterie.node import Node, NodeConfig
@@ -66,7 +67,7 @@ async def run(beginning: str, server: lab.Cluster, folder: Path, tool: lab.Binar
     [command] = re.findall(f"`({beginning} [^`]*)`", PAGE)
     path = f"{(tool or server.binary).path.parent}:{os.environ['PATH']}"
     if not shutil.which(command.split()[0], path=path):
-        pytest.skip(f"{command.split()[0]} is not installed")
+        not_tested(f"{command.split()[0]} is not installed")
     env = {
         **os.environ,
         **server.binary.environment(),
@@ -134,12 +135,13 @@ async def test_nats() -> None:
             assert after > before
 
 
+@pytest.mark.exhaustive
 @pytest.mark.servers("etcd")
 async def test_etcd(tmp_path: Path) -> None:
     """`etcdctl snapshot save` uses this request."""
     etcdutl = lab.find("etcdutl")
     if etcdutl.version == "3.5.1":
-        pytest.skip("the etcdutl of the wheel cannot bump revisions; with Go, the lab builds a newer one")
+        not_tested("the etcdutl of the wheel cannot bump revisions; with Go, the lab builds a newer one")
     async with (
         lab.start("etcd") as old,
         transferring(old.url) as before,

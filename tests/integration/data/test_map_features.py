@@ -15,7 +15,7 @@ from coterie.node import NodeConfig
 from coterie.node.data import import_data, open_data
 from coterie.testing import Cluster, lab
 
-pytestmark = pytest.mark.servers
+pytestmark = [pytest.mark.exhaustive, pytest.mark.servers]
 
 app = App("club")
 seats, blobs, total = app.map("seats", int), app.map("blobs", bytes), app.counter("total")

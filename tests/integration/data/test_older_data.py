@@ -129,7 +129,7 @@ async def until_same(running: Store, fresh: Store, replay: Replay) -> None:
         ) from None
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize("overtaken", [False, True], ids=["", "overtaken"])
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.servers

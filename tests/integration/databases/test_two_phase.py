@@ -43,7 +43,7 @@ async def test_money_is_neither_lost_nor_made_whenever_the_node(outside: Account
         assert not wrong, f"{'before' if before else 'after'} moment {number}: {wrong}"
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 async def test_a_missing_fence_is_found(outside: Accounts) -> None:
     with without("fence of a two-phase commit"):
         for number, before in moments():

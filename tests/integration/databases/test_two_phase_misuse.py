@@ -200,7 +200,7 @@ async def test_what_somebody_has_ended_by_hand_parks_the_run(
         assert await outside.cents() == [0, 55]  # As nobody has mended the bank.
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 async def test_a_database_that_dies_after_the_decision_commits_when_it_is_back(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

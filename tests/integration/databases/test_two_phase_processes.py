@@ -41,7 +41,7 @@ async def node(url: str, folder: Path) -> AsyncIterator[asyncio.subprocess.Proce
         await process.wait()
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 async def test_money_is_conserved_though_nodes_are_killed(outside: Accounts, tmp_path: Path) -> None:
     async with app.connect(outside.url) as connection:
         await outside.reset()
@@ -59,7 +59,7 @@ async def test_money_is_conserved_though_nodes_are_killed(outside: Accounts, tmp
         assert [await purse.get("ada"), *await outside.cents()] == [ALL - 200, 100, 100]
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 async def test_a_command_shows_what_is_in_doubt(
     outside: Accounts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

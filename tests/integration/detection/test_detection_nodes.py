@@ -30,6 +30,7 @@ def samples(place: Place, name: str) -> dict[tuple[str, ...], Any]:
     return {sample.labels: sample.value for sample in family.samples}
 
 
+@pytest.mark.slow
 @wires()
 async def test_a_silent_node_is_suspected_by_all_and_stays_a_member(tcp: bool) -> None:
     async with open_place("a", "b", "c", tcp=tcp) as place:

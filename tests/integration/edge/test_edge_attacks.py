@@ -292,6 +292,7 @@ async def test_an_edge_that_contradicts_itself_cannot_split_the_centre() -> None
         assert await on(c.nodes[0], totals()) == await on(c.nodes[1], totals()) == {}
 
 
+@pytest.mark.slow
 async def test_the_quota_holds_across_nodes_and_restarts_and_deleting_frees_it() -> None:
     async with Halls(2, api_keys=True, max_edge_bytes=3000) as c:
         edge = await c.sensor("eve", "tags,counts=eve/")

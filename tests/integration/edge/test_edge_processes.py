@@ -32,7 +32,7 @@ class Hall:
 COTERIE = (sys.executable, "-m", "coterie")
 
 
-@pytest.mark.engines
+@pytest.mark.exhaustive
 def test_an_edge_syncs_over_wss(tmp_path_factory: pytest.TempPathFactory) -> None:
     folder = tmp_path_factory.mktemp("e")  # Short enough for a Unix socket.
     made = asyncio.run(make_certificates(folder, []))
@@ -89,7 +89,7 @@ def test_an_edge_syncs_over_wss(tmp_path_factory: pytest.TempPathFactory) -> Non
         assert "hours=hall-7/" in run("maps copies plant.py")
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_the_example_checks_itself() -> None:
     example = Path(__file__).parents[3] / "examples" / "plant.py"
     lines = subprocess.check_output([sys.executable, example], text=True).splitlines()

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import shutil
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -14,6 +11,7 @@ from typing import Any, TypeVar
 
 import aiohttp
 from free_ports import free_ports
+from requirements import program
 
 from coterie import App
 from coterie.integrations.ethereum import Ethereum
@@ -94,13 +92,9 @@ class Anvil:
 
 @asynccontextmanager
 async def started(folder: Path) -> AsyncIterator[Anvil]:
-    found = shutil.which(
-        "anvil", path=os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-    )
-    assert found, "anvil is not installed; `make test-integrations` installs it"
     port = free_ports()
     options = f"--host 127.0.0.1 --port {port} --no-mining --slots-in-an-epoch 2 --auto-impersonate --quiet"
-    with subprocess.Popen([found, *options.split(), "--cache-path", folder]) as process:
+    with subprocess.Popen([program("anvil"), *options.split(), "--cache-path", folder]) as process:
         try:
             async with aiohttp.ClientSession() as http:
                 anvil = Anvil(f"http://127.0.0.1:{port}", http, folder)

@@ -13,7 +13,7 @@ from coterie.integrations.ethereum import ChainLog
 from coterie.integrations.ethereum.logs import Follower
 from coterie.testing import Cluster
 
-pytestmark = [pytest.mark.integrations, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(120)]
 
 
 async def read(topic: Topic[ChainLog], last_tag: int) -> list[tuple[int, int]]:

@@ -32,7 +32,7 @@ from coterie.integrations.ethereum import Call, Mined, Rejected
 from coterie.security.ledger import Checkpoint
 from coterie.testing import Cluster
 
-pytestmark = [pytest.mark.integrations, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(120)]
 
 
 async def waiting(anvil: Anvil, count: int) -> bool:

@@ -17,7 +17,7 @@ from coterie.errors import InvalidConfiguration
 from coterie.integrations.ethereum import Call, Rejected
 from coterie.testing import Cluster
 
-pytestmark = [pytest.mark.integrations, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(120)]
 
 PASSWORD, TOKEN = "hunter2", "k3y0fThePr0vider"
 MOODS = ["hangs up", "fails", "redirects", "babbles", "is null", "quotes", "is limited"]

@@ -176,6 +176,7 @@ async def test_a_session_continues_only_in_private_answers(web: httpx.AsyncClien
     assert not {"coterie-seen", "set-cookie"} & set(got.headers)
 
 
+@pytest.mark.slow
 async def test_no_answer_is_reused_unasked_where_certificates_tell_users_apart(tmp_path: Path) -> None:
     made = await make_certificates(tmp_path, [])
     files = {"certificate": str(made.certificate), "private_key": str(made.key), "client_ca": str(made.ca)}
@@ -227,6 +228,7 @@ async def test_a_get_may_only_read(path: str) -> None:
     await check_that_a_link_changes_nothing(path)
 
 
+@pytest.mark.slow
 async def test_a_get_changes_no_actor_on_another_node() -> None:
     async with Cluster(app, nodes=3), httpx.AsyncClient(transport=httpx.ASGITransport(app.asgi())) as web:
         for key in range(12):

@@ -53,6 +53,7 @@ async def test_a_chunked_body_over_the_limit(tight: HttpServer) -> None:
     await raw.close()
 
 
+@pytest.mark.slow
 async def test_a_body_without_end_is_cut(tight: HttpServer) -> None:
     raw = await Raw.connect(tight)
     raw.post("/Shop/buy", headers="Transfer-Encoding: chunked\r\n")
@@ -374,6 +375,7 @@ async def test_lines_that_are_too_long_only_together(serve: Serve, start: bytes)
     await raw.close()
 
 
+@pytest.mark.slow
 async def test_a_client_that_is_far_ahead_has_to_wait(
     server: HttpServer, raw: Raw, backend: SampleBackend
 ) -> None:

@@ -24,6 +24,8 @@ from coterie.gateway import Gateway, GatewayConfig, HttpServer, create_asgi
 from coterie.ports.log import Record
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.exhaustive
+
 TOKEN = "the-token-of-the-gateway"
 LOGIN = {"Authorization": f"Bearer {TOKEN}"}
 

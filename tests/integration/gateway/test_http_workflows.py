@@ -204,6 +204,7 @@ async def test_only_what_is_named_and_allowed_is_reached(cluster: Cluster) -> No
     assert not await inner.find()
 
 
+@pytest.mark.slow
 @on_cluster(app)
 async def test_a_run_is_reached_by_its_owner_and_by_managers(cluster: Cluster) -> None:
     ada, bob = await client(cluster, "user:ada"), await client(cluster, "user:bob")

@@ -80,6 +80,7 @@ async def is_served(client: Client) -> bool:
     return len(await client.value("Shop/Large", metadata=[BEARER])) == 1_000_000
 
 
+@pytest.mark.slow
 async def test_bad_calls_are_refused_without_a_word_in_the_log(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -126,6 +127,7 @@ async def test_a_stranger_makes_way_for_a_caller(tmp_path: Path) -> None:
         await stranger.until_closed()
 
 
+@pytest.mark.slow
 async def test_an_idle_connection_is_closed_and_its_client_does_not_notice(tmp_path: Path) -> None:
     async with serving(app, tmp_path, TOKEN, keep_alive_s=0.1) as client, raw(client) as idle:
         assert await is_served(client)

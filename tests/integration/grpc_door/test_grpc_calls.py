@@ -189,6 +189,7 @@ async def test_strangers_learn_only_the_health(tmp_path: Path) -> None:
         assert "shop.Shop" in [each.name for each in answer.list_services_response.service]
 
 
+@pytest.mark.slow
 async def test_large_slow_and_silent_requests_are_refused(tmp_path: Path) -> None:
     limits = {"max_body_bytes": 1000, "body_timeout_s": 0.5, "head_timeout_s": 2}
     async with serving(app, tmp_path, "", **limits) as client:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import enum
-import subprocess
-import sys
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -15,6 +13,7 @@ from uuid import UUID
 import msgspec
 import pydantic
 import pytest
+from commands import coterie
 from grpc_site import compiled, refusal, serving
 from hypothesis import given
 from hypothesis import strategies as st
@@ -132,6 +131,7 @@ def echoing(kind: Any) -> type:
     return type("Echo", (), {"echo": echo})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", VALUES, ids=str)
 def test_a_value_comes_back_as_it_was_and_protoc_reads_the_same_schema(kind: Any, tmp_path: Path) -> None:
     schema = ProtoSchema("my-shop", [describe(echoing(kind))])
@@ -199,6 +199,7 @@ async def test_zero_and_an_empty_list_are_not_taken_for_the_default(tmp_path: Pa
         assert await client.value("Shop/Patch", exact) == "12345678901234567.80 {'tags': []}"
 
 
+@pytest.mark.slow
 async def test_absent_fields_count_towards_the_size_of_a_request(tmp_path: Path) -> None:
     async with serving(app, tmp_path) as client:
         told = await refusal(client.begin("Shop/Count", {"orders": [{}] * 50_000}))
@@ -229,13 +230,13 @@ async def test_a_result_beyond_64_bits_is_an_error_and_not_another_number(tmp_pa
         assert (await refusal(client.begin("Shop/Huge")))[:2] == ("INTERNAL", "unknown")
 
 
+@pytest.mark.slow
 def test_the_command_describes_the_services_and_the_served_workflows(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(
         "from coterie import App\napp = App('shop')\n@app.workflow\nasync def ship(sku: str) -> int: ..."
     )
     (tmp_path / "coterie.toml").write_text("[gateway.workflows]\nship = []")
-    command = [sys.executable, "-m", "coterie", "services", "proto", "shop.py"]
-    text = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout
+    text = coterie("services", "proto", "shop.py", cwd=tmp_path).stdout
     [service] = compiled(text, tmp_path).service
     assert service.name == "WorkflowsShip"
     assert [each.name for each in service.method] == ["Start", "Status", "Follow", "Result", "Cancel"]

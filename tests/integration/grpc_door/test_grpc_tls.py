@@ -29,6 +29,7 @@ class Safe:
     async def open(self) -> None: ...
 
 
+@pytest.mark.slow
 async def test_a_certificate_names_the_caller_and_is_rotated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -34,7 +34,7 @@ from coterie.errors import CorruptData, InvalidConfiguration
 from coterie.node import Node, NodeConfig
 
 pytestmark = [
-    pytest.mark.integrations,
+    pytest.mark.exhaustive,
     pytest.mark.servers("spark"),
     pytest.mark.filterwarnings(
         "ignore::ResourceWarning", "ignore::DeprecationWarning", "ignore::FutureWarning"

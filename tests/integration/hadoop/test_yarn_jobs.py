@@ -195,7 +195,7 @@ async def bad_commands_are_explained(stage: Stage) -> None:
         await (await stage.begin("sh", "-c", f"{two}; wait")).result()
 
 
-@pytest.mark.integrations
+@pytest.mark.exhaustive
 @pytest.mark.servers("hadoop", "spark")
 @pytest.mark.timeout(1800)
 async def test_jobs_on_yarn(tmp_path: Path, request: pytest.FixtureRequest) -> None:

@@ -195,6 +195,7 @@ async def add_reader(url: str, topic: str) -> None:
     await asyncio.wrap_future(client.alter_user_scram_credentials([login])["bob"])
 
 
+@pytest.mark.exhaustive
 async def test_tls_logins_and_rights() -> None:
     async with lab.start("kafka", settings=SECURED, user="ann", password="se cret/1", tls=True) as cluster:
         made = cluster.certificates
@@ -221,6 +222,7 @@ async def test_tls_logins_and_rights() -> None:
             await opened(cluster.url)
 
 
+@pytest.mark.exhaustive
 async def test_a_broker_that_dies_and_comes_back_has_what_it_acknowledged() -> None:
     async with lab.start("kafka") as cluster:
         engine = await opened(cluster.engine_url)
@@ -238,6 +240,7 @@ async def test_a_broker_that_dies_and_comes_back_has_what_it_acknowledged() -> N
         await engine.close()
 
 
+@pytest.mark.exhaustive
 async def test_clients_carry_on_without_a_broker_that_stays_dead() -> None:
     async with lab.start("kafka", members=3) as cluster:
         engines = [await opened(cluster.url) for _ in range(4)]

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import pytest
+from requirements import require_network_namespaces
 
 from coterie.testing.lab import NetworkKind
-from coterie.testing.lab.namespaces import find_obstacle
 
 
 @pytest.fixture(params=["proxy", "namespaces"])
 def network(request: pytest.FixtureRequest) -> NetworkKind:
-    if request.param == "namespaces" and (reason := find_obstacle()) is not None:
-        pytest.skip(f"no network namespaces: {reason}")
+    if request.param == "namespaces":
+        require_network_namespaces()
     return request.param

@@ -18,7 +18,7 @@ from coterie.engines.nats.client import EndableClient
 from coterie.testing import lab
 from coterie.testing.lab import Cluster, NetworkKind
 
-pytestmark = pytest.mark.servers("nats")
+pytestmark = [pytest.mark.exhaustive, pytest.mark.servers("nats")]
 
 
 @asynccontextmanager

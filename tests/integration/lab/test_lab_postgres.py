@@ -38,7 +38,7 @@ async def has(cluster: Cluster, member: int, wanted: list[int]) -> None:
         raise LookupError(found)
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 async def test_one_member_keeps_what_it_committed_when_it_is_killed() -> None:
     async with lab.start("postgres") as cluster:
         async with connected(cluster) as connection:
@@ -57,7 +57,7 @@ async def test_one_member_keeps_what_it_committed_when_it_is_killed() -> None:
             await cluster.leader(within_s=0.3)
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 async def test_a_replica_is_promoted_by_hand_and_the_others_follow() -> None:
     async with lab.start("postgres", members=3, network="proxy") as cluster:
         async with connected(cluster) as connection:
@@ -81,7 +81,7 @@ async def test_a_replica_is_promoted_by_hand_and_the_others_follow() -> None:
                 await connection.execute("INSERT INTO orders VALUES (4)")
 
 
-@pytest.mark.engines  # Only Debian's build speaks TLS.
+@pytest.mark.slow  # Only Debian's build speaks TLS.
 async def test_passwords_and_certificates_are_demanded() -> None:
     async with lab.start(
         "postgres",

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import socket
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass
@@ -16,13 +14,12 @@ from typing import Any
 
 import msgspec
 from ledger_kit import Sale, Shop
+from requirements import program
 from virtual import until
 
 from coterie import App
 from coterie.node import Node, NodeConfig
 from coterie.ports.context import CURRENT
-
-PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
 
 
 class Answer(msgspec.Struct):
@@ -30,12 +27,6 @@ class Answer(msgspec.Struct):
 
     refusal: str
     value: Any
-
-
-def program(name: str) -> str:
-    found = shutil.which(name, path=PATH)
-    assert found, f"{name} is not installed; `make test-integrations` installs it"
-    return found
 
 
 def ask_go(questions: Iterable[Mapping[str, object]]) -> list[Answer]:

@@ -27,7 +27,7 @@ from coterie import CoterieError
 from coterie.errors import CorruptData
 from coterie.security.ledger.notes import Signer
 
-pytestmark = pytest.mark.integrations
+pytestmark = pytest.mark.exhaustive
 
 ANYONE = CScript([OP_TRUE])
 """Coins that need no wallet."""

@@ -22,7 +22,7 @@ from coterie.security.ledger.notes import Signer
 from coterie.security.ledger.receipts import EVENT, Proof, entry_of
 from coterie.security.merkle import Edge, Span, consistency, inclusion, leaf_of, root_of
 
-pytestmark = pytest.mark.integrations
+pytestmark = pytest.mark.exhaustive
 
 SEED = sha256(ORIGIN.encode()).digest()
 SIGNER = Signer(ORIGIN, SEED)

@@ -5,18 +5,19 @@ from __future__ import annotations
 import asyncio
 import json
 import runpy
-import subprocess
-import sys
 from collections.abc import AsyncIterator
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+import commands
 import httpx
 import pytest
 
 from coterie.errors import InvalidConfiguration
 from coterie.node import Node, NodeConfig
+
+pytestmark = pytest.mark.slow
 
 PROGRAM = """
 from coterie import App
@@ -31,8 +32,7 @@ app.ledger(hidden, origin="shop.example/hidden", key=app.secret("other", file="h
 
 
 async def coterie(line: str, status: int = 0) -> str:
-    command = [sys.executable, "-m", "coterie", *line.split()]
-    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+    done = await asyncio.to_thread(commands.coterie, *line.split())
     assert done.returncode == status, done.stderr
     return done.stderr if status else done.stdout
 

@@ -21,7 +21,7 @@ from virtual import until
 from coterie.access import verify_receipt
 from coterie.errors import CorruptData, Unavailable
 
-pytestmark = pytest.mark.integrations
+pytestmark = pytest.mark.exhaustive
 
 
 class Witnesses:

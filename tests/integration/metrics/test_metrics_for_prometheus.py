@@ -6,9 +6,7 @@ import asyncio
 import json
 import re
 import runpy
-import shutil
 import subprocess
-import sys
 from collections import defaultdict
 from pathlib import Path
 
@@ -17,6 +15,7 @@ import pytest
 import yaml
 from measured_shop import Shop, app, running, until, value, work
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
+from requirements import program
 
 from coterie import App
 from coterie.crdt import PNCounter
@@ -37,11 +36,13 @@ TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 
 
 def promtool(*arguments: str, given: str = "") -> None:
-    program = shutil.which("promtool") or shutil.which("promtool", path=Path(sys.executable).parent)
-    if program is None:
-        pytest.skip("promtool is not installed; on Debian and Ubuntu, `make test-engines` installs it")
     done = subprocess.run(
-        [program, *arguments], input=given, cwd=FOLDER, capture_output=True, text=True, check=False
+        [program("promtool"), *arguments],
+        input=given,
+        cwd=FOLDER,
+        capture_output=True,
+        text=True,
+        check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -88,12 +89,13 @@ def samples(scrapes: list[tuple[str, str]]) -> list:
     ]
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_promtool_accepts_a_scrape(scrapes: list[tuple[str, str]]) -> None:
     for text, _ in scrapes:
         promtool("check", "metrics", given=text)
 
 
+@pytest.mark.slow
 def test_exemplars_lead_to_traces(samples: list) -> None:
     linked = [each for each in samples if each.exemplar]
     assert all(each.exemplar.value <= float(each.labels["le"]) for each in linked)
@@ -125,7 +127,7 @@ def test_every_query_names_metrics_and_labels_that_nodes_expose(samples: list) -
             assert any(used <= each.keys() and equal <= each.items() for each in exposed[name]), query
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_every_alert_fires_in_a_unit_test() -> None:
     tested = re.findall(r'alertname="(\w+)"', (FOLDER / "alerts.test.yml").read_text())
     assert set(tested) == {rule["alert"] for rule in RULES if "alert" in rule}
@@ -133,7 +135,7 @@ def test_every_alert_fires_in_a_unit_test() -> None:
     promtool("test", "rules", "alerts.test.yml")
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_the_dashboards_are_up_to_date_and_promtool_parses_their_queries(tmp_path: Path) -> None:
     assert runpy.run_path(str(FOLDER / "dashboards.py"))["FILES"] == DASHBOARDS
     rules = [{"record": f"panel_{number}", "expr": query} for number, query in enumerate(QUERIES)]

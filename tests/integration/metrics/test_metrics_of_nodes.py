@@ -45,6 +45,7 @@ async def test_rate_errors_and_duration_of_each_kind_of_work(tmp_path: Path) -> 
             assert took.sum > 0
 
 
+@pytest.mark.slow
 async def test_a_full_service_is_saturated_and_what_it_refuses_counts_as_errors(tmp_path: Path) -> None:
     async with running(tmp_path) as node, httpx.AsyncClient(base_url=node.http_address, timeout=None) as http:
         calls = []
@@ -162,7 +163,7 @@ def watch(command: list[str]) -> bytes:
     return seen
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 async def test_the_command(tmp_path: Path) -> None:
     command = [
         sys.executable,

@@ -12,7 +12,7 @@ from nats_kit import acknowledged, create, in_order, open_nats, plain
 
 from coterie.testing import lab
 
-pytestmark = pytest.mark.servers("nats")
+pytestmark = [pytest.mark.exhaustive, pytest.mark.servers("nats")]
 
 
 async def test_direct_get_breaks_read_your_writes_and_the_engine_does_not() -> None:

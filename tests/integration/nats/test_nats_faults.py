@@ -17,7 +17,7 @@ from coterie.ports.store import Commit, Put
 from coterie.ports.system import SystemEntropy
 from coterie.testing import lab
 
-pytestmark = pytest.mark.servers("nats")
+pytestmark = [pytest.mark.exhaustive, pytest.mark.servers("nats")]
 
 STORE = "coterie-store"
 """The stream that keeps the keys."""

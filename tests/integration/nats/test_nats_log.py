@@ -13,7 +13,7 @@ from coterie.errors import Unavailable
 from coterie.testing import lab
 from coterie.testing.conformance.log.fixture import TOPIC, append, everything, values
 
-pytestmark = pytest.mark.servers("nats")
+pytestmark = [pytest.mark.exhaustive, pytest.mark.servers("nats")]
 
 
 @pytest.mark.parametrize("members", [1, 3])

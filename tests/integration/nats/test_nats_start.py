@@ -26,7 +26,7 @@ from coterie.ports.guarantees import Durability
 from coterie.ports.log import Record
 from coterie.testing import lab
 
-pytestmark = pytest.mark.servers("nats")
+pytestmark = [pytest.mark.exhaustive, pytest.mark.servers("nats")]
 
 
 async def refused(url: str, error: type[Exception], match: str, **options: Any) -> None:

@@ -20,7 +20,7 @@ from coterie.ports.background import cancel_and_wait
 from coterie.ports.store import Check, Commit, Put
 from coterie.testing import lab
 
-pytestmark = pytest.mark.servers("nats")
+pytestmark = [pytest.mark.exhaustive, pytest.mark.servers("nats")]
 
 COMMITS: dict[str, Callable[[int], Commit]] = {
     "a put": lambda _: Commit((Put("key", b"new"),)),

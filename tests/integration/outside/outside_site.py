@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shutil
 import socket
 import subprocess
-import sys
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
@@ -16,16 +13,10 @@ from pathlib import Path
 import httpx
 from free_ports import free_ports
 from process_harness import Coterie, eventually
+from requirements import program
 
 ROOT = Path(__file__).parents[3]
 TILL = str(Path(__file__).with_name("till.py"))
-PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-
-
-def program(name: str) -> str:
-    found = shutil.which(name, path=PATH)
-    assert found, f"{name} is not installed; `make test-integrations` installs it"
-    return found
 
 
 @dataclass

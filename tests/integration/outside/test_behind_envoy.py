@@ -15,7 +15,7 @@ import pytest
 from outside_site import Site, wait_listed
 from process_harness import PATIENCE_S, eventually
 
-pytestmark = pytest.mark.integrations
+pytestmark = pytest.mark.exhaustive
 
 GRPC = ("--grpc", "127.0.0.1:0")
 SAFE = "connect-failure,refused-stream,reset-before-request,retriable-headers"

@@ -16,7 +16,7 @@ from coterie.kernel import NodeConfig
 from coterie.node import Node
 from coterie.security.api_keys import ApiKeys
 
-pytestmark = pytest.mark.integrations
+pytestmark = pytest.mark.exhaustive
 
 LOOKS_UP_ALL = 'sub vcl_recv { if (req.method == "GET") { return (hash); } }\n'
 """By default, Varnish leaves requests with credentials alone. Many CDNs do not."""

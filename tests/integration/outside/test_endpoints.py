@@ -19,6 +19,8 @@ from coterie.kernel.membership import MembershipBlock
 from coterie.node import Node, NodeConfig
 from coterie.testing import lab
 
+pytestmark = pytest.mark.slow
+
 
 def urls(file: Path) -> set[str]:
     [resource] = json.loads(file.read_text())["resources"]

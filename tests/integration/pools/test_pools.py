@@ -43,10 +43,7 @@ ENVIRONMENT |= {"RAY_USAGE_STATS_ENABLED": "0", "PATH": os.environ["PATH"]}
 POOLS = [
     "own",
     pytest.param("dask", marks=pytest.mark.servers),
-    *(
-        pytest.param(each, marks=[pytest.mark.servers, pytest.mark.integrations])
-        for each in ("ray", "lambda")
-    ),
+    *(pytest.param(each, marks=[pytest.mark.servers, pytest.mark.exhaustive]) for each in ("ray", "lambda")),
 ]
 
 
@@ -171,6 +168,7 @@ async def check_cancel(file: Path, *, stops: bool) -> None:
     file.unlink()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning", "ignore::ResourceWarning")
 @pytest.mark.parametrize("pool", POOLS)
 async def test_a_pool_keeps_the_contract(
@@ -210,7 +208,7 @@ async def test_a_url_that_is_no_pool_is_refused() -> None:
         await Node(app, NodeConfig(engine="memory:", http="off", pool="spark://host")).start()
 
 
-@pytest.mark.integrations
+@pytest.mark.exhaustive
 @pytest.mark.servers("lambda")
 async def test_a_lambda_handler_answers_in_a_task_as_in_the_emulator(
     request: pytest.FixtureRequest,

@@ -77,7 +77,7 @@ async def pay(site: Site, hold: Path, key: str) -> dict[str, Any]:
         return (await client.post(url, json=event)).json()
 
 
-@pytest.mark.integrations
+@pytest.mark.exhaustive
 @pytest.mark.servers("postgres", "lambda")
 async def test_a_payment_counts_once_across_a_freeze_in_the_emulator(
     tmp_path: Path, request: pytest.FixtureRequest
@@ -106,7 +106,7 @@ async def test_a_payment_counts_once_across_a_freeze_in_the_emulator(
         assert await paid.get("all") == 2
 
 
-@pytest.mark.integrations
+@pytest.mark.exhaustive
 @pytest.mark.servers("postgres")
 async def test_azure_functions_serve_it_through_their_adapter(tmp_path: Path) -> None:
     from azure import functions

@@ -22,7 +22,7 @@ async def leases_of_members(server: Any) -> dict[str, int]:
     return dict(await server.fetch("SELECT key, lease FROM coterie.kv WHERE key LIKE 'shop/member/%'"))
 
 
-@pytest.mark.parametrize("fault", ["restart", pytest.param("promotion", marks=pytest.mark.engines)])
+@pytest.mark.parametrize("fault", ["restart", pytest.param("promotion", marks=pytest.mark.slow)])
 async def test_living_nodes_stay_while_locks_are_given_up_and_the_dead_leave(fault: str) -> None:
     async with (
         lab.start("postgres", members=1 if fault == "restart" else 3, settings=QUICK) as servers,

@@ -66,7 +66,7 @@ def wrong_in(commits: list[Any]) -> str:
     return ""
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 async def test_commits_of_many_processes_are_serializable() -> None:
     async with lab.start("postgres", settings=QUICK) as cluster:

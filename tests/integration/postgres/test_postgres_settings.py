@@ -145,7 +145,7 @@ async def test_what_synchronous_standbys_hold_outlives_the_primary() -> None:
             assert {entry.key: entry.version for entry in page.entries} == written
 
 
-@pytest.mark.engines  # Only Debian's build speaks TLS.
+@pytest.mark.slow  # Only Debian's build speaks TLS.
 async def test_tls_is_asked_for_by_the_url() -> None:
     async with lab.start("postgres", user="ann", password="secret", tls=True) as cluster:
         made = cluster.certificates
@@ -157,8 +157,8 @@ async def test_tls_is_asked_for_by_the_url() -> None:
             await engine.store.commit(create("key"))
 
 
-async def test_a_page_of_large_records_ends_early_and_the_next_goes_on() -> None:
-    async with lab.start("postgres") as cluster, engine_at(cluster.url) as engine:
+async def test_a_page_of_large_records_ends_early_and_the_next_goes_on(postgres_url: str) -> None:
+    async with engine_at(postgres_url) as engine:
         log = engine.log
         await log.create("topic", 1)
         sizes = [10] * 30 + [1_000_000] * 40 + [10] * 30

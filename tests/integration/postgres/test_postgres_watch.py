@@ -16,8 +16,8 @@ ENTRIES = 1500
 EACH = 100
 
 
-async def test_a_lease_may_end_with_more_entries_than_are_read_at_once() -> None:
-    async with lab.start("postgres") as cluster, engine_at(cluster.url) as engine:
+async def test_a_lease_may_end_with_more_entries_than_are_read_at_once(postgres_url: str) -> None:
+    async with engine_at(postgres_url) as engine:
         store = engine.store
         lease = await store.grant(60)
         for first in range(0, ENTRIES, EACH):
@@ -39,7 +39,7 @@ async def test_a_lease_may_end_with_more_entries_than_are_read_at_once() -> None
             assert there == {"before", "after"}
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize("expires", [False, True])
 async def test_a_lease_may_end_with_more_entries_than_the_server_has_locks(expires: bool) -> None:
     async with lab.start("postgres") as cluster, engine_at(cluster.url) as engine:

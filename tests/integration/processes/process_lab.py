@@ -4,11 +4,11 @@ import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import pytest
 from process_harness import Coterie
+from requirements import require_network_namespaces
 
 from coterie.testing.lab import find, linux
-from coterie.testing.lab.namespaces import Namespaces, find_obstacle
+from coterie.testing.lab.namespaces import Namespaces
 
 SECRET = "the-secret-of-this-cluster"
 NODES = "abc"
@@ -46,8 +46,7 @@ class Lab:
 
 def running(program: str, start: Callable[..., Coterie], tmp_path: Path) -> Iterator[Lab]:
     """The body of a fixture. Its test runs in the namespace of the clients."""
-    if reason := find_obstacle():
-        pytest.skip(f"no network namespaces: {reason}")
+    require_network_namespaces()
     lab, redis = Lab(start, program), find("redis")
     words = [redis.path, "--requirepass", SECRET, "--appendonly", "yes", "--appendfsync", "always"]
     with linux.entered(lab.network.of("engine")):

@@ -86,6 +86,7 @@ def site(start: Callable[..., Coterie], tmp_path: Path) -> Iterator[Site]:
         yield Site(start, tmp_path, http)
 
 
+@pytest.mark.slow
 def test_a_clock_a_year_off_is_reported_and_blocks_no_write(site: Site) -> None:
     first = site.run("a")
     site.run("b")
@@ -99,7 +100,7 @@ def test_a_clock_a_year_off_is_reported_and_blocks_no_write(site: Site) -> None:
     assert "this machine's clock" not in first.stderr
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_a_restored_copied_retyped_or_damaged_replica(site: Site, tmp_path: Path) -> None:
     site.run("a")
     node = site.run("b")
@@ -127,7 +128,7 @@ def test_a_restored_copied_retyped_or_damaged_replica(site: Site, tmp_path: Path
     site.agree("ab", members=["bob", "cleo"], visits=3)
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_a_node_that_returns_after_the_horizon_loses_no_addition(site: Site) -> None:
     late = site.run("b", NO_DELIVERY="")
     site.call("b", "join", who="ada")

@@ -12,23 +12,27 @@ from typing import Any
 
 import httpx
 import pytest
+from commands import Ran, coterie
 from process_harness import COTERIE, PATIENCE_S, SAMPLE, Coterie, clean_environment, command
+
+pytestmark = pytest.mark.slow
 
 TARGET = str(SAMPLE)
 
 
-def call(shared: Any, *words: str, **options: Any) -> subprocess.CompletedProcess[str]:
-    return command("services", "call", TARGET, *words, folder=shared.folder, **options)
+def call(shared: Any, *words: str) -> Ran:
+    return coterie("services", "call", TARGET, *words, cwd=shared.folder)
 
 
 def test_a_call_prints_its_result(shared: Any) -> None:
     done = call(shared, "Work.count", '{"key": "printed"}')
     assert (done.returncode, done.stdout, done.stderr) == (0, "1\n", "")
-    assert command("maps", "get", TARGET, "counts", "printed", folder=shared.folder).stdout == "1\n"
+    assert coterie("maps", "get", TARGET, "counts", "printed", cwd=shared.folder).stdout == "1\n"
 
 
 def test_a_call_reads_its_arguments_from_a_pipe(shared: Any) -> None:
-    assert call(shared, "Work.count", "-", stdin='{"key": "piped"}').stdout == "1\n"
+    words = "services", "call", TARGET, "Work.count", "-"
+    assert command(*words, folder=shared.folder, stdin='{"key": "piped"}').stdout == "1\n"
 
 
 def test_a_stream_comes_line_by_line(shared: Any) -> None:
@@ -55,7 +59,6 @@ def test_an_error_of_the_program_is_told(
         assert "process_sample.py" in error["traceback"]
 
 
-@pytest.mark.engines
 def test_a_deadline_is_kept_and_may_be_longer_than_the_default(shared: Any) -> None:
     done = call(shared, "Work.do", '{"mark": "late", "seconds": 60}', "--timeout", "0.5", "--json")
     error = json.loads(done.stdout)["error"]
@@ -65,14 +68,14 @@ def test_a_deadline_is_kept_and_may_be_longer_than_the_default(shared: Any) -> N
 
 
 def test_the_status_shows_each_node(shared: Any) -> None:
-    done = command("status", TARGET, "--json", folder=shared.folder)
+    done = coterie("status", TARGET, "--json", cwd=shared.folder)
     nodes = json.loads(done.stdout)["nodes"]
     assert [node["member"]["name"] for node in nodes] == ["sample-1", "sample-2"]
     assert [node["member"]["http"] for node in nodes] == shared.urls
     assert all(
         node["facts"]["ready"] and node["facts"]["blocks"]["membership"]["members"] == 2 for node in nodes
     )
-    lines = command("status", TARGET, folder=shared.folder).stdout.splitlines()
+    lines = coterie("status", TARGET, cwd=shared.folder).stdout.splitlines()
     assert lines[0].split()[:3] == ["node", "state", "answers"]
     assert [line.split()[:3] for line in lines[1:]] == [
         ["sample-1", "serving", "yes"],
@@ -82,7 +85,7 @@ def test_the_status_shows_each_node(shared: Any) -> None:
 
 def test_asking_for_the_status_is_no_call(shared: Any) -> None:
     def calls() -> list[tuple[int, int]]:
-        nodes = json.loads(command("status", TARGET, "--json", folder=shared.folder).stdout)["nodes"]
+        nodes = json.loads(coterie("status", TARGET, "--json", cwd=shared.folder).stdout)["nodes"]
         return [tuple(node["facts"]["blocks"]["services"].values()) for node in nodes]
 
     before = calls()

@@ -20,24 +20,19 @@ import httpx
 import pytest
 import yaml
 from process_harness import PATIENCE_S, Coterie
+from requirements import program, require_network_namespaces
 
 from coterie.node import NodeConfig
 from coterie.testing.lab import linux
-from coterie.testing.lab.namespaces import Namespaces, find_obstacle
+from coterie.testing.lab.namespaces import Namespaces
 
-pytestmark = pytest.mark.engines
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[3]
 UNIT = (ROOT / "deploy/shop@.service").read_text()
 IMAGE = (ROOT / "deploy/Containerfile").read_text()
 MANIFESTS = list(yaml.safe_load_all((ROOT / "deploy/kubernetes.yaml").read_text()))
 Start = Callable[..., Coterie]
-
-
-def program(name: str) -> str:
-    return shutil.which(name) or pytest.skip(
-        f"{name} is not installed; as root, `make test-engines` installs it"
-    )
 
 
 def values(text: str, keyword: str) -> list[str]:
@@ -47,8 +42,7 @@ def values(text: str, keyword: str) -> list[str]:
 @pytest.fixture
 def host(tmp_path: Path) -> Any:
     """Run the test on a host of its own, at 10.83.0.1, with the shop and its secrets in the test's folder."""
-    if reason := find_obstacle():
-        pytest.skip(f"no network namespaces: {reason}")
+    require_network_namespaces()
     shutil.copy(ROOT / "examples/shop.py", tmp_path)
     for name, secret in {"engine": "sqlite:///a.db", "cluster-key": "k" * 32, "http-token": "t" * 32}.items():
         (tmp_path / name).write_text(secret + "\n")

@@ -78,6 +78,7 @@ def check(process: subprocess.Popen[str], printed: list[str]) -> None:
     process.wait(PATIENCE_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", [PAGE, MOVING], ids=["cli", "moving-data"])
 def test_the_page(folder: Path, page: str) -> None:
     background: list[subprocess.Popen[str]] = []

@@ -68,7 +68,7 @@ async def test_a_full_engine_is_found_although_it_answers_reads(
         assert [(each.check, lack in each.summary) for each in found] == [("engine_full", True)]
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.servers("postgres")
 async def test_a_locked_table_is_named_with_the_process_that_holds_it(tmp_path: Path) -> None:
     (tmp_path / "a.py").write_text('from coterie import App\napp = App("a")')
@@ -83,7 +83,7 @@ async def test_a_locked_table_is_named_with_the_process_that_holds_it(tmp_path: 
         await locker.close()
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.servers("postgres")
 async def test_commands_ask_the_nodes_while_the_engine_has_no_connection_or_is_down(tmp_path: Path) -> None:
     (tmp_path / "a.py").write_text('from coterie import App\napp = App("a")')

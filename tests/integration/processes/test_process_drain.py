@@ -21,6 +21,8 @@ from coterie.calls.services import make_client
 from coterie.errors import Unavailable
 from coterie.node import NodeConfig, connect, load_app
 
+pytestmark = pytest.mark.slow
+
 StartNode = Callable[..., Coterie]
 
 
@@ -37,7 +39,6 @@ def client_of(app: App) -> Any:
     return make_client(app.clients["Work"])
 
 
-@pytest.mark.engines
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 async def test_no_accepted_http_request_is_dropped(
     start_node: StartNode, tmp_path: Path, number: int

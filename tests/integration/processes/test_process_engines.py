@@ -67,7 +67,7 @@ def test_nodes_on_a_small_store(start: Start, name: str) -> None:
     assert not alive(engine["members"][0]["pid"])
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.servers("postgres")
 def test_all_ends_when_up_is_killed(start: Start) -> None:
     up = start(*UP, "--nodes", "1", "--engine", "postgres")
@@ -110,6 +110,7 @@ def test_it_tells_how_other_commands_find_the_engine(start: Start, tmp_path: Pat
     assert up.wait() == 0
 
 
+@pytest.mark.slow
 def test_names_and_numbers_that_make_no_sense_are_told_at_once(tmp_path: Path) -> None:
     told = command("up", str(SAMPLE), "--engine", "mongo", folder=tmp_path)
     assert told.returncode == 2

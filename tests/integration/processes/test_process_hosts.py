@@ -11,11 +11,12 @@ from pathlib import Path
 
 import pytest
 from process_harness import SAMPLE, Coterie, command, eventually
+from requirements import require_network_namespaces
 
 from coterie.testing.lab import linux
-from coterie.testing.lab.namespaces import Namespaces, find_obstacle
+from coterie.testing.lab.namespaces import Namespaces
 
-pytestmark = pytest.mark.engines
+pytestmark = pytest.mark.slow
 
 KEY = {"COTERIE_CLUSTER_KEY": "the secret of this cluster"}
 
@@ -51,8 +52,7 @@ class Hosts:
 
 @pytest.fixture
 def hosts(start: Callable[..., Coterie], tmp_path: Path) -> Hosts:
-    if reason := find_obstacle():
-        pytest.skip(f"no network namespaces: {reason}")
+    require_network_namespaces()
     return Hosts(start, tmp_path)
 
 

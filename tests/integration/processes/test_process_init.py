@@ -11,6 +11,8 @@ import httpx
 import pytest
 from process_harness import Coterie, clean_environment, command
 
+pytestmark = pytest.mark.slow
+
 
 def python(folder: Path, *words: str) -> str:
     environment = clean_environment(folder)

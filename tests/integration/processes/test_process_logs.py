@@ -13,6 +13,8 @@ import httpx
 import pytest
 from process_harness import COTERIE, PATIENCE_S, Coterie, clean_environment, command
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import logging
 from coterie import App
@@ -37,7 +39,6 @@ def buy(url: str, request: str = "r-0") -> httpx.Response:
     return httpx.post(f"{url}/Shop/buy", json={"sku": "tea"}, headers=headers, timeout=PATIENCE_S)
 
 
-@pytest.mark.engines
 def test_from_a_500_to_its_traceback(start: Callable[..., Coterie], tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(PROGRAM)
     (tmp_path / "coterie.toml").write_text('telemetry.log_format = "json"\nnode.lease_s = 60')

@@ -111,6 +111,7 @@ async def test_without_the_middleware_an_endpoint_is_told() -> None:
             await in_a_fresh_context(lambda: http.get("/own"))
 
 
+@pytest.mark.slow
 async def test_mounted_within_a_lifespan_of_the_programs_own() -> None:
     program = Program()
     node = program.app.asgi()
@@ -195,6 +196,7 @@ async def test_a_node_that_cannot_start_is_told_to_the_server() -> None:
     assert "no SQLite database" in sent[0]["message"]
 
 
+@pytest.mark.slow
 def test_an_asgi_server_runs_it_by_itself(tmp_path: Path) -> None:
     # In a process of its own, since uvicorn takes the signals of the one that it is in.
     script = f"""
@@ -240,6 +242,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_a_script_calls_nodes_that_run(shared: Any) -> None:
     environment = clean_environment(shared.folder, {"PYTHONPATH": str(SAMPLE.parent)})
     done = subprocess.run(

@@ -1,7 +1,7 @@
 """Merged maps on real processes, under `kill -9` and real partitions. Clients judge what HTTP tells them.
 
 Three nodes, Redis and the clients each have a network namespace. `COTERIE_LAB_ROUNDS` makes the run longer,
-and `COTERIE_CRASH_SEED` repeats its choices. Add `-s` to see the counts.
+and `COTERIE_TEST_SEED` repeats its choices. Add `-s` to see the counts.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import httpx
 import pytest
 from process_harness import Coterie, eventually
 from process_lab import NODES, SECRET, Lab, running
+from seeds import SEED
 
 from coterie.errors import Outcome, Unavailable
 from coterie.testing.history import Recorder, check
@@ -106,9 +107,7 @@ class Users:
 
 
 def test_sessions_hold_and_replicas_converge(lab: Lab) -> None:
-    seed = int(os.environ.get("COTERIE_CRASH_SEED") or random.randrange(2**32))
-    print(f"COTERIE_CRASH_SEED={seed}")
-    rng = random.Random(seed)
+    rng = random.Random(SEED)
     with httpx.Client(timeout=60, trust_env=False) as http:
         users = Users(lab, http, rng)
         for _ in range(int(os.environ.get("COTERIE_LAB_ROUNDS", "2"))):

@@ -40,7 +40,7 @@ class Shop:
 
 
 @pytest.mark.servers
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["postgres", "etcd+nats", "redis", "nats"])
 async def test_nodes_restart_and_converge_while_the_engine_is_down(
     engine: str, start: Callable[..., Coterie], tmp_path: Path
@@ -92,6 +92,7 @@ async def test_nodes_restart_and_converge_while_the_engine_is_down(
                 node.kill()
 
 
+@pytest.mark.slow
 def test_nothing_is_lost_when_all_nodes_are_replaced_at_once(
     start: Callable[..., Coterie], tmp_path: Path
 ) -> None:

@@ -106,12 +106,13 @@ class Reader:
             self.background = None
 
 
+@pytest.mark.slow
 def test_from_the_first_task_to_the_mended_bug(tmp_path: Path) -> None:
     assert len(list(commands(DEVELOPMENT))) == DEVELOPMENT.count("\n$ ") > 15
     Reader(tmp_path).follow(DEVELOPMENT)
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.servers("postgres")
 async def test_production(tmp_path: Path) -> None:
     assert len(list(commands(PRODUCTION))) == PRODUCTION.count("\n$ ") > 5

@@ -20,6 +20,8 @@ import pytest
 from free_ports import free_ports
 from process_harness import COTERIE, PATIENCE_S, SAMPLE, Coterie, alive, clean_environment, eventually
 
+pytestmark = pytest.mark.slow
+
 Start = Callable[..., Coterie]
 UP = ("up", str(SAMPLE), "--http", "127.0.0.1:0", "--json")
 
@@ -55,7 +57,6 @@ def test_a_node_that_dies_is_started_again(start: Start) -> None:
     assert not any(alive(event["pid"]) for event in (again, nodes["sample-2"]))
 
 
-@pytest.mark.engines
 def test_a_node_that_keeps_dying_is_given_up(start: Start) -> None:
     up = start(*UP, "--nodes", "1")
     for death in range(5):

@@ -287,6 +287,7 @@ async def test_a_queue_that_is_declared_again_is_read_again(owner: Owner) -> Non
         assert await up_to(1) == [0, 1]
 
 
+@pytest.mark.exhaustive
 async def test_a_queue_is_replaced_while_its_consumer_is_busy(owner: Owner) -> None:
     queue = open_topic(owner.url, entropy=SystemEntropy())
     try:

@@ -26,6 +26,8 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "attacks"))
 
 from identity_provider import Provider
 
+pytestmark = pytest.mark.exhaustive
+
 US = "https://us.example"
 REGIONS = {"eu": "https://eu.example", "us": US}
 HOMES: dict[str, Any] = {}

@@ -24,6 +24,8 @@ from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.state.crdt import PNCounter
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.exhaustive
+
 REGIONS = {"eu": "https://eu.example", "us": "https://us.example"}
 app = App("shop")
 stock = app.map("stock", int)

@@ -15,6 +15,8 @@ from zipfile import ZipFile
 import pytest
 from hatchling.builders.wheel import WheelBuilder
 
+pytestmark = pytest.mark.exhaustive
+
 DEMO = [sys.executable, "-m", "coterie", "lab", "cap"]
 
 
@@ -39,7 +41,6 @@ def play(installed: Path, folder: Path) -> tuple[int, list[dict]]:
     return done.returncode, events
 
 
-@pytest.mark.engines
 def test_it_passes_from_a_wheel_and_leaves_nothing_behind(installed: Path, tmp_path: Path) -> None:
     code, events = play(installed, tmp_path)
     assert code == 0, events

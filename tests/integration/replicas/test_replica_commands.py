@@ -18,6 +18,8 @@ import pytest
 from coterie.cli.main import main
 from coterie.ports.log import Stored
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 from coterie import App
 from coterie.access import EncryptionKeys

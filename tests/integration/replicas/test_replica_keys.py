@@ -18,6 +18,7 @@ from coterie.testing import Cluster
 OLD, NEW = "o" * 32, "n" * 32
 
 
+@pytest.mark.slow
 async def test_rekey_reports_the_old_key_until_nothing_needs_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

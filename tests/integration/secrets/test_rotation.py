@@ -20,6 +20,8 @@ from coterie.ports.log import Record
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import lab
 
+pytestmark = pytest.mark.exhaustive
+
 OLD, NEW = (f"cluster1_{digit * 64}" for digit in "01")
 app = App("rotating")
 counts = app.map("counts", int)

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
 from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -188,32 +185,3 @@ def test_outside_of_a_node_it_says_so() -> None:
     client = App("x").client(Shelf)
     with pytest.raises(NotRunning):
         quorum(client, 1, of=1).read("a")  # type: ignore[unused-coroutine]
-
-
-TYPED = """
-from typing import assert_type
-from coterie import App, Replicated, quorum
-
-class Plain:
-    async def read(self, key: str) -> int: ...
-
-class Shelf(Replicated):
-    async def read(self, key: str) -> int: ...
-
-app = App("typed")
-plain, shelf = app.client(Plain), app.client(Shelf)
-
-async def use() -> None:
-    assert_type(await quorum(plain, 2, of=3).read("a"), int)
-    assert_type(await quorum(shelf, 2, of=3).read("a"), int)
-    assert_type(await shelf.quorum(2, of=3).read("a"), int)
-    await shelf.quorum(2, of=3).read(1)  # type: ignore[arg-type]
-    await quorum(plain, 2).read("a")  # type: ignore[call-arg]
-"""
-
-
-def test_it_is_typed_as_the_client_is(tmp_path: Path) -> None:
-    (tmp_path / "typed.py").write_text(TYPED.replace(": ...", ":\n        raise NotImplementedError"))
-    command = [sys.executable, "-m", "mypy", "--strict", "--cache-dir", str(tmp_path / "cache"), "typed.py"]
-    ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert ran.returncode == 0, ran.stdout + ran.stderr

@@ -15,7 +15,7 @@ from coterie.node import Node, NodeConfig
 from coterie.ports.store import Commit, Put
 from coterie.testing import lab
 
-pytestmark = [pytest.mark.servers, pytest.mark.integrations]
+pytestmark = [pytest.mark.servers, pytest.mark.exhaustive]
 
 NODES, WRITERS = 30, 64
 

@@ -42,6 +42,7 @@ def roles(*engines: SqliteEngine) -> list[object]:
     return [engine.statistics()["role"] for engine in engines]
 
 
+@pytest.mark.slow
 async def test_a_watch_follows_what_other_processes_write(tmp_path: Path) -> None:
     async with processes(tmp_path / "a.db", 3) as (leader, second, third):
         watches = [process.watch("k/") for process in (leader, second, third)]
@@ -58,6 +59,7 @@ async def test_a_watch_follows_what_other_processes_write(tmp_path: Path) -> Non
                 assert (batch["revision"], batch["snapshot"]) == (version, False)
 
 
+@pytest.mark.slow
 async def test_a_watch_begins_anew_with_the_next_writer(tmp_path: Path) -> None:
     async with processes(tmp_path / "a.db", 3) as (leader, second, third):
         watch = third.watch("k")
@@ -72,6 +74,7 @@ async def test_a_watch_begins_anew_with_the_next_writer(tmp_path: Path) -> None:
             assert batch["snapshot"]
 
 
+@pytest.mark.slow
 async def test_records_wake_those_who_wait_in_other_processes(tmp_path: Path) -> None:
     async with processes(tmp_path / "a.db", 3) as (leader, second, third):
         await second.ask("create", "t")
@@ -118,6 +121,7 @@ async def test_the_writer_says_from_when_on_it_tells_of_records(tmp_path: Path, 
     assert waiting.done()
 
 
+@pytest.mark.slow
 async def test_a_watch_that_was_given_up_at_a_stopped_writer_still_begins_with_a_snapshot(
     tmp_path: Path, open_at: Open
 ) -> None:
@@ -142,6 +146,7 @@ async def test_a_watch_that_was_given_up_at_a_stopped_writer_still_begins_with_a
         await leader.kill()
 
 
+@pytest.mark.slow
 async def test_paths_that_no_unix_socket_can_have(tmp_path: Path) -> None:
     path = tmp_path / ("long-" * 20) / ("longer-" * 20) / "a.db"
     async with processes(path, 3) as (leader, second, third):
@@ -151,6 +156,7 @@ async def test_paths_that_no_unix_socket_can_have(tmp_path: Path) -> None:
         assert (await third.ask("get", "key"))[0] == "2"
 
 
+@pytest.mark.slow
 async def test_all_names_of_a_file_have_one_writer(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "real")

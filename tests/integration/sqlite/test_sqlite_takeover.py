@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 from sqlite_process import Failure, Process, processes
 
+pytestmark = pytest.mark.slow
+
 
 async def eventually(condition: Callable[[], Awaitable[bool]]) -> None:
     async with asyncio.timeout(300):

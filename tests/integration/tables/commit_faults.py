@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import sqlalchemy as sa
+from seeds import exhaustive
 
 _WRITE = re.compile(rb'(?:INSERT INTO|UPDATE|DELETE FROM) "?\w+')
 
@@ -32,7 +33,12 @@ class Fault(NamedTuple):
         return f"{self.signal.name}-{'after' if self.is_after else 'before'}"
 
 
-FAULTS = [Fault(each, is_after) for each in (signal.SIGKILL, signal.SIGSTOP) for is_after in (False, True)]
+FAULTS = [
+    exhaustive(Fault(signal.SIGKILL, False)),
+    Fault(signal.SIGKILL, True),
+    Fault(signal.SIGSTOP, False),
+    exhaustive(Fault(signal.SIGSTOP, True)),
+]
 
 
 class Commit(NamedTuple):

@@ -1,45 +1,33 @@
-"""An empty database of each kind, for each test."""
+"""An empty database of each kind for each test; on PostgreSQL, an empty schema."""
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from uuid import uuid4
 
 import pytest
 import sqlalchemy as sa
 from free_ports import free_ports
-
-from coterie.kernel.synchronous.presence import own_loop
-from coterie.testing import lab
+from requirements import program
+from servers import fresh_name, shared
 
 POSTGRES = pytest.mark.servers("postgres")
 DRIVERS = [
     "sqlite+pysqlite",
     "sqlite+aiosqlite",
     *(pytest.param(f"postgresql+{each}", marks=POSTGRES) for each in ("psycopg", "psycopg2", "asyncpg")),
-    *(pytest.param(f"mysql+{each}", marks=pytest.mark.engines) for each in ("pymysql", "aiomysql")),
+    *(pytest.param(f"mysql+{each}", marks=pytest.mark.slow) for each in ("pymysql", "aiomysql")),
 ]
-
-
-@pytest.fixture(scope="module")
-def postgresql() -> Iterator[sa.URL]:
-    """An `async` fixture would start a server for each test."""
-    with own_loop(lab.start("postgres")) as (server, _):
-        yield sa.make_url(server.url).set(drivername="postgresql+psycopg", query={})
 
 
 @pytest.fixture(scope="module")
 def mysql(tmp_path_factory: pytest.TempPathFactory) -> Iterator[sa.URL]:
     """MariaDB as it comes, with Latin-1. Without accounts, it starts in an empty folder."""
-    program = shutil.which("mariadbd") or shutil.which("mariadbd", path="/usr/sbin")
-    assert program, "MariaDB is missing: apt-get install --no-install-recommends mariadb-server-core"
     folder, port = tmp_path_factory.mktemp("mariadb"), free_ports(1)
-    command = [program, "--no-defaults", f"--datadir={folder}", "--socket=socket", "--user=root"]
+    command = [program("mariadbd"), "--no-defaults", f"--datadir={folder}", "--socket=socket", "--user=root"]
     command += [
         "--bind-address=127.0.0.1",
         f"--port={port}",
@@ -66,14 +54,23 @@ def _answers(url: sa.URL) -> bool:
 @pytest.fixture(params=DRIVERS)
 def urls(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[sa.URL, sa.URL]:
     """The database through the driver under test, and through a synchronous one."""
+    name = fresh_name("shop")
     if request.param.startswith("sqlite"):
         url = sa.make_url(f"sqlite:///{tmp_path}/shop.db")
+    elif request.param.startswith("postgresql"):
+        server = sa.make_url(shared("postgres").url).set(drivername="postgresql+psycopg", query={})
+        # A role uses the schema of its own name by default, so no driver has to be told about the schema.
+        _execute(server, f"CREATE ROLE {name} SUPERUSER LOGIN; CREATE SCHEMA AUTHORIZATION {name}")
+        url = server.set(username=name)
     else:
-        server: sa.URL = request.getfixturevalue(request.param.partition("+")[0])
-        url, engine = (
-            server.set(database=f"shop{uuid4().hex}"),
-            sa.create_engine(server, poolclass=sa.NullPool),
-        )
-        with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-            connection.execute(sa.text(f"CREATE DATABASE {url.database}"))
+        server = request.getfixturevalue("mysql")
+        _execute(server, f"CREATE DATABASE {name}")
+        url = server.set(database=name)
     return url.set(drivername=request.param), url
+
+
+def _execute(server: sa.URL, statement: str) -> None:
+    with sa.create_engine(
+        server, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT"
+    ).connect() as connection:
+        connection.execute(sa.text(statement))

@@ -22,11 +22,15 @@ import httpx
 import pytest
 import sqlalchemy as sa
 from commit_faults import FAULTS, Fault, Nodes
+from requirements import python
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[3]
 SHOP, PROBE = ROOT / "examples" / "django_shop", Path(__file__).with_name("django_project")
 MANAGE = str(SHOP / "manage.py")
-DJANGO_6 = str(ROOT / ".venv" / "pythons" / "3.13" / "bin" / "python")
+WITH_DJANGO_6 = "3.15"
+"""A version of Python for which scripts/install.sh installs Django 6."""
 
 POSTGRES = pytest.param("postgresql+psycopg", marks=pytest.mark.servers("postgres"))
 on_both = pytest.mark.parametrize("urls", ["sqlite+pysqlite", POSTGRES], indirect=True)
@@ -91,16 +95,17 @@ def project(urls: tuple[sa.URL, sa.URL], tmp_path: Path) -> Project:
     return Project(urls[0].set(database=str(tmp_path / "shop.sqlite3")) if is_sqlite else urls[0], tmp_path)
 
 
-@on_both
+@pytest.mark.parametrize(
+    "urls", [pytest.param("sqlite+pysqlite", marks=pytest.mark.end_to_end), POSTGRES], indirect=True
+)
 def test_the_tests_of_a_project_run_on_its_test_database(project: Project) -> None:
     project.run("-Werror", MANAGE, "test", "orders", "probe")
     assert not (project.folder / ".coterie").exists()
 
 
-@pytest.mark.engines
 @on_both
 def test_django_tasks_under_pytest_django(project: Project) -> None:
-    project.python = DJANGO_6
+    project.python = python(WITH_DJANGO_6)
     tests = PROBE / "probe" / "with_pytest.py", PROBE / "probe" / "tests.py"
     project.run(
         "-m",
@@ -114,10 +119,9 @@ def test_django_tasks_under_pytest_django(project: Project) -> None:
     )
 
 
-@pytest.mark.engines
 @on_postgres
 def test_a_task_of_django_runs_again_after_a_crash(project: Project) -> None:
-    project.python = DJANGO_6
+    project.python = python(WITH_DJANGO_6)
     project.run(MANAGE, "migrate")
     shell = partial(project.run, MANAGE, "shell", "-v0", "-c")
     id_ = shell("from probe.jobs import *; print(crash_once.enqueue().id)").strip()
@@ -148,7 +152,7 @@ def test_the_commands_know_their_target(project: Project) -> None:
 async def test_a_node_keeps_its_connections_and_replaces_lost_ones(project: Project) -> None:
     """The views run under `gunicorn --preload`, and wait for runs through `.sync`."""
     project.run(MANAGE, "migrate")
-    others = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+    others = "FROM pg_stat_activity WHERE usename = current_user AND pid <> pg_backend_pid()"
     names = ["note", "note_elsewhere", "note_later"]
     with project.node() as node:
         async with project.served("probe.web") as http:
@@ -168,10 +172,11 @@ async def test_a_node_keeps_its_connections_and_replaces_lost_ones(project: Proj
     ]
 
 
-@pytest.mark.engines
 @on_postgres
 @pytest.mark.parametrize("fault", FAULTS, ids=str)
-async def test_the_books_balance_after_a_fault_at_each_commit(project: Project, fault: Fault) -> None:
+async def test_the_books_balance_after_a_fault_at_each_commit(
+    project: Project, fault: Fault, postgres_url: str
+) -> None:
     project.run(MANAGE, "migrate")
     statuses: dict[int, str] = {}
 
@@ -188,8 +193,7 @@ async def test_the_books_balance_after_a_fault_at_each_commit(project: Project, 
             await asyncio.sleep(0.1)
         statuses[id_] = ending
 
-    engine = project.url.set(drivername="postgresql").render_as_string(hide_password=False)
-    nodes = Nodes("coterie.django.setup", project.url, engine, project.folder, project.environment)
+    nodes = Nodes("coterie.django.setup", project.url, postgres_url, project.folder, project.environment)
     async with nodes.running(), project.served("django.core.wsgi:get_wsgi_application()") as http:
         struck = await nodes.strike_each_commit(
             [partial(order, each) for each in ("shipped", "cancelled")], fault
@@ -202,15 +206,15 @@ async def test_the_books_balance_after_a_fault_at_each_commit(project: Project, 
     assert len(struck) >= 5, struck  # The relay's for a start and for a signal; reserve, ship and release.
 
 
-@pytest.mark.parametrize("django", [5, pytest.param(6, marks=pytest.mark.engines)])
+@pytest.mark.parametrize("django", [5, pytest.param(6, marks=pytest.mark.slow)])
 def test_the_guide_runs(django: int, tmp_path: Path) -> None:
     """Each block is added to the file that its first line names. Django 6 runs those that need it too."""
-    python = DJANGO_6 if django == 6 else sys.executable
+    interpreter = python(WITH_DJANGO_6) if django == 6 else sys.executable
     run = partial(
         subprocess.run, cwd=tmp_path, check=True, env={**os.environ, "PYTHONPATH": str(ROOT / "src")}
     )
-    run([python, "-m", "django", "startproject", "mysite", "."])
-    run([python, "manage.py", "startapp", "polls"])
+    run([interpreter, "-m", "django", "startproject", "mysite", "."])
+    run([interpreter, "manage.py", "startapp", "polls"])
     blocks = re.findall(
         r"^```python\n(.*?)^```$", (ROOT / "docs" / "django.md").read_text(), re.DOTALL | re.MULTILINE
     )
@@ -219,7 +223,7 @@ def test_the_guide_runs(django: int, tmp_path: Path) -> None:
         if django == 6 or not needs:
             with (tmp_path / name).open("a") as file:
                 file.write(block)
-    run([python, "manage.py", "makemigrations", "polls"])
-    run([python, "manage.py", "test", "polls.tests"])
+    run([interpreter, "manage.py", "makemigrations", "polls"])
+    run([interpreter, "manage.py", "test", "polls.tests"])
     if django == 6:
-        run([python, "-m", "pytest", "-q", "--ds=mysite.settings", "polls/test_votes.py"])
+        run([interpreter, "-m", "pytest", "-q", "--ds=mysite.settings", "polls/test_votes.py"])

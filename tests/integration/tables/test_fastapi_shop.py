@@ -82,6 +82,7 @@ async def customers_of(shop: dict[str, Any]) -> AsyncIterator[Customers]:
         shop["engine"].dispose()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
 async def test_each_order_comes_to_its_end(shop: dict[str, Any]) -> None:
     async with Cluster(shop["app"], nodes=1), customers_of(shop) as customers:
@@ -92,26 +93,25 @@ async def test_each_order_comes_to_its_end(shop: dict[str, Any]) -> None:
         customers.check_books()
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.servers("postgres")
 @pytest.mark.parametrize("urls", ["postgresql+psycopg2"], indirect=True)
 @pytest.mark.parametrize("fault", FAULTS, ids=str)
 async def test_the_books_balance_after_a_fault_at_each_commit(
-    shop: dict[str, Any], urls: Urls, fault: Fault, tmp_path: Path
+    shop: dict[str, Any], urls: Urls, fault: Fault, tmp_path: Path, postgres_url: str
 ) -> None:
     list(shop["database"]())  # Two nodes would race to create the tables.
-    engine = urls[0].set(drivername="postgresql").render_as_string(hide_password=False)
     nodes = Nodes(
         EXAMPLE,
         urls[0],
-        engine,
+        postgres_url,
         tmp_path,
         lambda url: {"DATABASE_URL": url.render_as_string(hide_password=False)},
     )
     async with nodes.running(), customers_of(shop) as customers:
         struck = await nodes.strike_each_commit([partial(customers.order, each) for each in ENDINGS], fault)
         await customers.order("shipped")  # The last frozen node has had its say by now.
-        async with shop["app"].connect(engine):
+        async with shop["app"].connect(postgres_url):
             runs = (shop["checkout"].handle(str(order)).result() for order in customers.statuses)
             ends = await asyncio.gather(*runs, return_exceptions=True)
         customers.check_books()

@@ -46,6 +46,7 @@ class Orders(Shop):
         self.note, self.order = note, order
 
 
+@pytest.mark.slow
 async def test_only_what_commits_happens(urls: Urls) -> None:
     shop = Orders(urls)
     async with shop.running(2) as cluster, shop.session() as call:
@@ -93,6 +94,7 @@ async def moves_once(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
     assert sorted(shop.seen, key=lambda event: event[0]) == sorted(events)
 
 
+@pytest.mark.slow
 async def test_rows_move_once_and_in_order(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
     await moves_once(urls, monkeypatch)
 

@@ -28,9 +28,9 @@ POSTGRES = [
     pytest.param(f"postgresql+{each}", marks=pytest.mark.servers("postgres"))
     for each in ("psycopg", "psycopg2", "asyncpg")
 ]
-MYSQL = [pytest.param(f"mysql+{each}", marks=pytest.mark.engines) for each in ("pymysql", "aiomysql")]
+MYSQL = [pytest.param(f"mysql+{each}", marks=pytest.mark.slow) for each in ("pymysql", "aiomysql")]
 on_servers = pytest.mark.parametrize("urls", [*POSTGRES, *MYSQL], indirect=True)
-OTHERS = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+OTHERS = "FROM pg_stat_activity WHERE usename = current_user AND pid <> pg_backend_pid()"
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -76,7 +76,7 @@ async def test_a_lost_connection_is_no_attempt(urls: Urls) -> None:
     assert shop.sales == ["end", "end", "relayed", "tea"]
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.servers("postgres")
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg"])
 async def test_steps_and_the_relay_outlast_a_crash_of_the_database(driver: str) -> None:

@@ -12,6 +12,8 @@ from coterie.errors import InvalidArgument, TooLarge
 from coterie.testing import Cluster
 from coterie.work.workflows import Progress, chunks
 
+pytestmark = pytest.mark.slow
+
 
 async def test_only_the_guilty_inputs_fail() -> None:
     guilty = {

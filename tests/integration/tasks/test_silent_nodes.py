@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import threading
 
+import pytest
 from virtual import FaultyCluster, until, virtual
 
 from coterie import App
 from coterie.ports.context import current
+
+pytestmark = pytest.mark.slow
 
 
 def cut_off(cluster: FaultyCluster, node: str, seconds: float) -> None:

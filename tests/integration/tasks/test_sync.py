@@ -121,6 +121,7 @@ def test_a_task_is_not_lost_for_want_of_sync() -> None:
         assert isinstance(start, AsyncMock)
 
 
+@pytest.mark.slow
 def test_maps_and_topics(cluster: Any) -> None:
     stock.sync.put_many({"tea": 2, "rum": 5})
     sold.sync.publish("tea")
@@ -196,6 +197,7 @@ def test_a_thread_that_belongs_to_no_node_reads_a_configuration(cluster: Blockin
     assert any(version.value == Limits(2) for version in limits.sync.watch())
 
 
+@pytest.mark.slow
 def test_a_lock_excludes_other_threads(cluster: Any) -> None:
     lock = app.lock("tea").sync
 
@@ -239,6 +241,7 @@ async def test_the_same_fixture_serves_async_tests(cluster: Any) -> None:
         assert await asyncio.wrap_future(stranger.submit(add.sync, 1, 2)) == 3
 
 
+@pytest.mark.slow
 def test_it_connects_at_first_use_also_after_a_fork(tmp_path: Path) -> None:
     program = """
         import os
@@ -261,6 +264,7 @@ def test_it_connects_at_first_use_also_after_a_fork(tmp_path: Path) -> None:
     assert (done.stdout, done.stderr) == ("63\n", "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("connection", ["contextlib.nullcontext()", "app.sync.connect()"])
 def test_a_program_ends_although_it_has_left_a_scan_unfinished(connection: str, tmp_path: Path) -> None:
     program = f"""
@@ -283,6 +287,7 @@ def test_a_program_ends_although_it_has_left_a_scan_unfinished(connection: str, 
     assert (done.stdout, done.returncode) == ("a\n", 0), done.stderr
 
 
+@pytest.mark.slow
 def test_a_fork_shares_no_connection_with_its_parent(tmp_path: Path) -> None:
     program = """
         import os
@@ -307,6 +312,7 @@ def test_a_fork_shares_no_connection_with_its_parent(tmp_path: Path) -> None:
     assert done.stdout == "1 0\n", done.stderr
 
 
+@pytest.mark.slow
 def test_the_child_of_a_fork_runs_no_finalizers_of_its_parent(tmp_path: Path) -> None:
     """uvloop forks for each subprocess. A finalizer that waits for a thread would hang both processes."""
     program = """

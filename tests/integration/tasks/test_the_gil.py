@@ -10,10 +10,9 @@ from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
 
 import pytest
+from servers import postgres_url
 
-from coterie.testing import lab
-
-pytestmark = [pytest.mark.engines, pytest.mark.servers("postgres")]
+pytestmark = [pytest.mark.slow, pytest.mark.servers("postgres")]
 
 PROGRAM = """
 import ctypes
@@ -37,7 +36,7 @@ async def test_it_does_not_stall_node_after_node(kind: str, most: int, tmp_path:
     (program := tmp_path / "reports.py").write_text(PROGRAM)
     declared = runpy.run_path(str(program))
     async with AsyncExitStack() as stack:
-        engine = (await stack.enter_async_context(lab.start("postgres"))).url
+        engine = postgres_url()
         command = "-m", "coterie", "run", "reports.py", "--engine", engine, "--http", "off", "--json"
         for _ in range(3):
             node = await asyncio.create_subprocess_exec(sys.executable, *command, cwd=tmp_path, stdout=PIPE)

@@ -35,6 +35,7 @@ async def all_end(processes: list[int]) -> None:
     await until(lambda: not any(map(is_alive, processes)))
 
 
+@pytest.mark.slow
 async def test_a_bad_call_fails_alone(tmp_path: Path) -> None:
     async with Cluster(app, nodes=1, workers=2, lease_s=20):
         neighbour = await forever.start(str(tmp_path / "pids"))
@@ -63,6 +64,7 @@ async def test_a_bad_call_fails_alone(tmp_path: Path) -> None:
         await all_end(processes)
 
 
+@pytest.mark.slow
 async def test_a_timeout_kills_the_worker_and_its_children(tmp_path: Path) -> None:
     async with Cluster(app, nodes=1, lease_s=20):
         assert await pid.local() == await pid() != os.getpid()
@@ -71,6 +73,7 @@ async def test_a_timeout_kills_the_worker_and_its_children(tmp_path: Path) -> No
         await all_end(await processes_in(tmp_path / "pids"))
 
 
+@pytest.mark.slow
 async def test_the_processes_end_when_idle_and_come_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool, "_IDLE_S", 0.2)
     async with Cluster(app, nodes=1, lease_s=20):
@@ -87,6 +90,7 @@ async def test_without_workers_it_runs_on_a_thread() -> None:
         assert await pid() == os.getpid()
 
 
+@pytest.mark.slow
 async def test_no_worker_outlives_its_node(tmp_path: Path) -> None:
     engine, program = f"sqlite:///{tmp_path}/app.db", str(Path(__file__).with_name("crunching.py"))
     command = "-m", "coterie", "run", program, "--engine", engine, "--http", "off"
@@ -119,6 +123,7 @@ if {guard}:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("guard", "said"), [('__name__ == "__main__"', "True"), ("True", "under `if __name__")]
 )

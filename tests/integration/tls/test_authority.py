@@ -25,6 +25,8 @@ from coterie.security.pki.authority import Authority
 from coterie.security.pki.certificates import Root, parse_pem
 from coterie.security.pki.credentials import FileCredentials
 
+pytestmark = pytest.mark.exhaustive
+
 DAY, ENTROPY, CLOCK = 86400, SystemEntropy(), SystemClock()
 app = App("shop")
 

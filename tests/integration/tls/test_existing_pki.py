@@ -48,6 +48,7 @@ def host(folder: Path, name: str, issuer: str) -> NodeConfig:
     )
 
 
+@pytest.mark.slow
 async def test_an_intermediate_is_replaced_and_revoked_without_the_root_s_key(tmp_path: Path) -> None:
     sign(tmp_path, "root", "", 3650, "keyUsage=keyCertSign")
     for name, days in (("old", 2), ("new", 90)):

@@ -24,7 +24,7 @@ from coterie.ports.queue import Message
 from coterie.ports.system import SystemEntropy
 from coterie.testing import Cluster, lab
 
-pytestmark = pytest.mark.servers("nats")
+pytestmark = [pytest.mark.exhaustive, pytest.mark.servers("nats")]
 
 
 @dataclass(frozen=True)

@@ -194,7 +194,7 @@ async def test_only_a_bad_event_is_blamed(registry: Registry) -> None:
         assert "wrong" not in str(raised.value)
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [404, 503])
 async def test_events_wait_while_the_registry_is_down(registry: Registry, status: int) -> None:
     app, handled = App("shop"), asyncio.Queue[Order]()

@@ -9,14 +9,15 @@ from typing import Any
 
 import httpx
 import pytest
+from servers import shared
 from traced_shop import SAMPLED, SPAN, TRACE, TREE, finished, outline, shop
 
 from coterie import App, step
 from coterie.gateway import create_asgi
 from coterie.kernel import NodeConfig
-from coterie.testing import Cluster, lab
+from coterie.testing import Cluster
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.exhaustive, pytest.mark.servers("postgres")]
 
 
 @pytest.fixture
@@ -42,12 +43,11 @@ async def database(exported: Any) -> AsyncIterator[Any]:
     import asyncpg
     from opentelemetry.instrumentation.asyncpg import AsyncPGInstrumentor
 
-    async with lab.start("postgres", settings={"fsync": "off"}) as cluster:
-        connection = await asyncpg.connect(cluster.url)
-        AsyncPGInstrumentor().instrument()
-        yield connection
-        AsyncPGInstrumentor().uninstrument()
-        await connection.close()
+    connection = await asyncpg.connect(shared("postgres").url)
+    AsyncPGInstrumentor().instrument()
+    yield connection
+    AsyncPGInstrumentor().uninstrument()
+    await connection.close()
 
 
 def ancestry(spans: Any, last: str) -> list[str]:

@@ -13,6 +13,8 @@ from traced_shop import SAMPLED, SPAN, TRACE, TREE, Collector, counted, finished
 
 from coterie.kernel.telemetry import otlp
 
+pytestmark = pytest.mark.exhaustive
+
 DROPPED = "coterie_spans_dropped_total"
 
 

@@ -17,6 +17,8 @@ from coterie.kernel.telemetry.tracing import span
 from coterie.ports.context import trace_ids
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.exhaustive
+
 TEA = {"sku": "tea"}
 REFUSED = "coterie_trace_contexts_refused_total"
 

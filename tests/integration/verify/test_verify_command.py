@@ -13,6 +13,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+pytestmark = pytest.mark.slow
+
 COMMAND = [sys.executable, "-m", "coterie", "verify"]
 
 
@@ -56,7 +58,6 @@ def test_machines_are_told_in_one_object(tmp_path: Path) -> None:
     assert (tmp_path / "h.jsonl").stat().st_size > 0
 
 
-@pytest.mark.engines
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [

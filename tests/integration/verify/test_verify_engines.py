@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from seeds import exhaustive
 
 from coterie.testing.history import check, read_history
 from coterie.testing.verify import Report, Standing, VerifyConfig, verify
@@ -19,19 +20,19 @@ async def run(engine: str, folder: Path, *faults: str, **options: object) -> Rep
     return await verify(config, histories=lambda name: folder / f"{name}.jsonl")
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("engine", "members", "faults", "without"),
     [
-        pytest.param("spanner", 1, ("kill", "pause"), {"kill", "log"}, marks=pytest.mark.integrations),
+        pytest.param("spanner", 1, ("kill", "pause"), {"kill", "log"}, marks=pytest.mark.exhaustive),
         ("sqlite", 3, ("kill", "pause", "partition"), {"partition"}),
         ("redis", 1, ("kill", "pause"), set()),
         ("postgres", 1, ("kill", "pause"), set()),
         ("etcd", 3, ("kill", "pause", "partition"), {"log"}),
         ("nats", 3, ("pause", "partition"), set()),
-        ("kafka", 3, ("kill", "pause", "partition"), {"register", "set", "lock", "bank", "append"}),
+        exhaustive("kafka", 3, ("kill", "pause", "partition"), {"register", "set", "lock", "bank", "append"}),
         *(
-            pytest.param(name, 3, ("kill", "pause", "partition"), {"log"}, marks=pytest.mark.integrations)
+            pytest.param(name, 3, ("kill", "pause", "partition"), {"log"}, marks=pytest.mark.exhaustive)
             for name in ("zookeeper", "consul")
         ),
     ],

@@ -8,6 +8,8 @@ from virtual import virtual
 
 from coterie.testing.verify import WORKLOADS, Report, Standing, VerifyConfig, verify
 
+pytestmark = pytest.mark.slow
+
 
 async def run(how: str, *workloads: str, time_s: float = 1.0, recovery_s: float = 30.0) -> Report:
     config = VerifyConfig(
@@ -23,7 +25,6 @@ async def run(how: str, *workloads: str, time_s: float = 1.0, recovery_s: float 
     return await verify(config, system=BrokenSystem(how))
 
 
-@pytest.mark.engines
 @pytest.mark.parametrize(
     ("how", "workload", "promise"),
     [

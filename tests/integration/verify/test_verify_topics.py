@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from seeds import exhaustive
 
 from coterie.errors import InvalidArgument
 from coterie.testing.verify import Fault, Standing, VerifyConfig, verify
@@ -21,7 +22,7 @@ def config(engine: str, time_s: float = 12) -> VerifyConfig:
 
 
 @pytest.mark.servers
-@pytest.mark.parametrize("engine", ["nats", "postgres+kafka"])
+@pytest.mark.parametrize("engine", ["nats", exhaustive("postgres+kafka")])
 async def test_each_event_takes_effect_once_whatever_is_killed(engine: str) -> None:
     node = len(engine.split("+"))
     plan = [

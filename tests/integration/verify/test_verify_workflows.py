@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from seeds import exhaustive
 
 from coterie.testing.verify import Fault, Standing, System, VerifyConfig, verify
 from coterie.testing.verify.judge import PROGRESS
@@ -18,9 +19,9 @@ def fault(kind: str, aim: str, at_s: float, duration_s: float) -> Fault:
     return Fault(kind=kind, aim=aim, at_s=at_s, duration_s=duration_s)
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.servers
-@pytest.mark.parametrize(("engine", "members"), [("postgres", 1), ("etcd", 3)])
+@pytest.mark.parametrize(("engine", "members"), [("postgres", 1), exhaustive("etcd", 3)])
 async def test_trips_complete_or_are_undone_whatever_is_killed(engine: str, members: int) -> None:
     config = VerifyConfig(
         engine=engine, members=members, workloads=("workflows",), faults=("kill", "pause"), time_s=12, seed=5
@@ -40,7 +41,7 @@ async def test_trips_complete_or_are_undone_whatever_is_killed(engine: str, memb
     assert ends == {"done", "failed", "cancelled"}
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 async def test_nodes_without_a_journal_are_found() -> None:
     config = VerifyConfig(engine="sqlite", members=1, workloads=("workflows",), time_s=10, seed=5)
     system: System = NodeSystem(ProcessSystem("sqlite", members=1, settings={}), program=f"{NODES}:app")

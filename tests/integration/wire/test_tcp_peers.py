@@ -108,6 +108,7 @@ class Silent:
         await self.server.wait_closed()
 
 
+@pytest.mark.slow
 async def test_a_peer_that_vanishes_cancels_its_calls(wires: Wires) -> None:
     await wires.listen()
     raw = await wires.raw()

@@ -131,6 +131,7 @@ EXPRESSIONS = st.tuples(
 ).map(" ".join)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(EXPRESSIONS, ZONES, AROUND)
 def test_intervals_are_what_a_look_at_every_minute_finds(expression: str, zone: str, around: str) -> None:
@@ -172,6 +173,7 @@ def test_every_goes_on_at_the_times_of_this_century(seconds: float) -> None:
     assert moment - first == pytest.approx(5000 * seconds, abs=1e-4)
 
 
+@pytest.mark.slow
 def test_who_is_far_behind_gets_the_last_ticks() -> None:
     now = at("2026-06-01")
     found, cut = due(Every(1), 0.0, now, most=100)

@@ -58,12 +58,13 @@ def test_merge_is_commutative_associative_idempotent_and_equals_the_deltas(
     assert not history.settle()
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize("name", KINDS)
 def test_long_histories_agree_with_the_model(name: str) -> None:
     run_seeds(name, 300 if name == "counter" else 60)
 
 
+@pytest.mark.slow
 @given(st.binary(min_size=100, max_size=400))
 @settings(max_examples=25)
 def test_the_tree_is_a_sorted_set_whose_old_versions_do_not_change(toggles: bytes) -> None:

@@ -73,6 +73,7 @@ def test_a_death_is_noticed_by_all_and_ends_in_dead(size: int, seed: int) -> Non
     a_death_is_noticed(CONFIG, size, seed)
 
 
+@pytest.mark.slow
 def test_with_slow_nodes_hardly_anybody_is_suspected_wrongly() -> None:
     slow_nodes_blame_nobody(CONFIG)
 

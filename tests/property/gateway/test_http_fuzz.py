@@ -42,7 +42,7 @@ def _app() -> Any:
 SCHEMA = schemathesis.openapi.from_asgi("/openapi.json", _app()).exclude(path_regex=SKIPPED)
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @SCHEMA.parametrize()
 @settings(
     max_examples=40,
@@ -71,6 +71,7 @@ EVERYTHING = describe(type(SampleBackend().shop)).methods["everything"]
 KNOWN = {"when": "2026-01-02T03:04:05Z", "key": "6ba7b810-9dad-11d1-80b4-00c04fd430c8"}
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200) | JSON.map(lambda value: json.dumps(value).encode()))
 def test_any_body_is_taken_or_refused_as_the_clients_fault(body: bytes) -> None:
     # Any other exception would be a 500.
@@ -127,7 +128,7 @@ PIECES = st.one_of(
 )
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(pieces=st.lists(PIECES, max_size=8))
 def test_bytes_of_any_kind_leave_the_server_well(runner: asyncio.Runner, pieces: list[bytes]) -> None:

@@ -5,7 +5,7 @@ both accept a request, they must agree on it: otherwise one could be smuggled pa
 compared with the library websockets. Nothing may crash, hang or be answered with a 500.
 
 `COTERIE_FUZZ_INPUTS` sets the number of inputs for the parsers. The whole gateway gets a twentieth of that
-number, and WebSockets a fortieth. `COTERIE_FUZZ_SEED` repeats a run.
+number, and WebSockets a fortieth. `COTERIE_TEST_SEED` repeats a run.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from urllib.parse import unquote
 import httptools
 import pytest
 from gateway_sample import SampleBackend
+from seeds import SEED, few_or_all
 from websockets.frames import Frame, Opcode
 from websockets.protocol import Protocol, Side
 
@@ -28,12 +29,11 @@ from coterie.gateway import GatewayConfig, create_asgi
 from coterie.gateway.connection import Connections, HttpConnection
 
 INPUTS = int(os.environ.get("COTERIE_FUZZ_INPUTS", "150000"))
-SEED = int(os.environ.get("COTERIE_FUZZ_SEED", random.randrange(1 << 32)))
 CONFIG = GatewayConfig(max_head_bytes=1024)
 AT_ONCE = 20
 """Connections that are open together. They share the iterations of the event loop."""
 
-pytestmark = pytest.mark.timeout(600 + INPUTS / 100)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600 + INPUTS / 100)]
 
 BODY = b'{"order":{"id":"7","sku":"a","quantity":1}}'
 POST = b"POST /Shop/buy HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
@@ -93,7 +93,7 @@ class Client(asyncio.Transport):
         """The scope of each request, and the messages that the app has received."""
 
     def __repr__(self) -> str:
-        return f"COTERIE_FUZZ_SEED={SEED}: {self.packets}"
+        return f"COTERIE_TEST_SEED={SEED}: {self.packets}"
 
     def close(self) -> None:
         self.closed = True
@@ -216,7 +216,7 @@ async def fuzz_requests(app: Any, inputs: int, seed: int, caplog: pytest.LogCapt
                 assert 500 not in [await as_under_uvicorn(app, *each) for each in theirs], repr(client)
                 assert not app.running, repr(client)
         assert not caplog.records, "\n".join(map(repr, clients))
-    print(f"COTERIE_FUZZ_SEED={seed}: {inputs} inputs: {counts}")
+    print(f"COTERIE_TEST_SEED={seed}: {inputs} inputs: {counts}")
     if min(counts["compared"], counts["200"] + counts["204"], counts["400"]) < inputs / 100:
         raise RuntimeError(f"the inputs do not reach the code: {counts}")
 
@@ -264,7 +264,7 @@ async def fuzz_frames(inputs: int, seed: int, caplog: pytest.LogCaptureFixture) 
             # The server may wait for the rest of a bad header, which has up to 14 bytes.
             assert read_frames(Side.SERVER, data[:-14])[1] is None, repr(client)
         counts.update(pongs=len(pongs), closed=client.closed, open=not client.closed)
-    print(f"COTERIE_FUZZ_SEED={seed}: {inputs} inputs: {counts}")
+    print(f"COTERIE_TEST_SEED={seed}: {inputs} inputs: {counts}")
     if min(counts.values()) < inputs / 100:
         raise RuntimeError(f"the inputs do not reach the code: {counts}")
 
@@ -281,7 +281,7 @@ def test_mutated_requests_do_not_harm_the_gateway(caplog: pytest.LogCaptureFixtu
     asyncio.run(fuzz_requests(create_asgi(SampleBackend(), CONFIG), INPUTS // 20, SEED + 1, caplog))
 
 
-@pytest.mark.engines
 @pytest.mark.usefixtures("each_parser")
-def test_both_parsers_agree(caplog: pytest.LogCaptureFixture) -> None:
-    asyncio.run(fuzz_requests(sink, INPUTS, SEED, caplog))
+@few_or_all("inputs", INPUTS // 20, INPUTS)
+def test_both_parsers_agree(inputs: int, caplog: pytest.LogCaptureFixture) -> None:
+    asyncio.run(fuzz_requests(sink, inputs, SEED, caplog))

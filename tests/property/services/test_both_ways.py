@@ -148,7 +148,7 @@ async def outcome(kind: str, service: type, value: Any) -> list[str]:
     return seen
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @settings(deadline=None, max_examples=150)
 @given(st.data())
 def test_in_process_and_over_the_wire_it_is_the_same(data: st.DataObject) -> None:

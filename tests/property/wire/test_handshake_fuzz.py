@@ -1,6 +1,6 @@
 """Damaged handshakes: no end crashes, and none takes a stranger for a member.
 
-`COTERIE_FUZZ_INPUTS=10000000` sets the number of inputs, and `COTERIE_FUZZ_SEED` repeats a run. Whole
+`COTERIE_FUZZ_INPUTS=10000000` sets the number of inputs, and `COTERIE_TEST_SEED` repeats a run. Whole
 connections cost more, so plain ones get a fiftieth of that number, and those with TLS a five-hundredth.
 """
 
@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from seeds import SEED
 
 from coterie.engines.common.steps import Steps
 from coterie.engines.tcp import WireConfig
@@ -36,14 +37,12 @@ EDGES = [
     for each in ("00", "c0", "c400", "a0", "91" * 40, "dcffff", "c6ffffffff", "a1ff", "16")
 ]
 
-pytestmark = pytest.mark.timeout(600 + INPUTS / 1000)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600 + INPUTS / 1000)]
 
 
 @pytest.fixture
 def rng() -> random.Random:
-    seed = int(os.environ.get("COTERIE_FUZZ_SEED") or random.getrandbits(32))
-    print(f"COTERIE_FUZZ_SEED={seed}")
-    return random.Random(seed)
+    return random.Random(SEED)
 
 
 def damaged(data: bytes, rng: random.Random) -> bytes:

@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -115,6 +116,7 @@ async def scenario(chunks: list[bytes], *, greeted: bool) -> None:
     assert not escaped
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(streams, st.booleans())
 def test_whatever_a_peer_sends_a_good_caller_does_not_notice(chunks: list[bytes], greeted: bool) -> None:

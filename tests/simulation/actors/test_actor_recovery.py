@@ -193,6 +193,7 @@ async def impatient_caller(number: int, fault: Fault) -> int:
         return len(c.writes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [("killed", 0), ("killed", 2), ("lost", 0), ("late", 0.5), ("frozen", 3)])
 def test_a_fault_at_every_commit_of_a_message_whose_deadline_passes(fault: Fault) -> None:
     for number in range(impatient_caller(0, fault)):

@@ -143,6 +143,7 @@ async def test_ending_the_message_of_a_reminder_ends_that_run(every_s: float | N
         assert await c.app.maps["Card"].get("ann") == (1 if every_s else None)
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_parked_message_and_its_parked_caller_charge_once() -> None:
     async with Till() as c:
@@ -178,6 +179,7 @@ async def test_the_reply_of_an_encrypted_actor_cannot_be_read_in_the_journal_of_
         assert c.replies == ["receipt 1"] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("idle", [False, True])
 @virtual
 async def test_a_reminder_that_kills_its_node_is_parked_and_its_neighbours_are_not(idle: bool) -> None:

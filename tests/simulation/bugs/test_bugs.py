@@ -1,7 +1,7 @@
 """The classic bugs are found, are made small, and their repaired twins are not blamed.
 
-A twin is run in 100 universes here. The promise is 2,000: COTERIE_UNIVERSES=2000 runs them all, which takes
-minutes, and is to be done whenever the simulator, its faults or a checker changes.
+CI runs a twin in 10 universes, and `make test-all` in 100. The promise is 2,000: COTERIE_UNIVERSES=2000 runs
+them all, which takes minutes, and is to be done whenever the simulator, its faults or a checker changes.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 
 import pytest
+from seeds import exhaustive, few_or_all
 
 from coterie.testing.simulation import Request, Verdict, run_pinned
 
@@ -17,10 +18,12 @@ from .catalogue import CLASSICS, MAX_UNIVERSES, PAGE, hunt, row, target, univers
 UNIVERSES = int(os.environ.get("COTERIE_UNIVERSES", "100"))
 MAX_FAULTS = 3
 NAMES = [classic.name for classic in CLASSICS]
+IN_CI = {"ack_before_sync", "charged_twice", "lost_update", "stale_replica", "zombie_writer"}
+"""The bugs that CI hunts. The others take longer to find and to shrink."""
 
 
-@pytest.mark.engines
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name if name in IN_CI else exhaustive(name) for name in NAMES])
 def test_the_bug_is_found_and_made_small(name: str) -> None:
     found = hunt(name)
     smallest = found.shrunk.result
@@ -38,17 +41,18 @@ def test_the_bug_is_found_and_made_small(name: str) -> None:
     assert twin.verdict is Verdict.OK, f"the same recipe breaks the twin: {twin.message}"
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.timeout(60 + UNIVERSES // 2)
+@few_or_all("count", 10, UNIVERSES)
 @pytest.mark.parametrize("name", NAMES)
-def test_the_repaired_twin_is_not_blamed(name: str) -> None:
+def test_the_repaired_twin_is_not_blamed(name: str, count: int) -> None:
     ran = fired = 0
-    for result in universes(name, "repaired", UNIVERSES, jobs=2):
+    for result in universes(name, "repaired", count, jobs=2):
         ran += 1
         fired += len(result.fired)
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
     print(f"{name}: nothing found in {ran} universes with {fired} faults; the promise is 2,000")
-    assert ran == UNIVERSES
+    assert ran == count
     assert fired > ran  # What happened is worth the name of a test.
 
 

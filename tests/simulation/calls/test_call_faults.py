@@ -155,6 +155,7 @@ async def charge_despite(number: int, fault: Fault) -> int:
         return commits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crash", CRASHES)
 def test_there_is_one_effect_whichever_commit_the_node_fails_at(crash: str) -> None:
     commits = simulate(lambda: charge_despite(0, CRASHES[crash]))
@@ -257,6 +258,7 @@ async def replies_despite(number: int, trouble: str, *, decline: bool) -> int:
         return commits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("decline", [False, True])
 @pytest.mark.parametrize("trouble", TROUBLES)
 def test_all_get_one_reply_whatever_happens_to_a_commit(trouble: str, decline: bool) -> None:
@@ -341,6 +343,7 @@ async def test_a_duplicate_does_not_read_the_replies_to_keys_that_begin_alike() 
         assert not any(b"foreign" in value for value in read)
 
 
+@pytest.mark.slow
 @virtual
 async def test_what_waits_for_a_store_that_does_not_answer_is_bounded() -> None:
     async def call(number: int) -> None:

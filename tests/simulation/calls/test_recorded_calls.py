@@ -172,6 +172,7 @@ async def test_a_configuration_is_changed_once() -> None:
         assert [each.value.tea for each in await c.prices.history()] == [2, 7, 2, 1]
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_method_that_exits_fails_and_its_node_goes_on() -> None:
     async with Office() as c:

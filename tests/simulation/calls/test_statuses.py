@@ -75,6 +75,7 @@ def failing_shop() -> tuple[App, list[str], Fail]:
     return app, list(kinds), fail
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/Shop/fail", "/Shop/ask", "/Shop/stream", "/own"])
 @virtual
 async def test_no_error_invites_a_repetition_unless_nothing_has_happened(path: str) -> None:

@@ -14,6 +14,8 @@ from coterie.kernel.telemetry.baggage import baggage
 from coterie.kernel.telemetry.tracing import trace_headers
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.exhaustive
+
 TRACE, SPAN = "5a" * 16, "c3" * 8
 
 

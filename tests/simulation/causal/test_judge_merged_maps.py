@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from seeds import exhaustive
 
 from coterie.state.crdt import EMPTY, Entries
 from coterie.testing.simulation import Request, Verdict, explore_pinned
@@ -21,8 +22,15 @@ WANDERERS = Trial(app="wanderers:app", duration_s=1.5, intensity=40)
 COURIERS = Trial(app="couriers:app", duration_s=6, intensity=12, faults=("partition", "kill", "latency"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("trial", "universes", "special"), [(WANDERERS, 30, "fresh reads"), (COURIERS, 10, "events in sessions")]
+    ("trial", "universes", "special"),
+    [
+        (WANDERERS, 8, "fresh reads"),
+        (COURIERS, 3, "events in sessions"),
+        exhaustive(WANDERERS, 30, "fresh reads"),
+        exhaustive(COURIERS, 10, "events in sessions"),
+    ],
 )
 def test_merged_maps_keep_their_promises(trial: Trial, universes: int, special: str) -> None:
     campaign = Campaign(trial, path=PATH, seeds=range(universes))
@@ -33,6 +41,7 @@ def test_merged_maps_keep_their_promises(trial: Trial, universes: int, special: 
         assert campaign.progress.merged[check] > universes
 
 
+@pytest.mark.slow
 def test_nodes_come_back_with_empty_and_cloned_replicas() -> None:
     target = Campaign(replace(WANDERERS, faults=("kill", "crash")), path=PATH, seeds=range(6)).target
     results = list(explore_pinned(target, [Request(seed=seed) for seed in range(6)], jobs=1))

@@ -5,8 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from seeds import few_or_all
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+
+pytestmark = pytest.mark.slow
 
 FILE = Path(__file__).parent / "leader_scenarios.py"
 
@@ -15,7 +18,6 @@ def seeds(count: int) -> list[Request]:
     return [Request(seed=seed) for seed in range(count)]
 
 
-@pytest.mark.engines
 def test_a_new_leader_leads_within_a_lease_and_a_fifth() -> None:
     results = list(explore_pinned(Target(f"{FILE}:failover"), seeds(10), jobs=2))
     for result in results:
@@ -34,11 +36,11 @@ def test_a_leader_that_is_done_keeps_the_office() -> None:
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
-@pytest.mark.engines
-def test_at_most_one_leader_acts_per_token_under_faults() -> None:
-    results = list(explore_pinned(Target(f"{FILE}:under_faults"), seeds(60), jobs=2))
+@few_or_all("universes", 15, 60)
+def test_at_most_one_leader_acts_per_token_under_faults(universes: int) -> None:
+    results = list(explore_pinned(Target(f"{FILE}:under_faults"), seeds(universes), jobs=2))
     for result in results:
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
         assert result.value["acts"] > 20
     assert max(result.value["terms"] for result in results) > 2
-    assert sum(result.value["writes"] for result in results) > 300
+    assert sum(result.value["writes"] for result in results) > 5 * universes

@@ -9,6 +9,8 @@ from lock_scenarios import MUTANTS
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
+pytestmark = pytest.mark.slow
+
 FILE = Path(__file__).parent / "lock_scenarios.py"
 
 
@@ -30,7 +32,6 @@ def test_without_faults_locks_are_taken_in_the_order_of_asking() -> None:
         assert result.value["taken"] == 18
 
 
-@pytest.mark.engines
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_missing_safeguard_is_found(mutant: str) -> None:
     found = explore_pinned(Target(f"{FILE}:mutated", (mutant,)), seeds(60), jobs=2)

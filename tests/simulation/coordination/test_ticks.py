@@ -89,6 +89,7 @@ async def tick_despite(number: int, fault: Fault) -> int:
         return commits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [("killed", 0), ("killed", 1e6), ("lost", 0), ("late", 0.5), ("frozen", 4)])
 def test_a_tick_has_its_effects_once_whatever_happens_to_a_commit(fault: Fault) -> None:
     for number in range(simulate(lambda: tick_despite(0, fault))):
@@ -225,6 +226,7 @@ def test_nonsense_is_refused() -> None:
         app.every(5)(tidy)
 
 
+@pytest.mark.slow
 @virtual
 async def test_the_ticks_that_a_long_run_has_skipped_do_not_push_its_failure_out_of_the_history() -> None:
     app = App("ticking")

@@ -1,4 +1,4 @@
-"""A daily job over 10,000 days on nodes that crash.
+"""A daily job over many days on nodes that crash.
 
 The nodes share a Store in one process of virtual time; each has its own binding, as on real machines. They
 are killed between ticks, around the moment of a tick, and while a run is under way, and come back later. The
@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 from coterie.engines.memory.store import MemoryStore
@@ -134,5 +136,5 @@ def _demand(condition: bool, sentence: str) -> None:
         raise Violation(sentence, promise="every tick exactly once")
 
 
-async def ten_thousand_days(world: World) -> dict[str, Any]:
-    return await days(world, 10_000, SchedulePolicy(missed="all", overlap="queue", crashed="again"))
+def many_days(count: int) -> Callable[[World], Awaitable[dict[str, Any]]]:
+    return partial(days, count=count, policy=SchedulePolicy(missed="all", overlap="queue", crashed="again"))

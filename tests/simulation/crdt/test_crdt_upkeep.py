@@ -251,6 +251,7 @@ def test_that(scenario: Scenario) -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 4))
 def test_counters_stay_exact_in_more_universes(seed: int) -> None:
     simulate(lambda: counters_stay_exact_and_small_through_crashes(seed), seed)

@@ -18,7 +18,7 @@ def verdicts(scenario: str, universes: int) -> list[tuple[Verdict, str]]:
     return [(result.verdict, f"seed {result.seed}: {result.message}\n{result.detail}") for result in found]
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "universes"),
     [("a_killed_node", 5), ("a_frozen_node", 5), ("cut_off_from_the_store", 3), ("weather", 12)],

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from seeds import exhaustive
 
 from coterie.testing.simulation import Request, Result, Settings, Target, Verdict, explore_pinned
 from coterie.testing.simulation.program import Trial
@@ -17,16 +18,17 @@ def universes(scenario: str, count: int) -> Iterator[Result]:
     return explore_pinned(target, (Request(seed=seed) for seed in range(count)), jobs=1, settings=settings)
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("scenario", "count"), [("storm", int(os.getenv("EDGE_UNIVERSES", "8"))), ("month", 1)]
+    ("scenario", "count"),
+    [("storm", 2), exhaustive("storm", int(os.getenv("EDGE_UNIVERSES", "8"))), ("month", 1)],
 )
 def test_all_agree_and_nothing_acknowledged_is_lost(scenario: str, count: int) -> None:
     for result in universes(scenario, count):
         assert result.verdict is Verdict.OK, (result.seed, result.message)
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "verdict"),
     [("scenario", Verdict.OK), ("never_uploads", Verdict.VIOLATED)],

@@ -50,16 +50,19 @@ def test_a_missing_rule_is_found(rule: str, verdict: str) -> None:
         assert verdict in {finding.verdict for finding in provoke(Case(Program(body, ()), "call"), *story)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["handler", "message"])
 def test_a_late_commit_does_not_land_once_the_journal_is_deleted(kind: str) -> None:
     check(Case(Program((PUBLISH,) * 6), kind), "late")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["call", "message"])
 def test_a_caller_is_not_told_that_a_lock_was_lost(kind: str) -> None:
     check(Case(Program((Locked((GET_A,)), Try((Locked((PUT_A,)),), (PUT_B,), broad=True))), kind), "stall")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "story"),
     [
@@ -73,10 +76,12 @@ def test_a_section_goes_on_if_nobody_else_has_held_its_lock(body: Block, story: 
     check(Case(Program((Locked(body),)), "call"), *story)
 
 
+@pytest.mark.slow
 def test_an_outage_while_a_replay_fills_a_cache_is_no_divergence() -> None:
     check(Case(Program((Do("setting"), PUT_A, PUT_B, PUT_A, PUT_B)), "call"), "outage", "refused")
 
 
+@pytest.mark.slow
 def test_a_read_beside_a_replay_is_recorded() -> None:
     check(Case(Program((Gather((GET_A, PUT_A), (PUT_B, PUT_B)),)), "call"), "outage", "outage")
 
@@ -114,15 +119,18 @@ async def test_a_branch_that_outlives_an_error_acts_at_most_once(pause_s: float,
         assert await payments.get("ada") == paid
 
 
+@pytest.mark.slow
 def test_an_error_on_its_way_out_of_a_nested_gather_is_no_divergence() -> None:
     nested = Gather((Gather((PUT_A,), (PUT_B,)),), (COUNT,))
     check(Case(Program((nested, PUT_A)), "step"), "outage", "outage")
 
 
+@pytest.mark.slow
 def test_a_stalled_attempt_that_asks_for_the_lock_is_no_other_holder() -> None:
     check(Case(Program((Locked((PUT_A, DEPOSIT, PUT_B)),)), "reminder", layout="two nodes"), "stall", "stall")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("effect", ["publish", "once"])
 def test_a_branch_has_no_effect_once_its_message_has_failed(
     effect: str, monkeypatch: pytest.MonkeyPatch
@@ -132,5 +140,6 @@ def test_a_branch_has_no_effect_once_its_message_has_failed(
     check(Case(Program((Gather((Do(effect),), (Do(effect),)),)), "message", layout="two nodes"), "outage")
 
 
+@pytest.mark.slow
 def test_a_section_goes_on_if_a_branch_beside_it_has_stored_its_beginning() -> None:
     check(Case(Program((Gather((Locked((GET_A, GET_A)),), (PUT_B,)),)), "message"), "outage")

@@ -1,19 +1,20 @@
 """After any interruption, the data is that of an uninterrupted run, or the work is parked with reason."""
 
 import pytest
+from seeds import few_or_all
 
 from .kinds import KINDS
 from .oracle import DECLINED, Data, allowed
 from .programs import Do, Gather, Locked, Program
 from .sweep import Case, failures, report, sweep
 
-_PROGRAMS = 5
-"""For each kind of execution. `sweep.py` says how to try more."""
 
-
+@pytest.mark.slow
+@few_or_all("programs", 2, 5)
 @pytest.mark.parametrize("kind", KINDS)
-def test_generated_programs_keep_the_promise(kind: str) -> None:
-    cases = (Case.of(seed) for seed in range(_PROGRAMS * len(KINDS)))
+def test_generated_programs_keep_the_promise(kind: str, programs: int) -> None:
+    """`sweep.py` says how to try more programs."""
+    cases = (Case.of(seed) for seed in range(programs * len(KINDS)))
     for case in (each for each in cases if each.kind == kind):
         findings = sweep(case)
         assert not (failed := failures(findings)), report(case, failed[0])

@@ -171,6 +171,7 @@ def check_no_stale_read(method: str) -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["size", "glance"])
 def test_an_actor_that_is_mistaken_for_crashed_answers_nothing_from_memory(method: str) -> None:
     check_no_stale_read(method)
@@ -193,6 +194,7 @@ def call_a_frozen_node(method: str, *, pause_s: float, lease_s: float = LEASE_S)
     return run(scenario, seed=1)
 
 
+@pytest.mark.slow
 def test_a_call_that_is_safe_to_repeat_leaves_a_node_as_soon_as_that_is_suspected() -> None:
     answer, took_s = call_a_frozen_node("look", pause_s=60)
     assert (answer, took_s < 4) == (places[1], True)
@@ -233,5 +235,6 @@ def scans_for_orphans(nodes: int) -> float:
     return float(simulate(scenario))
 
 
+@pytest.mark.slow
 def test_the_search_for_orphans_costs_a_node_no_more_among_many() -> None:
     assert scans_for_orphans(16) < 1.5 * scans_for_orphans(4)

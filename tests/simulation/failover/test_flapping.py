@@ -167,6 +167,7 @@ def check_effects(seen: Seen) -> None:
     assert (set(seen.effects), seen.taken) == ({1}, seen.orders)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "away_s", "check", "summary"),
     [

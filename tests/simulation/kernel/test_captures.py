@@ -36,6 +36,8 @@ from coterie import App, Retry, once, sleep, step
 from coterie.errors import Parked
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.exhaustive
+
 if TYPE_CHECKING:
     from ssl import SSLContext
 

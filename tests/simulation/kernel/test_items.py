@@ -24,6 +24,8 @@ from coterie import App, gather, once, step
 from coterie.access import EncryptionKeys
 from coterie.errors import Parked
 
+pytestmark = pytest.mark.exhaustive
+
 app = App("items")
 names: list[str] = []
 """What the code reads outside of `once` and of steps, as it might iterate over a set."""

@@ -26,6 +26,8 @@ from coterie.errors import Cancelled, Parked
 from coterie.work.workflows.history import restart
 from coterie.work.workflows.runs import Runs
 
+pytestmark = pytest.mark.exhaustive
+
 Code: TypeAlias = Callable[[], Awaitable[None]]
 
 app = App("keys")

@@ -377,6 +377,7 @@ async def test_deterministic_code_does_not_diverge(how: str) -> None:
         assert await done.get("parent") == (1 if how == "a slow parent" else 2)
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_method_that_has_answered_does_not_run_again_after_a_crash() -> None:
     app = App("orders")

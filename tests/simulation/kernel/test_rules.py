@@ -248,6 +248,7 @@ async def test_once_refuses_a_value_that_would_come_back_as_another() -> None:
             await twice(lambda: once(lambda: Quote(1, datetime.now(UTC))))
 
 
+@pytest.mark.slow
 @virtual
 async def test_the_body_of_a_workflow_cannot_use_once() -> None:
     app = App("once")

@@ -666,6 +666,7 @@ async def test_a_replayed_error_of_once_keeps_its_members_its_cause_and_its_file
     assert seen == [("notes", "KeyError('why')")] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sides", [("write", "read"), ("read", "write")])
 @virtual
 async def test_the_replay_of_an_earlier_section_is_no_other_holder(sides: tuple[str, str]) -> None:

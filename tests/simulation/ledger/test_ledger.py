@@ -15,6 +15,7 @@ import msgspec
 import pytest
 from ledger_kit import ORIGIN, Cluster, Sale, Shop, root_of, shop, witnessing
 from msgspec.structs import replace
+from seeds import exhaustive
 from virtual import deploy, entries, simulate, until, virtual
 
 from coterie import App, Event, Topic, Transaction, step
@@ -84,7 +85,8 @@ async def sell_under_faults(folder: Path, seed: int) -> None:
         assert root == root_of(tree[:size]), "two trees of one size were signed"
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, 1, *map(exhaustive, range(2, 5))])
 def test_each_event_is_in_one_tree_once_under_faults(seed: int, tmp_path: Path) -> None:
     simulate(partial(sell_under_faults, tmp_path, seed), seed)
 
@@ -155,6 +157,7 @@ async def test_no_event_is_left_out_or_encoded_again(tmp_path: Path) -> None:
         assert (await it.ledger.prove("newer")).data == newer
 
 
+@pytest.mark.slow
 @virtual
 async def test_retention_waits_for_the_ledger(tmp_path: Path) -> None:
     it = shop(tmp_path, topic={"retention_s": 5})
@@ -188,6 +191,7 @@ async def tamper(it: Shop, attack: str) -> None:
         await storage.parts.put(attack, bytes(32) + (await storage.parts.get(attack))[32:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("attack", "complaint"),
     [
@@ -220,6 +224,7 @@ async def test_each_change_is_named(tmp_path: Path, attack: str, complaint: str)
         assert "schedule_failed" in await findings(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mood", ["hangs", "floods", "forges", "lies"])
 @virtual
 async def test_one_bad_witness_delays_nothing_and_two_stop_the_receipts(
@@ -402,6 +407,7 @@ async def test_a_header_is_no_id(tmp_path: Path) -> None:
         assert headers == [(("id", b"a"),)] * 4
 
 
+@pytest.mark.slow
 @virtual
 async def test_the_records_outlive_their_first_key(tmp_path: Path) -> None:
     old, new = "o" * 32, "n" * 32
@@ -435,6 +441,7 @@ async def test_a_topic_that_once_had_several_partitions_gets_no_ledger(tmp_path:
             await deploy(cluster, shop(tmp_path).app)
 
 
+@pytest.mark.slow
 @virtual
 async def test_the_events_of_added_partitions_wait_and_are_not_skipped(tmp_path: Path) -> None:
     it, (app, _) = shop(tmp_path, topic={"key": by_id}, id=by_id), wider_shop()

@@ -38,6 +38,7 @@ def hashes(spans: list[merkle.Span]) -> list[bytes]:
     return [merkle.root_of(each, tiles()) for each in spans]
 
 
+@pytest.mark.slow
 @given(sizes, st.lists(st.integers(0, 50), max_size=4))
 def test_appends_from_any_edge_give_the_same_tree(size: int, counts: list[int]) -> None:
     edge = merkle.Edge(size, {each: tiles()[each] for each in merkle.Edge.tiles_of(size)})

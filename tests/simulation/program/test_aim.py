@@ -11,6 +11,8 @@ import pytest
 from coterie.testing.simulation import Request, Verdict, explore_pinned
 from coterie.testing.simulation.program import Campaign, Trial
 
+pytestmark = pytest.mark.slow
+
 PATH = (str(Path(__file__).parent / "programs"), *sys.path)
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from seeds import exhaustive
 
 from coterie.errors import InvalidConfiguration
 from coterie.testing.simulation import Verdict
@@ -36,6 +37,15 @@ def found(app: str, universes: int, *, budget: int = 20, **options: Any) -> Find
     return tried.find(tried.failing, budget=budget)
 
 
+@pytest.mark.end_to_end
+def test_the_shop_keeps_its_promises_in_one_universe() -> None:
+    progress = explored("shop:app", 1).progress
+    assert progress.verdicts == {Verdict.OK: 1}
+    assert progress.operations["ok"] > 100
+    assert progress.faults
+
+
+@pytest.mark.exhaustive
 def test_the_shop_keeps_its_promises() -> None:
     progress = explored("shop:app", 8).progress
     assert progress.verdicts == {Verdict.OK: 8}
@@ -48,7 +58,7 @@ def test_the_shop_keeps_its_promises() -> None:
     assert progress.idle() == []
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_the_shop_keeps_its_promises_while_nodes_join_and_leave() -> None:
     progress = explored("shop:app", 3, faults=("scale",)).progress
     assert progress.verdicts == {Verdict.OK: 3}
@@ -56,7 +66,7 @@ def test_the_shop_keeps_its_promises_while_nodes_join_and_leave() -> None:
     assert progress.calls["unknown"] == 0  # Whoever leaves answers first.
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_idempotent_methods_have_one_effect_and_the_first_reply() -> None:
     progress = explored("counters:keyed", 3, duration_s=30.0).progress
     assert progress.verdicts == {Verdict.OK: 3}
@@ -66,7 +76,7 @@ def test_idempotent_methods_have_one_effect_and_the_first_reply() -> None:
     assert "had different replies to one key of Till.spend" in finding.result.message
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_a_step_that_is_done_again_after_a_crash_is_found() -> None:
     progress = explored("counters:booked", 4, duration_s=30.0, faults=("crash",)).progress
     assert progress.verdicts == {Verdict.OK: 4}
@@ -75,7 +85,7 @@ def test_a_step_that_is_done_again_after_a_crash_is_found() -> None:
     assert "step 1 of Desk.book" in finding.result.message
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_a_step_of_a_workflow_that_is_done_again_after_a_crash_is_found() -> None:
     progress = explored("counters:toured", 2, duration_s=20.0, faults=("crash",)).progress
     assert progress.verdicts == {Verdict.OK: 2}
@@ -85,7 +95,7 @@ def test_a_step_of_a_workflow_that_is_done_again_after_a_crash_is_found() -> Non
     assert "step 1 of tour/" in finding.result.message
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_a_shop_that_charges_again_is_found_and_made_small() -> None:
     finding = found("charges_again:app", 30, budget=20, faults=("kill", "crash"))
     result = finding.result
@@ -101,9 +111,10 @@ def test_a_shop_that_charges_again_is_found_and_made_small() -> None:
 
 
 # An old answer needs no fault. The others need one, and may need a second before it.
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("weak", "faults"), [("stale-reads", {0}), ("lost-writes", {1, 2}), ("repeated-writes", {1, 2})]
+    ("weak", "faults"),
+    [("stale-reads", {0}), exhaustive("lost-writes", {1, 2}), exhaustive("repeated-writes", {1, 2})],
 )
 def test_a_weak_engine_is_found_without_any_test_code(weak: str, faults: set[int]) -> None:
     finding = found("shop:app", 200, weak=(weak,), faults=("engine",), duration_s=30)
@@ -114,21 +125,24 @@ def test_a_weak_engine_is_found_without_any_test_code(weak: str, faults: set[int
     assert any(event.detail.get("witness") for event in finding.result.record)
 
 
+@pytest.mark.slow
 def test_what_is_right_passes() -> None:
     progress = explored("counters:right", 6, duration_s=20).progress
     assert progress.verdicts == {Verdict.OK: 6}
     assert progress.looks > 0
 
 
+@pytest.mark.slow
 def test_a_look_at_the_end_counts() -> None:
     assert explored("counters:hopeful", 2, duration_s=5).progress.looks == 2
 
 
+@pytest.mark.slow
 def test_transactions_keep_pairs_equal() -> None:
     assert explored("counters:pairs", 6, duration_s=20).progress.verdicts == {Verdict.OK: 6}
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_a_lost_update_is_found_without_any_fault() -> None:
     result = found("counters:torn", 10, duration_s=20, faults=()).result
     assert result.promise == "eventually nothing_is_lost"
@@ -136,17 +150,19 @@ def test_a_lost_update_is_found_without_any_fault() -> None:
     assert result.fired == ()
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_a_client_that_is_stuck_is_found() -> None:
     result = found("counters:stuck", 1, duration_s=5).result
     assert (result.verdict, result.promise) == (Verdict.VIOLATED, "liveness")
     assert "the client waits-1 is stuck" in result.message
 
 
+@pytest.mark.slow
 def test_a_workload_without_end_passes_if_it_gets_answers() -> None:
     assert explored("counters:endless", 2, duration_s=5).failing is None
 
 
+@pytest.mark.slow
 def test_a_bug_of_a_workload_is_told_with_its_own_traceback() -> None:
     result = found("counters:faulty", 1, duration_s=5).result
     assert result.promise == "workload divides"
@@ -155,6 +171,7 @@ def test_a_bug_of_a_workload_is_told_with_its_own_traceback() -> None:
     assert "clients.py" not in result.detail
 
 
+@pytest.mark.slow
 def test_leaving_a_campaign_ends_it() -> None:
     tried = campaign("counters:right", 100)
     steps = tried.run()
@@ -183,7 +200,8 @@ def test_a_program_that_cannot_be_imported_by_its_name_is_refused(
             importable(f"{tmp_path / name}:right")
 
 
-@pytest.mark.parametrize("universes", [1, pytest.param(6, marks=pytest.mark.engines)])
+@pytest.mark.slow
+@pytest.mark.parametrize("universes", [1, exhaustive(6)])
 def test_transactions_that_share_commits_keep_every_promise(universes: int) -> None:
     progress = explored("hot_stock:app", universes, duration_s=5.0).progress
     assert progress.verdicts == {Verdict.OK: universes}

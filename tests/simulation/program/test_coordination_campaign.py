@@ -9,7 +9,7 @@ from coterie.testing.simulation import Verdict
 from .test_campaign import explored, found
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize("app", ["locked", "numbered", "ticking"])
 def test_what_coordinates_keeps_its_promises(app: str) -> None:
     progress = explored(f"coordinated:{app}", 5, duration_s=20.0).progress
@@ -17,7 +17,7 @@ def test_what_coordinates_keeps_its_promises(app: str) -> None:
     assert progress.idle() == []
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "sentence"),
     [("two_holders", " while node-"), ("same_tokens", " acquired with the token 1")],

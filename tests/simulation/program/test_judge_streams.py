@@ -82,6 +82,7 @@ def test_what_was_left_early_or_broke_off_is_right() -> None:
     assert book.sentence() is None
 
 
+@pytest.mark.slow
 def test_streams_keep_their_promises() -> None:
     progress = explored("streaming:app", 6, duration_s=20.0).progress
     assert progress.verdicts == {Verdict.OK: 6}

@@ -10,6 +10,8 @@ from coterie.testing.simulation import Verdict
 
 from .test_campaign import explored, found
 
+pytestmark = pytest.mark.slow
+
 ONLY_TIME = {"faults": ("time",), "duration_s": 3.0}
 
 
@@ -46,7 +48,6 @@ def test_keys_are_forgotten_without_an_alarm_of_the_judges() -> None:
     assert failing.promise == "eventually one_way_has_been_taken_once", failing.message
 
 
-@pytest.mark.engines
 def test_edges_agree_with_the_centre_after_days() -> None:
     tried = explored("plant:app", 2, edges=2, sync="hours={name}/", **ONLY_TIME)
     assert tried.progress.verdicts == {Verdict.OK: 2}

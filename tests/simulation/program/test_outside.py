@@ -15,6 +15,7 @@ from .test_campaign import explored, found
 AIMED: dict[str, Any] = {"faults": ("aimed",), "duration_s": 15.0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", ["pays_outside", "fake_mailer"])
 def test_a_program_that_is_right_bears_the_faults_of_outside_systems(program: str) -> None:
     progress = explored(f"{program}:app", 2, **AIMED).progress
@@ -22,17 +23,18 @@ def test_a_program_that_is_right_bears_the_faults_of_outside_systems(program: st
     assert progress.faults["aimed"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "bug", "said"),
     [
-        pytest.param("pays_outside", "key", "nobody_pays_twice", marks=pytest.mark.engines),
+        pytest.param("pays_outside", "key", "nobody_pays_twice", marks=pytest.mark.slow),
         ("pays_outside", "webhook", "each_charge_is_credited_once"),
         ("pays_outside", "address", 'declare a stand-in for it with @app.outside("api.other.example")'),
         pytest.param(
             "pays_outside",
             "stand-in",
             "the stand-in on api.provider.example has raised AssertionError",
-            marks=pytest.mark.engines,
+            marks=pytest.mark.slow,
         ),
         ("fake_mailer", "key", "nobody_is_welcomed_twice"),
     ],

@@ -40,6 +40,7 @@ async def customer() -> None:
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["store.users", "store/users.py:app"])
 def test_a_program_of_several_files(target: str, tmp_path: Path) -> None:
     for name, text in PROGRAM.items():

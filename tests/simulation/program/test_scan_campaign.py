@@ -8,6 +8,8 @@ from coterie.testing.simulation import Verdict
 
 from .test_campaign import explored
 
+pytestmark = pytest.mark.slow
+
 
 def test_scans_keep_their_promises() -> None:
     progress = explored("scanning:app", 6, duration_s=20.0).progress
@@ -15,7 +17,6 @@ def test_scans_keep_their_promises() -> None:
     assert progress.idle() == []
 
 
-@pytest.mark.engines
 def test_expiry_indexes_counters_and_caches_raise_no_false_alarm() -> None:
     progress = explored("map_features:app", 6, duration_s=15.0).progress
     assert progress.verdicts == {Verdict.OK: 6}

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from seeds import exhaustive
 
 from coterie.cli.sim_report import TextReport
 from coterie.testing.simulation.program import Campaign, Trial
@@ -70,7 +71,7 @@ def beginning(line: str) -> str:
     return " ".join(re.sub(r"\d[\d,.]*", "#", line).replace("'", " ").split()[:2])
 
 
-@pytest.mark.engines
+@pytest.mark.exhaustive
 def test_the_commands_of_the_page_do_what_it_says(folder: Path) -> None:
     """In one folder, one after the other, since some use what others leave."""
     commands = shown()
@@ -87,7 +88,7 @@ def test_the_commands_of_the_page_do_what_it_says(folder: Path) -> None:
         assert [line for line in missing if not line.startswith(("The map", "    ", "  at"))] == []
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_a_failure_is_told_to_people(folder: Path) -> None:
     done = run(
         "sim", "counters.py:torn", "--time", "20s", "--faults", "none", "--universes", "10", cwd=folder
@@ -106,6 +107,7 @@ def test_a_failure_is_told_to_people(folder: Path) -> None:
     assert "breaks a promise (eventually nothing_is_lost)" in again.stdout
 
 
+@pytest.mark.slow
 def test_a_failure_is_told_to_machines(folder: Path) -> None:
     done = run("sim", "counters.py:faulty", "--time", "5s", "--universes", "3", "--json", cwd=folder)
     assert (done.returncode, done.stderr) == (1, "")
@@ -121,6 +123,7 @@ def test_a_failure_is_told_to_machines(folder: Path) -> None:
     assert universe["replay"].startswith("coterie sim counters.py:faulty --time 5s --replay ")
 
 
+@pytest.mark.slow
 def test_what_is_right_is_told_with_its_coverage(folder: Path) -> None:
     words = (
         "sim",
@@ -152,7 +155,7 @@ def test_what_could_not_be_judged_is_told(capsys: pytest.CaptureFixture[str]) ->
     assert f"{line}, rate limit web in 1 universe" in capsys.readouterr().out.splitlines()
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -190,8 +193,8 @@ def started(folder: Path) -> subprocess.Popen[str]:
     return process
 
 
-@pytest.mark.engines
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, exhaustive(signal.SIGTERM), exhaustive(signal.SIGHUP)])
 def test_a_signal_shows_what_was_found_and_leaves_nothing_behind(
     folder: Path, number: signal.Signals
 ) -> None:
@@ -206,7 +209,7 @@ def test_a_signal_shows_what_was_found_and_leaves_nothing_behind(
     assert alive == []
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_its_universes_end_with_it_also_when_it_is_killed(folder: Path) -> None:
     with started(folder) as process:
         below = psutil.Process(process.pid).children(recursive=True)

@@ -7,10 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from seeds import exhaustive, few_or_all
 
 from coterie.cli.check import old_program
 from coterie.testing.simulation import Edits, Verdict
 from coterie.testing.simulation.program import Campaign, Trial
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[3]
 BROKEN = ROOT / "tests" / "examples" / "broken_upgrades"
@@ -46,18 +49,18 @@ def new_shop(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.engines
-def test_the_shop_keeps_its_promises_while_it_is_upgraded(new_shop: Path) -> None:
-    progress = upgraded("shop", new_shop, (str(ROOT / "examples"),), 12).progress
-    assert progress.verdicts == {Verdict.OK: 12}
+@few_or_all("universes", 3, 12)
+def test_the_shop_keeps_its_promises_while_it_is_upgraded(new_shop: Path, universes: int) -> None:
+    progress = upgraded("shop", new_shop, (str(ROOT / "examples"),), universes).progress
+    assert progress.verdicts == {Verdict.OK: universes}
     assert progress.idle() == []
 
 
-@pytest.mark.engines
-def test_calls_and_ticks_in_flight_are_finished_by_either_version() -> None:
+@few_or_all("universes", 3, 8)
+def test_calls_and_ticks_in_flight_are_finished_by_either_version(universes: int) -> None:
     with old_program(str(SOUND / "bank.py"), "bank", str(SOUND / "bank_v1.py")) as old:
-        progress = upgraded("bank", SOUND, old, 8).progress
-    assert progress.verdicts == {Verdict.OK: 8}
+        progress = upgraded("bank", SOUND, old, universes).progress
+    assert progress.verdicts == {Verdict.OK: universes}
     assert progress.idle() == []
 
 
@@ -80,7 +83,6 @@ def test_workflows_whose_version_is_gone_are_found(tmp_path: Path) -> None:
     assert "the program does not declare travel version 1 any more" in failing.message
 
 
-@pytest.mark.engines
 def test_a_call_whose_steps_another_version_calls_in_another_order_is_found() -> None:
     with old_program(str(BROKEN / "moved_step.py"), "moved_step", str(BROKEN / "moved_step_v1.py")) as old:
         campaign = upgraded("moved_step", BROKEN, old, 10, duration_s=30.0, faults=("kill", "crash"))
@@ -90,14 +92,13 @@ def test_a_call_whose_steps_another_version_calls_in_another_order_is_found() ->
         )
 
 
-@pytest.mark.engines
 @pytest.mark.parametrize(
     ("name", "promise"),
     [
         ("dropped_field", "always a_price_stays"),
-        ("ignored_argument", "workload clerk"),
-        ("shifted_arguments", "workload customer"),
-        ("removed_method", "workload customer"),
+        exhaustive("ignored_argument", "workload clerk"),
+        exhaustive("shifted_arguments", "workload customer"),
+        exhaustive("removed_method", "workload customer"),
         ("new_member", "map articles"),
         ("new_step", "workflow travel"),
     ],

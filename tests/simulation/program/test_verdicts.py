@@ -52,6 +52,7 @@ def universe(faults: tuple[str, ...] = (), duration_s: float = 4, app: str = "ra
     return run_forked(scenario(trial), Request(seed=1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", PARTS)
 def test_an_exception_fails_the_universe_wherever_it_is(part: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAISES", part)
@@ -62,6 +63,7 @@ def test_an_exception_fails_the_universe_wherever_it_is(part: str, monkeypatch: 
     assert "_ = 1 // 0" in result.detail
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", ["declared", "handled"])
 def test_what_the_program_expects_is_no_failure(error: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAISES", "method,actor,hook,step,task,handler,leader,kept task,callback")
@@ -70,6 +72,7 @@ def test_what_the_program_expects_is_no_failure(error: str, monkeypatch: pytest.
     assert result.verdict is Verdict.OK, result.detail
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "faults", "raised"),
     [
@@ -90,12 +93,14 @@ def test_a_fault_excuses_only_what_it_can_cause(
     assert raised in result.message
 
 
+@pytest.mark.slow
 def test_a_job_of_a_pool_may_fail_if_somebody_asks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAISES", "seen job")
     result = universe()
     assert result.verdict is Verdict.OK, result.detail
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("part", "error"), [("worker", "no .sync"), ("workload", ".sync on the loop")])
 def test_a_mistake_with_sync_is_a_bug(part: str, error: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAISES", part)
@@ -105,6 +110,7 @@ def test_a_mistake_with_sync_is_a_bug(part: str, error: str, monkeypatch: pytest
     assert ".sync" in result.message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["coroutine", "generator"])
 def test_a_promise_is_not_kept_by_what_was_never_evaluated(
     kind: str, monkeypatch: pytest.MonkeyPatch
@@ -115,6 +121,7 @@ def test_a_promise_is_not_kept_by_what_was_never_evaluated(
     assert f"the {kind} that it returns is always true" in result.message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "said"), [("none", "it returns None"), ("localhost", "a connection to localhost:6379")]
 )
@@ -127,12 +134,14 @@ def test_neither_none_nor_a_missing_local_server_passes_amid_faults(
     assert said in result.message
 
 
+@pytest.mark.slow
 def test_a_client_for_tests_cannot_hide_the_exception_of_a_view() -> None:
     result = universe(app="hiding:browsing")
     assert result.verdict is Verdict.VIOLATED
     assert "ZeroDivisionError" in result.message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("how", "is_found"), [("crossed", True), ("leaked", True), ("slow", False)])
 @pytest.mark.parametrize("where", ["thread", "task"])
 def test_a_wait_for_a_lock_fails_only_if_it_cannot_end(
@@ -156,6 +165,7 @@ def simulate(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.slow
 def test_the_report_lists_what_never_ran(tmp_path: Path) -> None:
     done = simulate(tmp_path, "--json")
     facts = json.loads(done.stdout)
@@ -171,6 +181,7 @@ def test_the_report_lists_what_never_ran(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("environment", "doubt"),
     [

@@ -62,6 +62,7 @@ def expiring(consistency: Any = "eventual", ttl_s: float | None = 30) -> tuple[A
     return program, program.map("visits", PNCounter, consistency=consistency, ttl_s=ttl_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["eventual", "causal"])
 @simulated
 async def test_keys_expire_on_all_nodes(site: Site, consistency: str) -> None:
@@ -179,6 +180,7 @@ async def test_a_clock_a_year_ahead_neither_expires_keys_nor_keeps_them(site: Si
     await site.agree("abc", {}, visits)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writer", "abx")
 @simulated
 async def test_keys_do_not_expire_early_when_a_slow_clock_is_outvoted(site: Site, writer: str) -> None:
@@ -262,6 +264,7 @@ async def test_the_files_from_before_a_restore_have_all_maps(site: Site) -> None
         assert [each.name for each in maps if f"{each.name}/{key}".encode() not in kept] == []
 
 
+@pytest.mark.slow
 @simulated
 async def test_idle_nodes_notice_a_restore(site: Site) -> None:
     await site.start("ab", spread)
@@ -274,6 +277,7 @@ async def test_idle_nodes_notice_a_restore(site: Site) -> None:
     await site.agree("ab", {}, likes)
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_fold_that_a_restore_has_interrupted_is_completed(
     site: Site, monkeypatch: pytest.MonkeyPatch
@@ -319,6 +323,7 @@ async def test_a_restore_of_only_the_store_is_mended_by_a_node_that_has_its_disk
     assert RESTORED not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["restored", "deleted"])
 @simulated
 async def test_without_the_end_of_the_log_all_go_on_from_the_snapshot(
@@ -389,6 +394,7 @@ async def test_an_edge_sends_again_what_a_restore_has_lost(site: Site) -> None:
     await site.agree("ae", readings | {"total": 8}, likes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backed_up", [0, 1, 2])
 @simulated
 async def test_an_edge_sends_again_what_a_restore_has_lost_that_no_node_noticed(
@@ -419,6 +425,7 @@ async def test_an_edge_removes_what_the_centre_has_written(site: Site) -> None:
     await site.agree("ae", {"new": 1}, likes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reset", [False, True])
 @simulated
 async def test_an_edge_counts_exactly_after_the_horizon(

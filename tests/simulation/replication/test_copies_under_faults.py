@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import pytest
 from replica_site import Site, simulated
+from seeds import exhaustive
 
 from coterie import App, CoterieError, step
 from coterie.crdt import AddWinsSet, MultiValue, PNCounter, Record
@@ -226,6 +227,9 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "MIN_CHECKPOINT_BYTES", 2000)
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("COTERIE_UNIVERSES", "6"))))
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seed", [0, 1, *map(exhaustive, range(2, int(os.environ.get("COTERIE_UNIVERSES", "6"))))]
+)
 def test_no_update_is_lost_or_doubled(seed: int) -> None:
     universe(seed=seed)

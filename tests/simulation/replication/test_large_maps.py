@@ -205,6 +205,7 @@ async def counted_under_faults(site: Site, seed: int) -> None:
     assert len(certain) > 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("COTERIE_UNIVERSES", "4"))))
 def test_on_rows_no_addition_is_lost_or_doubled(seed: int) -> None:
     counted_under_faults(seed=seed)

@@ -155,6 +155,7 @@ async def test_a_torn_journal_loses_only_the_write_that_was_torn(site: Site) -> 
     await site.agree("ab", {"ann": {"apple", "pear"}})
 
 
+@pytest.mark.slow
 @simulated
 async def test_files_and_the_engine_are_encrypted_and_follow_a_new_key(site: Site) -> None:
     async def start(*keys: str, host: str = "a") -> Any:
@@ -297,6 +298,7 @@ def fail_from(disk: Any, step: int, patch: pytest.MonkeyPatch) -> None:
         patch.setattr(disk, name, guarded(getattr(disk, name)))
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_power_cut_at_any_step_loses_nothing_acknowledged(site: Site) -> None:
     world = site.world

@@ -75,6 +75,7 @@ async def test_nodes_find_each_other_at_new_addresses_without_the_engine(site: S
     await site.agree("ab", {"ann": {"apple", "pear"}})
 
 
+@pytest.mark.slow
 @simulated
 async def test_idle_nodes_write_nothing_to_their_disks_without_the_engine(site: Site) -> None:
     await site.start("abcd")
@@ -85,6 +86,7 @@ async def test_idle_nodes_write_nothing_to_their_disks_without_the_engine(site: 
     assert site.files("a") == before
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_node_works_alone_for_hours(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     """`COTERIE_HOURS=48` makes it days."""
@@ -106,6 +108,7 @@ class Limits:
     items: int = 1
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_start_without_the_engine_keeps_the_configuration_and_defers_the_rest(site: Site) -> None:
     program, handled = App("shop"), list[str]()
@@ -170,6 +173,7 @@ def bytes_sent(site: Site) -> list[int]:
     return [site.block(host).messenger.counters.bytes_sent for host in site.nodes]
 
 
+@pytest.mark.slow
 @simulated
 async def test_healthy_nodes_exchange_no_map_data(site: Site) -> None:
     hosts = "abcdefghij"
@@ -183,7 +187,7 @@ async def test_healthy_nodes_exchange_no_map_data(site: Site) -> None:
     assert bytes_sent(site) == greetings
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_a_change_reaches_a_hundred_nodes_through_the_engine_in_100_virtual_ms() -> None:
     simulated(_spread_among_a_hundred)()
 
@@ -295,6 +299,7 @@ async def test_a_watch_reaches_the_newest_state_despite_overflows_and_failures(
     assert not watching.done()
 
 
+@pytest.mark.slow
 @simulated
 async def test_two_versions_share_the_maps_that_both_declare(site: Site) -> None:
     newer = App("shop")

@@ -154,6 +154,7 @@ async def test_a_removal_takes_what_steps_had_added_before_the_backup(site: Site
     await site.agree("ab", {}, visits)
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_distant_node_gets_through_while_steps_keep_the_keeper_busy(site: Site) -> None:
     async def keep_visiting() -> None:

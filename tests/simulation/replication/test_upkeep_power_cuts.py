@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from replica_site import Site, simulated, until
+from seeds import exhaustive
 from test_replica_disks import fail_from
 
 from coterie import App
@@ -81,7 +82,8 @@ async def cut_a_restore(site: Site, seed: int, finished: list[bool]) -> None:
     await site.agree("a", EXPECTED, posts)
 
 
-@pytest.mark.parametrize("scenario", [cut_a_collection, cut_a_restore])
+@pytest.mark.slow
+@pytest.mark.parametrize("scenario", [cut_a_collection, exhaustive(cut_a_restore)])
 def test_a_power_cut_at_any_step_changes_no_value_and_the_work_is_completed(scenario: Any) -> None:
     finished: list[bool] = []
     for step in range(100):

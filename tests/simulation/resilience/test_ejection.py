@@ -19,6 +19,8 @@ from coterie.ports.context import current
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn
 
+pytestmark = pytest.mark.exhaustive
+
 NODES = ("a", "b", "c", "d", "e")
 START_S, EACH_S, TIMES = 5.0, 8.0, 6
 PER_S = 100
@@ -73,7 +75,6 @@ def left_out(
     return sizes
 
 
-@pytest.mark.engines
 @pytest.mark.parametrize("broken", [2, 3, 4, 5])
 def test_at_most_half_are_left_out(monkeypatch: pytest.MonkeyPatch, broken: int) -> None:
     assert max(left_out(monkeypatch, broken=broken)) == len(NODES) // 2

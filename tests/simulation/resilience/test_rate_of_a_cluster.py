@@ -16,6 +16,8 @@ from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn
 
+pytestmark = pytest.mark.slow
+
 NODES = ("a", "b", "c")
 RATE, BURST, LAST_S = 20, 10, 30.0
 HELD = len(NODES) * (BURST // 4)
@@ -79,7 +81,6 @@ def most_beyond(through: list[float]) -> float:
     )
 
 
-@pytest.mark.engines
 @pytest.mark.parametrize("seed", range(4))
 def test_no_span_of_time_has_more_than_the_burst_and_its_rate(seed: int) -> None:
     through, _ = let_through(seed, faults=True)

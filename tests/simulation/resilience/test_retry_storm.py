@@ -11,6 +11,8 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 EXAMPLE = Path(__file__).parents[3] / "examples/retry_storm.py"
 
 
@@ -62,7 +64,7 @@ def test_with_a_budget_alone_it_is_over_when_the_queue_is(
     assert storms.recovered_after_s(course) is not None
 
 
-@pytest.mark.engines
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [2, 3, 4])
 def test_other_universes_recover_as_well(storms: ModuleType, seed: int) -> None:
     assert storms.recovered_after_s(storms.storm(storms.PROTECTED, seed=seed)) <= 10

@@ -16,6 +16,8 @@ from coterie.ports.context import current
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn
 
+pytestmark = pytest.mark.slow
+
 NODES = ("a", "b", "c", "d", "e")
 START_S, WARM_S, LAST_S = 5.0, 5.0, 15.0
 PER_S = 200
@@ -76,7 +78,6 @@ HEALTHY: dict[str, float] = {}
 SLOW = {"b": 10.0}
 
 
-@pytest.mark.engines
 @pytest.mark.parametrize("policy", [Policy(), Policy(hedge=Hedge())], ids=["default", "hedged"])
 @pytest.mark.parametrize("slow", [SLOW, {"b": 100.0}], ids=["ten times", "a hundred times"])
 def test_one_slow_node_of_five_costs_less_than_a_tenth(policy: Policy, slow: dict[str, float]) -> None:

@@ -12,6 +12,8 @@ from kill_scenarios import SCENARIOS
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
+pytestmark = pytest.mark.exhaustive
+
 
 def universes(victim: str) -> Any:
     target = Target(f"{Path(__file__).with_name('kill_scenarios.py')}:dying", (victim,), tuple(sys.path))

@@ -13,6 +13,8 @@ from coterie import Actor, App, step
 from coterie.access import Quota, as_tenant
 from coterie.errors import RateLimited, TooLarge
 
+pytestmark = pytest.mark.exhaustive
+
 app = App("saas")
 app.tenants(Quota(stored_bytes=10_000), slow=Quota(calls_per_s=0.001, burst=3))
 

@@ -5,8 +5,12 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+import pytest
+
 from coterie.testing.simulation import Verdict
 from coterie.testing.simulation.program import Campaign, Trial
+
+pytestmark = pytest.mark.exhaustive
 
 
 def test_no_rent_is_lost_or_booked_for_another_tenant() -> None:

@@ -235,6 +235,7 @@ async def test_the_ticket_of_a_dead_node_holds_others_up_only_for_a_while() -> N
     assert 0.2 < crowd.longest_s < 1.3
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_long_transaction_does_not_hold_up_another_hot_key() -> None:
     async with (
@@ -286,6 +287,7 @@ async def test_who_gives_up_in_the_line_has_done_nothing() -> None:
         assert (await slow, await last, await numbers.get("a")) == (4, 5, 5)
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_line_has_a_limit() -> None:
     async with FaultyCluster(app):
@@ -310,6 +312,7 @@ async def register(txn: Transaction, key: str) -> int:
     return number
 
 
+@pytest.mark.slow
 @virtual
 async def test_what_is_refused_for_one_does_not_touch_its_neighbours() -> None:
     def update_fenced() -> Awaitable[int]:

@@ -240,6 +240,7 @@ async def test_every_write_path_keeps_the_indexes() -> None:
         assert not cluster.nodes[0].runtime.bindings[Catalog].upkeep.counts["users", "lookup_by_scan"]
 
 
+@pytest.mark.slow
 @virtual
 async def test_handlers_that_share_a_commit_keep_indexes_counters_and_deadlines() -> None:
     club = App("club")

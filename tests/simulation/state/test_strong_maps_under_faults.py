@@ -20,6 +20,7 @@ from index_upgrade_scenarios import (
     unique_for_old_writers,
     unique_without_a_backfill,
 )
+from seeds import few_or_all
 from strong_map_scenarios import (
     batches_in_a_storm,
     cache_in_a_partition,
@@ -47,9 +48,9 @@ STORMS = (
     counting_in_a_storm,
     batches_in_a_storm,
 )
-SEEDS = range(6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "scenario",
     [
@@ -78,13 +79,15 @@ def test_the_promise_holds(scenario: Any) -> None:
         simulate(scenario, seed)
 
 
-@pytest.mark.engines
+@pytest.mark.slow
+@few_or_all("seeds", 2, 6)
 @pytest.mark.parametrize("scenario", STORMS)
-def test_the_promise_holds_in_a_storm(scenario: Any) -> None:
-    for seed in SEEDS:
+def test_the_promise_holds_in_a_storm(scenario: Any, seeds: int) -> None:
+    for seed in range(seeds):
         simulate(scenario, seed)
 
 
+@pytest.mark.slow
 def test_a_node_may_die_at_every_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(index_binding, "_PAGE", 2)
     seed = 1

@@ -6,16 +6,18 @@ import sys
 from pathlib import Path
 
 import pytest
+from seeds import exhaustive
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "universes"),
     [
         ("rotation_drops_no_call", 1),
-        ("rotation_under_faults", 4),
+        ("rotation_under_faults", 1),
+        exhaustive("rotation_under_faults", 4),
         ("every_certificate_expires", 1),
         ("a_replica_outlives_its_certificate", 1),
     ],

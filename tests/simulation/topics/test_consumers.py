@@ -200,6 +200,7 @@ async def test_a_shutdown_redelivers_nothing_that_was_done(drain_s: float | None
     assert sum(node == "post-1" for _, node in seen) == (40 if drain_s else 6)
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_rebalance_of_sixteen_stops_only_the_partitions_that_move() -> None:
     app, numbers, _ = declare(None, partitions=32)

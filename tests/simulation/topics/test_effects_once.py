@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from msgspec import msgpack
 from safeguards import fails_without
+from seeds import exhaustive, few_or_all
 from simulation.topics.numbers_topic import by_chance
 from virtual import (
     Fault,
@@ -135,16 +136,16 @@ def storm(kind: str, seed: int) -> None:
     simulate(partial(play, kind, 48, by_chance), seed)
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 15))], ids=["few", "more"])
+@few_or_all("seeds", range(2), range(2, 15))
 def test_under_lost_answers_late_writes_pauses_and_kills(kind: str, seeds: range) -> None:
     for seed in seeds:
         storm(kind, seed)
 
 
-@pytest.mark.engines
-@pytest.mark.parametrize("kind", ["transaction", "plain"])
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["transaction", exhaustive("plain")])
 def test_with_a_kill_after_each_write(kind: str) -> None:
     writes = simulate(partial(play, kind, 12, {}.get))
     assert writes > 20
@@ -159,6 +160,7 @@ SHOWN_BY = {
 """The kind of handler that needs each safeguard."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("safeguard", SHOWN_BY)
 def test_a_missing_safeguard_is_caught(safeguard: str) -> None:
     with fails_without(safeguard):

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from oracle_mutants import MUTANTS
+from seeds import exhaustive
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 from coterie.testing.simulation.program import Campaign, Trial
@@ -18,8 +19,10 @@ PATH = (str(HERE.parent / "program" / "programs"), str(HERE.parents[2] / "exampl
 FAULTS = ("crash", "pause", "scale", "partition", "engine")
 
 
-@pytest.mark.engines
-@pytest.mark.parametrize(("app", "universes"), [("courier:app", 8), ("fraud:app", 3)])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("app", "universes"), [("courier:app", 2), exhaustive("courier:app", 8), ("fraud:app", 3)]
+)
 def test_topics_keep_their_promises(app: str, universes: int) -> None:
     campaign = Campaign(
         Trial(app=app, faults=FAULTS, duration_s=30), path=PATH, seeds=range(universes), jobs=1
@@ -31,7 +34,7 @@ def test_topics_keep_their_promises(app: str, universes: int) -> None:
     assert not campaign.progress.undrained
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_missing_safeguard_is_found(name: str) -> None:
     target = Target(f"{HERE / 'oracle_mutants.py'}:mutated", (name,), PATH)

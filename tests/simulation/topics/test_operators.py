@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 import pytest
+from seeds import few_or_all
 from simulation.topics.numbers_topic import DAY_S, WrongClock, by_chance, collect, declare, values
 from stores import WrappedStore
 from unit.topics.test_moved_topics import node
@@ -116,10 +117,10 @@ async def replay_under_faults(kind: str) -> None:
         assert sorted(await ledger.settled(cluster)) == list(range(EVENTS))
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("scenario", [rewind_under_faults, replay_under_faults])
-@pytest.mark.parametrize("seeds", [range(1), range(1, 12)], ids=["one", "more"])
+@few_or_all("seeds", range(1), range(1, 12))
 def test_events_are_repeated_exactly_once(scenario: Any, kind: str, seeds: range) -> None:
     for seed in seeds:
         simulate(partial(scenario, kind), seed)

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 import pytest
+from seeds import exhaustive
 from simulation.topics.numbers_topic import collect, declare, values
 from unit.topics.test_moved_topics import node
 from virtual import Fault, FaultyCluster, entries, simulate, until, virtual
@@ -136,8 +137,8 @@ async def batch_with_a_fault(number: int, fault: Fault) -> int:
         return len(c.writes)
 
 
-@pytest.mark.engines
-@pytest.mark.parametrize("fault", [("killed", 0), ("lost", 0), ("late", 0.5)])
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", [("killed", 0), exhaustive(("lost", 0)), exhaustive(("late", 0.5))])
 def test_a_batch_has_its_effects_once_whichever_write_meets_a_fault(fault: Fault) -> None:
     for number in range(simulate(partial(batch_with_a_fault, 0, fault))):
         simulate(partial(batch_with_a_fault, number + 1, fault))

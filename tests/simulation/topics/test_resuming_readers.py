@@ -65,7 +65,7 @@ async def resuming(world: World) -> None:
     world.check_processes()
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_readers_resume_under_faults() -> None:
     for result in explore_pinned(
         Target(f"{__file__}:resuming"), [Request(seed=n) for n in range(12)], jobs=1

@@ -146,6 +146,7 @@ async def compare(how: str) -> None:
         assert sliding <= (await found("last")).keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["live", "backlog", "restarts"])
 @pytest.mark.parametrize("seed", range(2))
 def test_the_results_do_not_depend_on_how_events_arrive(how: str, seed: int) -> None:
@@ -172,6 +173,7 @@ def counting(
     return app, readings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("off_s", [-86400, -60, 86400, None], ids=["a day slow", "slow", "fast", "no zone"])
 @virtual
 async def test_a_wrong_clock_stops_no_window_even_if_it_is_first(off_s: float | None) -> None:
@@ -270,6 +272,7 @@ async def test_more_overlap_than_a_commit_takes_is_refused() -> None:
             pass
 
 
+@pytest.mark.slow
 @virtual
 async def test_many_windows_close_once_each_when_their_calls_begin_to_fill_the_commits() -> None:
     app = App("closing")
@@ -369,6 +372,7 @@ async def test_an_event_of_the_future_makes_no_delayed_feed_late() -> None:
         assert await errors(cluster, readings) == []
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_backlog_keeps_the_times_of_the_outbox_and_its_large_events() -> None:
     app, pairs = App("documents"), list[int]()
@@ -385,6 +389,7 @@ async def test_a_backlog_keeps_the_times_of_the_outbox_and_its_large_events() ->
         assert (len(pairs) >= 60, {*pairs}, await errors(cluster, left)) == (True, {0}, [])
 
 
+@pytest.mark.slow
 @virtual
 async def test_the_watermark_of_an_old_node_waits_for_added_partitions() -> None:
     def version(partitions: int) -> tuple[App, Topic[Reading]]:
@@ -448,6 +453,7 @@ async def test_a_call_that_runs_at_once_holds_up_only_its_key(window: Any) -> No
         assert not [each async for each in app.views["counts"].tables.calls.scan()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sensors", [1, 150])
 @virtual
 async def test_a_partition_waits_when_too_many_calls_do(sensors: int) -> None:
@@ -470,6 +476,7 @@ async def test_a_partition_waits_when_too_many_calls_do(sensors: int) -> None:
         assert [each.value async for each in last.scan()] == [count] * sensors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(500, 2), (30, 2), (2, 8)])
 @virtual
 async def test_a_join_with_another_window_takes_over_and_reports_each_lone_event_once(

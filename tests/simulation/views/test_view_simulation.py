@@ -6,8 +6,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from seeds import exhaustive
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+
+pytestmark = pytest.mark.slow
 
 
 def universes(count: int, scenario: str, *arguments: object) -> Any:
@@ -15,13 +18,14 @@ def universes(count: int, scenario: str, *arguments: object) -> Any:
     return explore_pinned(target, [Request(seed=seed) for seed in range(count)], jobs=1)
 
 
-@pytest.mark.parametrize("versions", [(1, 2), (1, 2, 1), (1, 2, 3)], ids=["upgrade", "rollback", "twice"])
+@pytest.mark.parametrize(
+    "versions", [exhaustive((1, 2)), (1, 2, 1), exhaustive((1, 2, 3))], ids=["upgrade", "rollback", "twice"]
+)
 def test_results_and_callbacks_are_exact(versions: tuple[int, ...]) -> None:
     for result in universes(2, "deploying", versions):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
-@pytest.mark.engines
 def test_the_node_may_die_at_every_commit() -> None:
     (undisturbed,) = universes(1, "dying")
     assert undisturbed.verdict is Verdict.OK, undisturbed.detail

@@ -77,6 +77,7 @@ async def test_the_last_window_closes_and_all_state_expires(cluster: Cluster) ->
         assert (status.live_version, status.ready, status.lag) == (1, True, 0)
 
 
+@pytest.mark.slow
 @simulated
 async def test_an_event_out_of_order_counts_in_later_windows(world: World) -> None:
     await click("ada", 0, 10, 14, 5, then_wait_s=0)
@@ -85,6 +86,7 @@ async def test_an_event_out_of_order_counts_in_later_windows(world: World) -> No
     assert await calls.get("bob") == [1, 2, 3, 4, 4, 4]
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_stalled_partition_is_not_idle(world: World) -> None:
     await stalled.put("ada", True)
@@ -97,6 +99,7 @@ async def test_a_stalled_partition_is_not_idle(world: World) -> None:
         assert {(await anext(events)).partition for _ in range(3)} == {0, 1}, "they have a partition each"
 
 
+@pytest.mark.slow
 @simulated
 async def test_bad_events_harm_no_others(world: World) -> None:
     now = datetime.now(UTC)
@@ -110,6 +113,7 @@ async def test_bad_events_harm_no_others(world: World) -> None:
     assert (await calls.get("ada"), await recent.get("bad")) == ([1], None)
 
 
+@pytest.mark.slow
 @simulated
 async def test_contention_loses_no_event(world: World) -> None:
     # Each conflict of a transaction is its last. The universe has its own process.

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from ownership_scenarios import SCENARIOS
+from seeds import few_or_all
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
@@ -15,38 +16,40 @@ QUEUES = Path(__file__).parent / "queue_scenarios.py"
 OWNERSHIP = Path(__file__).parent / "ownership_scenarios.py"
 
 
-def test_every_trip_completes_or_is_undone() -> None:
+@pytest.mark.slow
+@few_or_all("universes", 6, 20)
+def test_every_trip_completes_or_is_undone(universes: int) -> None:
     trips = 0
     for result in explore_pinned(
-        Target(f"{FILE}:under_faults"), [Request(seed=seed) for seed in range(20)], jobs=2
+        Target(f"{FILE}:under_faults"), [Request(seed=seed) for seed in range(universes)], jobs=2
     ):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
         trips += result.value["trips"]
-    assert trips == 20 * 24
+    assert trips == universes * 24
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["paused_owner", "racing_signals"])
 def test_neither_a_node_that_stood_still_nor_a_race_breaks_a_run(scenario: str) -> None:
     for result in explore_pinned(Target(f"{FILE}:{scenario}"), [Request(seed=seed) for seed in range(3)]):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 def test_a_queue_is_never_too_full_and_each_run_has_its_turn() -> None:
     requests = [Request(seed=seed) for seed in range(12)]
     for result in explore_pinned(Target(f"{QUEUES}:under_faults"), requests, jobs=2):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_runs_change_hands_safely(name: str) -> None:
     [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name,)), [Request(seed=1)])
     assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("safeguard", "name"),
     [

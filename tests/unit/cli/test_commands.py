@@ -7,13 +7,11 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import pytest
+from commands import Ran, coterie
 
-from coterie.cli import main
 from coterie.cli.operators import commands
 from coterie.cli.options import RENAMED_COMMANDS
 from coterie.engines.sqlite.lock import WriterLock
@@ -34,34 +32,16 @@ class Sums:
 '''
 
 
-@dataclass
-class Ran:
-    code: int
-    out: str
-    err: str
-
-    @property
-    def json(self) -> Any:
-        return json.loads(self.out)
-
-
 Run = Callable[..., Ran]
 
 
 @pytest.fixture
-def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("sys.path", list(sys.path))
     (tmp_path / "sample_for_commands.py").write_text(PROGRAM)
 
     def run(*words: str) -> Ran:
-        words = tuple(word.replace("APP", "sample_for_commands.py") for word in words)
-        code: Any = 0
-        try:
-            main(words)
-        except SystemExit as ended:
-            code = ended.code or 0
-        return Ran(code, *capsys.readouterr())
+        return coterie(*(word.replace("APP", "sample_for_commands.py") for word in words))
 
     return run
 
@@ -77,11 +57,12 @@ COMMANDS = (
 @pytest.mark.parametrize("command", COMMANDS)
 def test_each_command_has_help_with_examples(run: Run, command: str) -> None:
     ran = run(*command.split(), "--help")
-    assert ran.code == 0
-    assert f"\nExamples:\n  coterie {command} " in ran.out
-    assert "--json" in ran.out
+    assert ran.returncode == 0
+    assert f"\nExamples:\n  coterie {command} " in ran.stdout
+    assert "--json" in ran.stdout
 
 
+@pytest.mark.slow
 def test_a_node_loads_nothing_of_testing_and_no_help_needs_an_extra() -> None:
     code = """
 import sys
@@ -96,10 +77,10 @@ main(["--help"])
 
 def test_the_help_lists_commands_and_exit_codes(run: Run) -> None:
     ran = run("--help")
-    assert ran.code == 0
+    assert ran.returncode == 0
     for word in ("Exit codes:", "130"):
-        assert word in ran.out
-    sections = dict(re.findall(r"^(\w+):\n((?:  .*\n)+)", ran.out, re.MULTILINE))
+        assert word in ran.stdout
+    sections = dict(re.findall(r"^(\w+):\n((?:  .*\n)+)", ran.stdout, re.MULTILINE))
     listed = {
         title: " ".join(re.findall(r"^  (\w+)  ", text, re.MULTILINE)) for title, text in sections.items()
     }
@@ -115,15 +96,15 @@ def test_the_help_lists_commands_and_exit_codes(run: Run) -> None:
 @pytest.mark.parametrize(("old", "new"), RENAMED_COMMANDS.items())
 def test_an_old_command_is_refused_with_its_new_name(run: Run, old: str, new: str) -> None:
     ran = run(old, "APP", "--json")
-    assert (ran.code, ran.json["error"]["hint"]) == (2, f"coterie {new}")
-    assert run(*new.split(), "--help").out.startswith(f"Usage: coterie {new} ")
+    assert (ran.returncode, ran.json["error"]["hint"]) == (2, f"coterie {new}")
+    assert run(*new.split(), "--help").stdout.startswith(f"Usage: coterie {new} ")
 
 
 def test_an_edge_takes_only_some_commands_of_a_group(run: Run) -> None:
     Path("coterie.toml").write_text('program = "sample_for_commands.py"')
     edge = ("--edge", "wss://centre.invalid")
-    assert "Sums.add" in run("services", "call", *edge).out
-    assert "`coterie services breakers` does not work on an edge" in run("services", "breakers", *edge).err
+    assert "Sums.add" in run("services", "call", *edge).stdout
+    assert "`coterie services breakers` does not work on an edge" in run("services", "breakers", *edge).stderr
 
 
 @pytest.mark.parametrize(
@@ -142,13 +123,13 @@ def test_a_shell_completes_commands_options_and_files(
     run: Run, monkeypatch: pytest.MonkeyPatch, shell: str, line: str, offered: str
 ) -> None:
     monkeypatch.setenv("_COTERIE_COMPLETE", f"{shell}_source")
-    assert f"_COTERIE_COMPLETE={shell}_complete" in run().out
+    assert f"_COTERIE_COMPLETE={shell}_complete" in run().stdout
     monkeypatch.setenv("_COTERIE_COMPLETE", f"{shell}_complete")
     monkeypatch.setenv("COMP_WORDS", line)
     monkeypatch.setenv("COMP_CWORD", line.rpartition(" ")[2] if shell == "fish" else str(line.count(" ")))
     ran = run()
-    assert (ran.code, ran.err) == (0, "")
-    assert ran.out.split()[:2] == offered.split()
+    assert (ran.returncode, ran.stderr) == (0, "")
+    assert ran.stdout.split()[:2] == offered.split()
 
 
 def test_policies_say_where_each_value_comes_from(
@@ -164,18 +145,18 @@ def test_policies_say_where_each_value_comes_from(
     )
     (tmp_path / "coterie.toml").write_text('[policy."Shop.buy".retry]\nattempts = 7\n')
     monkeypatch.chdir(tmp_path)
-    listed = [line.split() for line in run("services", "policies", "quick.py").out.splitlines()]
+    listed = [line.split() for line in run("services", "policies", "quick.py").stdout.splitlines()]
     assert ["Shop.buy", "yes", "2", "7", "off", "50%", "off", "9", "off", "3", "App(policy=...),"] in [
         line[:11] for line in listed
     ]
     assert ["Shop.buy", "(client", "1)", "yes", "off"] in [line[:5] for line in listed]
-    as_json = json.loads(run("services", "policies", "quick.py", "--json").out)["Shop.buy"]
+    as_json = json.loads(run("services", "policies", "quick.py", "--json").stdout)["Shop.buy"]
     assert (as_json["limit_at_a_node"], as_json["priority"], as_json["idempotent"]) == (9, 3, True)
     assert as_json["admission"]["service"]["limit"] == {
         "value": 9,
         "source": "@app.service(limit=...) of Shop",
     }
-    lines = run("services", "policies", "quick.py", "Shop.buy").out.splitlines()
+    lines = run("services", "policies", "quick.py", "Shop.buy").stdout.splitlines()
     told = [line.split(None, 2) for line in lines]
     assert ["timeout_s", "2", "App(policy=...)"] in told
     assert ["retry.attempts", "7", 'coterie.toml [policy."Shop.buy"]'] in told
@@ -184,7 +165,7 @@ def test_policies_say_where_each_value_comes_from(
         "[admission]\nlimit = 7\nqueue.length = 5\n"
         '[admission."Shop.buy"]\nlimit = { highest = 64 }\npriority = 0\n'
     )
-    lines = run("services", "policies", "quick.py", "Shop.buy").out.splitlines()
+    lines = run("services", "policies", "quick.py", "Shop.buy").stdout.splitlines()
     told = [line.split(None, 2) for line in lines]
     assert ["service.limit", "7", "coterie.toml [admission]"] in told
     assert ["service.queue.length", "5", "coterie.toml [admission]"] in told
@@ -193,39 +174,39 @@ def test_policies_say_where_each_value_comes_from(
     assert ["method.priority", "0", 'coterie.toml [admission."Shop.buy"]'] in told
     (tmp_path / "coterie.toml").write_text("[admission.Shop]\nlimit = 0\n")
     ran = run("services", "policies", "quick.py")
-    assert ran.code == 2
-    assert "coterie.toml [admission.Shop]: limit must be between 1 and 1,000,000, not 0" in ran.err
+    assert ran.returncode == 2
+    assert "coterie.toml [admission.Shop]: limit must be between 1 and 1,000,000, not 0" in ran.stderr
     (tmp_path / "coterie.toml").write_text("[policy.Shpo]\n")
     ran = run("services", "policies", "quick.py")
-    assert ran.code == 2
-    assert "did you mean 'Shop'?" in ran.err
+    assert ran.returncode == 2
+    assert "did you mean 'Shop'?" in ran.stderr
 
 
 def test_schedules_are_listed_without_a_node(run: Run, tmp_path: Path) -> None:
-    assert run("schedules", "APP").out == "The app 'sample' schedules nothing.\n"
+    assert run("schedules", "APP").stdout == "The app 'sample' schedules nothing.\n"
     assert run("schedules", "APP", "--json").json["schedules"] == []
     ran = run("schedules", "APP", "sweep")
-    assert (ran.code, "schedules nothing called 'sweep'" in ran.err) == (1, True)
-    assert "it declares none: @app.every" in ran.err
+    assert (ran.returncode, "schedules nothing called 'sweep'" in ran.stderr) == (1, True)
+    assert "it declares none: @app.every" in ran.stderr
     (tmp_path / "ticking_for_commands.py").write_text(
         "from coterie import App\n"
         "app = App('ticking')\n"
         "@app.cron('0 3 * * *', tz='Europe/Berlin')\nasync def close_the_day() -> None: ...\n"
         "@app.every(60)\nasync def sweep() -> None: ...\n"
     )
-    lines = run("schedules", "ticking_for_commands.py").out.splitlines()
+    lines = run("schedules", "ticking_for_commands.py").stdout.splitlines()
     assert [line.split()[0] for line in lines] == ["schedule", "close_the_day", "sweep"]
     assert "at 03:00, Europe/Berlin" in lines[1]
     assert "never" in lines[1]
-    lines = run("schedules", "ticking_for_commands.py", "close_the_day").out.splitlines()
+    lines = run("schedules", "ticking_for_commands.py", "close_the_day").stdout.splitlines()
     assert lines[0] == "close_the_day: at 03:00, Europe/Berlin  (0 3 * * *)"
     assert lines[-1] == "No node of the app has run yet."
     ran = run("schedules", "ticking_for_commands.py", "close_day")
-    assert (ran.code, "did you mean close_the_day?" in ran.err) == (1, True)
+    assert (ran.returncode, "did you mean close_the_day?" in ran.stderr) == (1, True)
     ran = run("schedules", "ticking_for_commands.py", "zzz", "--json")
-    assert (ran.code, ran.json["error"]["hint"]) == (1, "there are: close_the_day, sweep")
+    assert (ran.returncode, ran.json["error"]["hint"]) == (1, "there are: close_the_day, sweep")
     ran = run("schedules", "ticking_for_commands.py", "--history", "0")
-    assert (ran.code, "coterie schedules list --help" in ran.err) == (2, True)
+    assert (ran.returncode, "coterie schedules list --help" in ran.stderr) == (2, True)
 
 
 def test_a_schedule_is_paused_resumed_and_filled_up_without_a_node(run: Run, tmp_path: Path) -> None:
@@ -236,23 +217,23 @@ def test_a_schedule_is_paused_resumed_and_filled_up_without_a_node(run: Run, tmp
         "@app.cron('0 3 * * *')\n@app.workflow\nasync def report() -> None: ...\n"
     )
     program = "daily_for_commands.py"
-    assert run("schedules", "pause", program, "report").out == "report is paused.\n"
-    assert "next: paused" in run("schedules", program, "report").out
+    assert run("schedules", "pause", program, "report").stdout == "report is paused.\n"
+    assert "next: paused" in run("schedules", program, "report").stdout
     assert [each["paused"] for each in run("schedules", program, "--json").json["schedules"]] == [False, True]
     assert run("schedules", "resume", program, "report", "--json").json == {
         "schedule": "report",
         "paused": False,
     }
-    assert "next: paused" not in run("schedules", program, "report").out
+    assert "next: paused" not in run("schedules", program, "report").stdout
     week = ("--since", "2025-12-01", "--until", "2025-12-08")
     for _ in range(2):
         ran = run("schedules", "backfill", program, "report", *week)
-        assert ran.out == "report has a run for each of these 7 ticks\n", ran.err
-    assert run("workflows", program).out.count("report/2025-12-0") == 7
+        assert ran.stdout == "report has a run for each of these 7 ticks\n", ran.stderr
+    assert run("workflows", program).stdout.count("report/2025-12-0") == 7
     ran = run("schedules", "backfill", program, "sweep", *week)
-    assert (ran.code, "declare the function with @app.workflow" in ran.err) == (2, True)
+    assert (ran.returncode, "declare the function with @app.workflow" in ran.stderr) == (2, True)
     ran = run("schedules", "pause", program, "reprot")
-    assert (ran.code, "did you mean report?" in ran.err) == (1, True)
+    assert (ran.returncode, "did you mean report?" in ran.stderr) == (1, True)
 
 
 CALL = ("services", "call", "APP")
@@ -310,16 +291,16 @@ def test_what_is_wrong_is_told_to_people_and_machines(
 ) -> None:
     hint = hint.replace("APP", "sample_for_commands.py")
     ran = run(*words)
-    assert (ran.code, ran.out) == (2, "")
-    first, *rest = ran.err.splitlines()
+    assert (ran.returncode, ran.stdout) == (2, "")
+    first, *rest = ran.stderr.splitlines()
     assert first.startswith("error: ")
     assert message in first
     assert hint in "\n".join(rest)
-    assert "\x1b" not in ran.err
+    assert "\x1b" not in ran.stderr
     if words[0] in {"maps", "lab"} and len(words) == 2:
         return  # There is no command yet that could know --json.
     ran = run(*words, "--json")
-    assert (ran.code, ran.err) == (2, "")
+    assert (ran.returncode, ran.stderr) == (2, "")
     error = ran.json["error"]
     assert message in error["message"]
     assert hint in (error["hint"] or "")
@@ -329,8 +310,8 @@ def test_what_is_wrong_is_told_to_people_and_machines(
 @pytest.mark.parametrize("words", [(), ("maps",), ("lab",)], ids=["coterie", "maps", "lab"])
 def test_a_group_alone_shows_its_help(run: Run, words: tuple[str, ...]) -> None:
     ran = run(*words)
-    assert (ran.code, ran.out) == (2, "")
-    assert ran.err.startswith(f"Usage: {' '.join(('coterie', *words))} [OPTIONS] COMMAND")
+    assert (ran.returncode, ran.stdout) == (2, "")
+    assert ran.stderr.startswith(f"Usage: {' '.join(('coterie', *words))} [OPTIONS] COMMAND")
 
 
 def test_a_call_says_where_it_found_nobody(run: Run) -> None:
@@ -345,9 +326,9 @@ def test_a_call_says_where_it_found_nobody(run: Run) -> None:
         "--timeout",
         "0.1",
     )
-    assert ran.code == 1
-    assert ran.err.startswith("error: no node of sample runs on sqlite:///other.db\n")
-    assert "name the engine of the nodes that run: --engine or COTERIE_ENGINE" in ran.err
+    assert ran.returncode == 1
+    assert ran.stderr.startswith("error: no node of sample runs on sqlite:///other.db\n")
+    assert "name the engine of the nodes that run: --engine or COTERIE_ENGINE" in ran.stderr
 
 
 @pytest.mark.parametrize(
@@ -355,55 +336,55 @@ def test_a_call_says_where_it_found_nobody(run: Run) -> None:
 )
 def test_a_command_that_looks_where_nothing_is_stored_says_so(run: Run, words: tuple[str, ...]) -> None:
     place = "sqlite:///other.db"
-    assert f"note:  nothing is stored on {place}; is it the right" in run(*words, "--engine", place).err
-    assert run("maps", "put", "APP", "numbers", "b", "1", "--engine", place).err == ""
-    assert "note:" not in run(*words, "--engine", place).err
+    assert f"note:  nothing is stored on {place}; is it the right" in run(*words, "--engine", place).stderr
+    assert run("maps", "put", "APP", "numbers", "b", "1", "--engine", place).stderr == ""
+    assert "note:" not in run(*words, "--engine", place).stderr
 
 
 def test_maps_are_read_and_written(run: Run) -> None:
     put = run("maps", "put", "APP", "numbers", "a", "1", "--json").json
     assert put["key"] == "a"
-    assert run("maps", "get", "APP", "numbers", "a").out == "1\n"
+    assert run("maps", "get", "APP", "numbers", "a").stdout == "1\n"
     assert run("maps", "get", "APP", "numbers", "a", "--json").json == {**put, "value": 1}
-    assert run("maps", "put", "APP", "notes", "a", '"x"').code == 0  # Maps are apart.
-    assert run("maps", "put", "APP", "numbers", "b", "2", "--expect", "0").code == 0
-    scanned = run("maps", "scan", "APP", "numbers").out.splitlines()
+    assert run("maps", "put", "APP", "notes", "a", '"x"').returncode == 0  # Maps are apart.
+    assert run("maps", "put", "APP", "numbers", "b", "2", "--expect", "0").returncode == 0
+    scanned = run("maps", "scan", "APP", "numbers").stdout.splitlines()
     assert [line.split()[:2] for line in scanned] == [["key", "value"], ["a", "1"], ["b", "2"]]
-    lines = run("maps", "scan", "APP", "numbers", "--prefix", "b", "--json").out.splitlines()
+    lines = run("maps", "scan", "APP", "numbers", "--prefix", "b", "--json").stdout.splitlines()
     assert [json.loads(line)["value"] for line in lines] == [2]
     assert run("maps", "delete", "APP", "numbers", "a", "--json").json == {"key": "a", "absent": True}
     gone = run("maps", "get", "APP", "numbers", "a")
-    assert (gone.code, gone.err) == (1, "error: numbers['a'] is absent\n")
+    assert (gone.returncode, gone.stderr) == (1, "error: numbers['a'] is absent\n")
 
 
 def test_a_map_is_not_written_when_it_is_at_another_version(run: Run) -> None:
     version = run("maps", "put", "APP", "numbers", "a", "1", "--json").json["version"]
     refused = run("maps", "put", "APP", "numbers", "a", "2", "--expect", str(version + 1), "--json")
-    assert refused.code == 1
+    assert refused.returncode == 1
     assert refused.json["error"]["code"] == "conflict"
-    assert run("maps", "get", "APP", "numbers", "a").out == "1\n"
+    assert run("maps", "get", "APP", "numbers", "a").stdout == "1\n"
 
 
 def test_a_value_may_come_from_standard_input(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     import io
 
     monkeypatch.setattr("sys.stdin", io.StringIO('"from a pipe"\n'))
-    assert run("maps", "put", "APP", "notes", "a", "-").code == 0
-    assert run("maps", "get", "APP", "notes", "a").out == '"from a pipe"\n'
+    assert run("maps", "put", "APP", "notes", "a", "-").returncode == 0
+    assert run("maps", "get", "APP", "notes", "a").stdout == '"from a pipe"\n'
 
 
 def test_brackets_in_keys_and_values_are_no_markup(run: Run) -> None:
     run("maps", "put", "APP", "notes", "[bold]k[/]", '"[red]v[/]"')
-    assert '[bold]k[/]  "[red]v[/]"' in run("maps", "scan", "APP", "notes").out
+    assert '[bold]k[/]  "[red]v[/]"' in run("maps", "scan", "APP", "notes").stdout
 
 
 def test_long_values_are_neither_cut_nor_wrapped_without_a_terminal(run: Run) -> None:
     run("maps", "put", "APP", "notes", "k", json.dumps("x" * 5000))
-    assert "x" * 5000 in run("maps", "scan", "APP", "notes").out
+    assert "x" * 5000 in run("maps", "scan", "APP", "notes").stdout
 
 
 def test_methods_are_listed(run: Run) -> None:
-    assert run("services", "call", "APP").out.splitlines()[1].split("  ") == [
+    assert run("services", "call", "APP").stdout.splitlines()[1].split("  ") == [
         "Sums.add(a: int, b: int = 1) -> int",
         "Add them.",
     ]
@@ -413,9 +394,9 @@ def test_methods_are_listed(run: Run) -> None:
 
 def test_an_app_without_services_and_a_file_with_two_apps(run: Run, tmp_path: Path) -> None:
     (tmp_path / "two.py").write_text("from coterie import App\na, b = App('a'), App('b')\n")
-    assert run("services", "call", "two.py:a").out == "the app 'a' has no service\n"
+    assert run("services", "call", "two.py:a").stdout == "the app 'a' has no service\n"
     assert run("services", "call", "two.py:a", "--json").json == {"app": "a", "methods": []}
-    assert "name one of its apps: two.py:a, two.py:b" in run("services", "call", "two.py").err
+    assert "name one of its apps: two.py:a, two.py:b" in run("services", "call", "two.py").stderr
 
 
 def test_data_moves(run: Run) -> None:
@@ -424,22 +405,22 @@ def test_data_moves(run: Run) -> None:
         "entries": 1, "records": 0, "missing": 0, "extra": 0,
     }  # fmt: skip
     there = ("--engine", "sqlite:///there.db")
-    assert run("data", "compare", "APP", "file", *there).code == 1
-    assert run("data", "import", "APP", "file", *there).code == 0
-    assert run("data", "compare", "APP", "file", *there).out == "1 entry: the same\n"
-    assert run("maps", "get", "APP", "numbers", "a", *there).out == "1\n"
-    assert "--replace" in run("data", "import", "APP", "file", *there).err
+    assert run("data", "compare", "APP", "file", *there).returncode == 1
+    assert run("data", "import", "APP", "file", *there).returncode == 0
+    assert run("data", "compare", "APP", "file", *there).stdout == "1 entry: the same\n"
+    assert run("maps", "get", "APP", "numbers", "a", *there).stdout == "1\n"
+    assert "--replace" in run("data", "import", "APP", "file", *there).stderr
     ran = run("data", "import", "APP", "sqlite:///there.db", *there)
-    assert ran.code == 2
-    assert "the source is the engine itself" in ran.err
-    assert "has no data of the app 'sample'" in run("data", "export", "APP", "x", "--data", "empty").err
+    assert ran.returncode == 2
+    assert "the source is the engine itself" in ran.stderr
+    assert "has no data of the app 'sample'" in run("data", "export", "APP", "x", "--data", "empty").stderr
 
 
 def test_no_node_is_told(run: Run) -> None:
     ran = run("status", "APP")
-    assert ran.code == 0
-    assert ran.out.startswith(f"no node of sample runs on sqlite:///{Path.cwd()}/.coterie/sample.db")
-    assert "coterie run sample_for_commands.py" in ran.out
+    assert ran.returncode == 0
+    assert ran.stdout.startswith(f"no node of sample runs on sqlite:///{Path.cwd()}/.coterie/sample.db")
+    assert "coterie run sample_for_commands.py" in ran.stdout
     assert run("status", "APP", "--json").json == {"app": "sample", "nodes": []}
 
 
@@ -447,9 +428,9 @@ def test_no_node_is_told(run: Run) -> None:
 def test_a_folder_that_cannot_be_used_is_no_bug_of_coterie(run: Run, tmp_path: Path) -> None:
     (tmp_path / "taken").write_text("")
     ran = run("lab", "up", "postgres", "--folder", "taken/x")
-    assert ran.code == 1
-    assert f"error: {tmp_path}/taken/x cannot be used: Not a directory\ntry:   may this user" in ran.err
-    assert "Traceback" not in ran.err
+    assert ran.returncode == 1
+    assert f"error: {tmp_path}/taken/x cannot be used: Not a directory\ntry:   may this user" in ran.stderr
+    assert "Traceback" not in ran.stderr
 
 
 def test_a_damaged_and_a_newer_database_are_told_and_left(run: Run, tmp_path: Path) -> None:
@@ -463,7 +444,7 @@ def test_a_damaged_and_a_newer_database_are_told_and_left(run: Run, tmp_path: Pa
         db.commit()
     for command in (("run", "APP"), ("up", "APP"), ("status", "APP")):
         ran = run(*command, "--json")
-        assert ran.code == 1
+        assert ran.returncode == 1
         assert ran.json["error"]["code"] == "corrupt_data"
         assert "written by a newer Coterie (format 99" in ran.json["error"]["message"]
         assert "upgrade" in ran.json["error"]["hint"]
@@ -471,18 +452,18 @@ def test_a_damaged_and_a_newer_database_are_told_and_left(run: Run, tmp_path: Pa
         other.unlink()
     path.write_bytes(b"not a database" * 1000)
     ran = run("run", "APP")
-    assert ran.code == 1
-    assert "is no SQLite database, or a damaged one" in ran.err
+    assert ran.returncode == 1
+    assert "is no SQLite database, or a damaged one" in ran.stderr
     assert path.read_bytes() == b"not a database" * 1000
 
 
 def test_the_source_of_an_import_may_be_in_the_environment(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """Others can see a password in the command line."""
-    assert run("maps", "put", "APP", "numbers", "a", "1", "--engine", "sqlite:///old.db").code == 0
+    assert run("maps", "put", "APP", "numbers", "a", "1", "--engine", "sqlite:///old.db").returncode == 0
     monkeypatch.setenv("COTERIE_SOURCE", "sqlite:///old.db")
-    assert run("data", "import", "APP").out == "1 entry: imported\n"
-    assert run("data", "compare", "APP").out == "1 entry: the same\n"
-    assert "COTERIE_SOURCE is no setting" not in run("config", "APP").err
+    assert run("data", "import", "APP").stdout == "1 entry: imported\n"
+    assert run("data", "compare", "APP").stdout == "1 entry: the same\n"
+    assert "COTERIE_SOURCE is no setting" not in run("config", "APP").stderr
 
 
 @pytest.mark.parametrize(
@@ -492,7 +473,7 @@ def test_a_command_ends_though_the_engine_is_stopped(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
 ) -> None:
     """The kernel accepts connections for a stopped process."""
-    assert run("maps", "put", "APP", "numbers", "a", "1").code == 0
+    assert run("maps", "put", "APP", "numbers", "a", "1").returncode == 0
     monkeypatch.setattr("coterie.cli.options._CONNECT_S", 0.2)
     lock = WriterLock(tmp_path / ".coterie" / "sample.db")
     assert lock.acquire()
@@ -500,5 +481,5 @@ def test_a_command_ends_though_the_engine_is_stopped(
         silent.listen()
         ran = run(*command)
     lock.close()
-    assert ran.code == 1
-    assert "sample.db does not answer" in ran.err
+    assert ran.returncode == 1
+    assert "sample.db does not answer" in ran.stderr

@@ -12,6 +12,8 @@ from coterie.cli.main import main
 from coterie.cli.options import REMOVED_COMMANDS
 from coterie.kernel.settings.config import OPTIONS, REMOVED
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.mark.parametrize("place", ["option", "variable", "variable for a file", "coterie.toml"])
 @pytest.mark.parametrize("name", REMOVED)

@@ -56,6 +56,7 @@ def test_a_cron_expression(expression: str, words: str) -> None:
     assert in_words(Cron(expression, "Europe/Berlin")) == f"{words}, Europe/Berlin"
 
 
+@pytest.mark.slow
 def test_of_two_schedules_with_other_ticks_the_words_differ() -> None:
     fields = (
         ("*", "0", "*/15", "0,15", "1-5"),

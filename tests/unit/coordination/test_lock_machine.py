@@ -70,6 +70,7 @@ def test_the_order_of_reading_does_not_matter(modes: list[str], chance: object) 
     assert [decide(mixed, place.id) for place in line] == [decide(line, place.id) for place in line]
 
 
+@pytest.mark.slow
 @given(QUEUES, st.integers(1, 3), st.data())
 def test_never_two_writers_always_progress_and_nobody_holds_too_early(
     modes: list[str], places: int, data: st.DataObject

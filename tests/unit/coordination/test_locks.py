@@ -96,6 +96,7 @@ async def test_a_newcomer_does_not_overtake_who_waits(place: Place) -> None:
     assert order == ["waited", "came later"]
 
 
+@pytest.mark.slow
 @in_memory
 async def test_waiters_watch_and_do_not_poll(place: Place) -> None:
     a, b = await place.node("a", lease_s=60.0), await place.node("b", lease_s=60.0)

@@ -9,6 +9,8 @@ from coordination_place import Place, app, in_memory, on, start, until
 
 from coterie.errors import DeadlineExceeded, InvalidArgument, LeaseLost, Outcome, Unavailable
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.mark.parametrize("block", [1, 7, 1000])
 @in_memory

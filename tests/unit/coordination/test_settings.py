@@ -20,6 +20,8 @@ from coterie.ports.store import Commit, Put
 from coterie.state.coordination import Settings
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.exhaustive
+
 
 @dataclass(frozen=True)
 class Limits:

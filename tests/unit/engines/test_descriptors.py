@@ -76,6 +76,7 @@ async def test_another_package_adds_an_engine_by_its_descriptor(site: Path) -> N
         find_engine("quux:")
 
 
+@pytest.mark.slow
 def test_the_command_line_lists_an_engine_that_another_package_adds(site: Path) -> None:
     path = os.pathsep.join([str(site), *sys.path])
     command = [sys.executable, "-m", "coterie", "lab", "list", "--json"]
@@ -92,6 +93,7 @@ def test_what_a_descriptor_refers_to_is_there(engine: Any) -> None:
         assert not reference or load(engine, reference) is not None
 
 
+@pytest.mark.slow
 def test_client_libraries_are_needed_only_where_they_are_used() -> None:
     program = """
 import sys

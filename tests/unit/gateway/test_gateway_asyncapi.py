@@ -1,4 +1,4 @@
-"""`/asyncapi.json` against the schema that the AsyncAPI Initiative publishes, which `make test` installs."""
+"""`/asyncapi.json` against the schema that the AsyncAPI Initiative publishes."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ from coterie import App
 from coterie.gateway import GatewayConfig
 from coterie.gateway.asyncapi import asyncapi
 from coterie.node import Node
+
+pytestmark = pytest.mark.exhaustive
 
 SCHEMA = Path(sys.prefix, "share/node_modules/@asyncapi/specs/schemas/3.0.0-without-$id.json")
 
@@ -46,7 +48,7 @@ def document() -> Any:
 
 
 def test_the_document_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert SCHEMA.exists(), "the schema is missing: `make test` installs it"
+    assert SCHEMA.exists(), "the schema is missing: `make test-all` installs it"
     validator = Draft7Validator(json.loads(SCHEMA.read_text()))
     validator.validate(document())
     validator.validate(asyncapi(Node(App("empty")), GatewayConfig()))

@@ -209,6 +209,7 @@ def lock_step(state: Any, op: Interval) -> tuple[Any] | None:
     return (None,) if state == op.process else None
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(seeds, st.sampled_from([0.0, 0.5]))
 def test_a_lock_agrees_with_trying_every_order(seed: int, broken: float) -> None:

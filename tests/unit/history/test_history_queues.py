@@ -139,6 +139,7 @@ def queue_step(state: Any, op: Interval) -> tuple[Any] | None:
     return (state[1:],) if state and state[0] == op.result else None
 
 
+@pytest.mark.slow
 @settings(max_examples=600, deadline=None)
 @given(seeds, st.sampled_from(["", "lose", "hide", "reorder", "duplicate"]))
 def test_a_queue_agrees_with_trying_every_order(seed: int, fault: str) -> None:
@@ -149,6 +150,7 @@ def test_a_queue_agrees_with_trying_every_order(seed: int, fault: str) -> None:
         assert not brute_force(verdict.witness, (), queue_step), "the witness proves the violation"
 
 
+@pytest.mark.slow
 @settings(max_examples=400, deadline=None)
 @given(seeds, st.sampled_from(["", "lose", "hide", "reorder", "duplicate"]))
 def test_a_violated_queue_is_wrong_in_every_order_whatever_is_unknown(seed: int, fault: str) -> None:

@@ -21,6 +21,8 @@ from coterie.ports.log import Record
 from coterie.ports.store import Commit, Fence, Put
 from coterie.ports.system import SystemClock
 
+pytestmark = pytest.mark.exhaustive
+
 app = App("shop")
 stock = app.map("stock", int)
 calls: list[str] = []

@@ -230,6 +230,7 @@ async def test_the_more_important_takes_the_place_of_the_less_important() -> Non
     await important
 
 
+@pytest.mark.slow
 async def test_nobody_waits_longer_than_the_queue_allows() -> None:
     limiter = Limiter(1, QueueConfig(length=5, target_s=0.01, interval_s=0.02), name="it")
     await limiter.enter()

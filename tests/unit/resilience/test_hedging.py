@@ -10,6 +10,8 @@ import pytest
 
 from coterie.calls.resilience.hedging import race
 
+pytestmark = pytest.mark.exhaustive
+
 
 def no_error(error: BaseException | None) -> bool:
     return error is None

@@ -94,6 +94,7 @@ def test_the_examples_have_no_findings(check: Check, example: Path, tmp_path: Pa
     assert not list(tmp_path.iterdir())  # The embedded engine was not opened.
 
 
+@pytest.mark.slow
 def test_the_django_example_has_no_findings(tmp_path: Path) -> None:
     manage = ROOT / "examples" / "django_shop" / "manage.py"
     environment = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}

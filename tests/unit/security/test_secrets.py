@@ -17,6 +17,8 @@ from coterie.errors import InvalidArgument, InvalidConfiguration
 from coterie.node.settings import resolve
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.exhaustive
+
 WORD = "hunter2-" * 4
 
 

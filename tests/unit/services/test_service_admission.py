@@ -102,6 +102,7 @@ def test_a_queue_for_all_is_for_those_that_have_a_limit() -> None:
     assert general.of_service(LIMITED).value == Admission(limit=9, queue=QueueConfig(length=7))
 
 
+@pytest.mark.slow
 @given(
     at_once=st.one_of(
         st.integers(1, 1_000_000), st.builds(AdaptiveLimitConfig, highest=st.integers(32, 999))

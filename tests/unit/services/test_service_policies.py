@@ -109,6 +109,7 @@ def test_a_table_for_all_does_not_switch_on_what_the_code_has_switched_off() -> 
     assert named.of(off, off.methods["look"]).value.retry == Retry(base_s=0.5)
 
 
+@pytest.mark.slow
 @given(
     timeout_s=st.floats(0.001, 86400),
     attempts=st.integers(1, 100),

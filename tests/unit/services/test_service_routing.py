@@ -56,6 +56,7 @@ def test_it_finds_an_untried_endpoint_if_there_is_one(
     assert (chosen is not None and chosen.address in untried) if untried else (chosen is None)
 
 
+@pytest.mark.slow
 @given(st.lists(addresses, unique=True, min_size=1, max_size=8), ends)
 def test_it_never_leaves_out_more_than_half(names: list[str], calls: list[tuple[str, str, float]]) -> None:
     routes = router(names, balancer=LeastRequests())

@@ -7,6 +7,8 @@ import pytest
 from coterie.errors import InvalidConfiguration
 from coterie.kernel import NodeConfig
 
+pytestmark = pytest.mark.exhaustive
+
 INSTEAD = "one database; topics and actors still shard"
 
 

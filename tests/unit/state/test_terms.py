@@ -15,6 +15,8 @@ from hypothesis import strategies as st
 from coterie.state.strong.fingerprints import fingerprint
 from coterie.state.strong.terms import encode
 
+pytestmark = pytest.mark.exhaustive
+
 KINDS = (
     st.text("a/.0\0é\U0001f600", max_size=3),
     st.binary(max_size=2),

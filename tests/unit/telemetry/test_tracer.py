@@ -20,6 +20,8 @@ from coterie.ports.context import Call, Metadata
 from coterie.state.coordination.lock_machine import Request
 from coterie.work.workflows.records import Head, Status
 
+pytestmark = pytest.mark.exhaustive
+
 PARENT = f"00-{'a' * 32}-{'b' * 16}-01"
 
 

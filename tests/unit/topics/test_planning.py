@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from itertools import chain
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -35,6 +36,7 @@ def test_plans_are_balanced_and_stay(sizes: dict[str, int], history: list[list[s
         assert plans(planned, dict.fromkeys(sizes, members), sizes) == planned
 
 
+@pytest.mark.slow
 @given(SIZES, st.data())
 def test_nodes_that_know_different_groups_agree(sizes: dict[str, int], data: st.DataObject) -> None:
     members = {unit: data.draw(MEMBERS) for unit in sizes}

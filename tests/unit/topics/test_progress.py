@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
+
 from coterie.events.events import NUMBER, ONLY, encode
 from coterie.events.progress import Cursor, Progress, read_cursor
 from coterie.ports.log import Record, Segment, Stored
@@ -58,6 +60,7 @@ def check(seed: int, kind: type[Progress] = Progress) -> None:
     )
 
 
+@pytest.mark.slow
 def test_each_event_is_handled_once_and_in_order() -> None:
     for seed in range(100):
         check(seed)

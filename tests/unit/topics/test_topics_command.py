@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import json
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+from commands import coterie
 
-from coterie.cli import main
 from coterie.node import load_app
 from coterie.testing import Cluster
+
+pytestmark = pytest.mark.slow
 
 POSTS = ("news_for_commands.py", "posts")
 PROGRAM = """
@@ -38,19 +39,13 @@ async def other(post: str) -> None:
 
 
 @pytest.fixture
-def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Any:
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("sys.path", list(sys.path))
     (tmp_path / "news_for_commands.py").write_text(PROGRAM)
     Path(".coterie").mkdir()
 
     def run(*words: str, fails: bool = False) -> Any:
-        code: Any = 0
-        try:
-            main(["topics", *words])
-        except SystemExit as ended:
-            code = ended.code or 0
-        out, err = capsys.readouterr()
+        code, out, err = coterie("topics", *words)
         assert bool(code) == fails, out + err
         return err if fails else out
 

@@ -79,11 +79,13 @@ async def check_success() -> None:
     }
 
 
+@pytest.mark.end_to_end
 @virtual
 async def test_each_effect_happens_once_whichever_write_the_node_dies_at() -> None:
     assert await run_workflow(app, trip, False, check=check_success) == "car"
 
 
+@pytest.mark.slow
 @virtual
 async def test_everything_is_undone_once_and_backwards_whichever_write_the_node_dies_at() -> None:
     async def check() -> None:
@@ -109,6 +111,7 @@ async def party(boat: bool) -> list[int]:
     return [first, both, *several]
 
 
+@pytest.mark.slow
 @virtual
 async def test_parallel_steps_happen_once_and_are_undone_backwards() -> None:
     assert await run_workflow(app, party, False) == [1, 2, 2, 2]

@@ -11,6 +11,7 @@ from itertools import count, pairwise
 from typing import Any
 
 import pytest
+from seeds import few_or_all
 from virtual import Fault, FaultyCluster, simulate
 
 from coterie import App, Handle, Transaction, first, gather, now, sleep, step, wait_for
@@ -156,9 +157,8 @@ async def check(seed: int) -> None:
     assert times == sorted(times)
 
 
-@pytest.mark.parametrize(
-    "seeds", [range(6), pytest.param(range(6, 150), marks=pytest.mark.engines)], ids=["few", "many"]
-)
+@pytest.mark.slow
+@few_or_all("seeds", range(20), range(20, 150))
 def test_each_replay_shows_the_body_what_it_has_seen_before(seeds: range) -> None:
     for seed in seeds:
         print("seed", seed)

@@ -22,6 +22,8 @@ from coterie import App, Workflow, first, gather, sleep, step
 from coterie.access import EncryptionKeys
 from coterie.errors import Parked
 
+pytestmark = pytest.mark.exhaustive
+
 app = App("lookalikes")
 names: list[str] = []
 """What the bodies read outside of a step, as they might iterate over a set."""

@@ -148,6 +148,7 @@ async def test_a_transaction_does_not_commit_if_its_start_or_signal_is_refused(
     ]
 
 
+@pytest.mark.slow
 @virtual
 async def test_handlers_that_share_commits_start_and_signal_once() -> None:
     async with FaultyCluster(app) as cluster:

@@ -100,6 +100,7 @@ def _forget() -> None:
     broken.clear()
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_run_that_begins_anew_does_each_turn_once_whichever_write_its_node_dies_at() -> None:
     async def check() -> None:
@@ -158,6 +159,7 @@ async def test_after_its_pivot_a_run_only_goes_forward() -> None:
     assert await sums.get("tea") == 3
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_pivot_is_safe_whichever_write_its_node_dies_at() -> None:
     assert await run_workflow(app, order, "tea", "card", "") == "paid"
@@ -181,6 +183,7 @@ async def test_a_pivot_that_makes_no_sense_parks_the_run() -> None:
                 await wrong(aside)
 
 
+@pytest.mark.slow
 @virtual
 async def test_the_time_is_the_same_whenever_the_body_runs() -> None:
     assert await run_workflow(app, dated) == [True, True]

@@ -342,6 +342,7 @@ async def wrong_type() -> int:
     return "text"  # type: ignore[return-value]
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_step_that_is_not_awaited_is_named() -> None:
     async def body() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -13,9 +12,9 @@ from typing import Any
 
 import msgspec
 import pytest
+from commands import coterie
 
 from coterie import App
-from coterie.cli import main
 from coterie.gateway.admin.workflows import notes_of
 from coterie.node import NodeConfig, connect, load_app
 from coterie.ports.context import current
@@ -57,19 +56,13 @@ async def buy(cents: int) -> str:
 
 
 @pytest.fixture
-def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("sys.path", list(sys.path))
     (tmp_path / "flows_for_commands.py").write_text(PROGRAM)
 
     def run(*words: str, fails: int = 0) -> Any:
         """Return what a command prints: as JSON, if that was asked for, or else as text."""
-        code: Any = 0
-        try:
-            main(["workflows", *words])
-        except SystemExit as ended:
-            code = ended.code or 0
-        out, err = capsys.readouterr()
+        code, out, err = coterie("workflows", *words)
         assert code == fails, err
         return json.loads(out) if "--json" in words else out + err
 
@@ -93,6 +86,7 @@ def settle(*cents: int) -> None:
     asyncio.run(work())
 
 
+@pytest.mark.slow
 def test_runs_are_listed_shown_resumed_retried_and_cancelled(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 13, 500)
@@ -217,6 +211,7 @@ def park(count: int, **facts: Any) -> None:
     asyncio.run(work())
 
 
+@pytest.mark.slow
 def test_many_runs_are_changed_by_a_filter_once_somebody_has_agreed(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

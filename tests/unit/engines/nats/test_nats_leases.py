@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from coterie.engines.nats.leases import Judge
 from coterie.engines.nats.plan import LeaseRecord
+
+pytestmark = pytest.mark.exhaustive
 
 
 def ends(looks: list[tuple[float, int]]) -> float | None:

@@ -12,6 +12,8 @@ from coterie.engines.nats.subjects import fence_subject, lease_subject
 from coterie.errors import Conflict, Fenced, LeaseLost
 from coterie.ports.store import ABSENT, Check, Commit, Fence, Put
 
+pytestmark = pytest.mark.exhaustive
+
 
 def known(**records: SubjectRecord) -> defaultdict[str, SubjectRecord]:
     return defaultdict(SubjectRecord, {f"k.{key}": record for key, record in records.items()})

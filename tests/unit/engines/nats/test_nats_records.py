@@ -12,6 +12,8 @@ from coterie.engines.nats.records import SubjectRecord, decode, encode_changes
 from coterie.engines.nats.subjects import filter_of, key_of, subject_of
 from coterie.errors import CorruptData
 
+pytestmark = pytest.mark.exhaustive
+
 KEYS = st.text(
     st.characters(exclude_characters="\0", exclude_categories=["Cs"]) | st.sampled_from("/.%*> a"), min_size=1
 )

@@ -43,6 +43,7 @@ async def test_what_was_broken_off_has_an_unknown_outcome() -> None:
     assert told.value.outcome is Outcome.UNKNOWN
 
 
+@pytest.mark.slow
 async def test_a_mistake_of_ours_stays_one() -> None:
     with pytest.raises(AttributeError):
         await over(BrokenOff(closed=False)).fetch("SELECT 1", idempotent=False)

@@ -206,6 +206,7 @@ async def test_only_a_database_that_is_gone_is_worth_a_warning(
     ]
 
 
+@pytest.mark.slow
 async def test_space_is_given_back_after_deletions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(space, "_PAUSE_S", 0.01)
     async with opened(tmp_path / "a.db") as engine:

@@ -62,7 +62,7 @@ async def test_a_lease_outlives_a_reboot_by_its_full_time(
             await engine.store.renew(lease)
 
 
-@pytest.mark.engines
+@pytest.mark.slow
 async def test_a_lease_ends_though_the_first_try_to_end_it_failed(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     async with opened(path) as engine, engine.store.watch("key") as watch:

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import msgspec
+import pytest
 
 from coterie.engines.common.calls import Reply, Request
 from coterie.engines.common.steps import Steps
@@ -162,6 +163,7 @@ async def test_answers_that_are_too_much_for_one_frame_leave_in_several() -> Non
         assert [message.id for message in end.line.messages()] == list(range(1500))
 
 
+@pytest.mark.slow
 async def test_large_bodies_both_ways_at_once_do_not_stop_each_other() -> None:
     """Each end writes more than fits between them. If both stopped reading for that, none would go on."""
 

@@ -1,6 +1,7 @@
-"""Real servers, one cluster of each kind for all tests here: starting one takes longer than a test.
+"""Real servers that the tests of one pytest worker share, since starting one takes longer than a test.
 
-They live on a loop of their own in a thread, since each test has a loop of its own.
+Each test gets a schema, a prefix or a stream of its own. A test that kills a server, or needs other settings,
+starts its own with `lab.start`. The servers are driven from a thread, since each test has its own event loop.
 """
 
 from __future__ import annotations
@@ -45,12 +46,17 @@ def fresh_name(kind: str) -> str:
     return f"{kind}{next(_numbers)}"
 
 
-def end_all() -> None:
-    """End what was started."""
-    while _shared:
-        _, made = _shared.popitem()
-        _run(made.__aexit__(None, None, None))
-    while _loops:
+def postgres_url() -> str:
+    """Return the URL of an engine in a new schema of the shared PostgreSQL."""
+    return f"{shared('postgres').url}?schema={fresh_name('test')}"
+
+
+def stop_all(*, keep_postgres: bool = False) -> None:
+    """Stop the servers. Most use CPU time even when they are idle, but PostgreSQL hardly does."""
+    for key in reversed(list(_shared)):
+        if not (keep_postgres and key == ("postgres", 1)):
+            _run(_shared.pop(key).__aexit__(None, None, None))
+    while _loops and not _shared:
         loop = _loops.pop()
         loop.call_soon_threadsafe(loop.stop)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -13,12 +14,15 @@ from zipfile import ZipFile
 import pytest
 from hatchling.builders.wheel import WheelBuilder
 
-PROGRAM = Path(__file__).with_name("typed_program.py").read_text()
+pytestmark = pytest.mark.slow
+
+HERE = Path(__file__).parent
+PROGRAMS = [*HERE.glob("programs/*.py"), HERE.parent / "unit/crdt/five_programs.py"]
 
 FOR_DJANGO = ("coterie.django.models.", "coterie.django.migrations.")
 """Only Django uses these, and dictates their names and their form."""
 FOR_SPARK = "coterie.integrations.spark."
-"""The same for Spark, which only `make test-integrations` installs."""
+"""The same for Spark, which only `make test-all` installs."""
 
 
 def test_each_public_name_has_a_type() -> None:
@@ -40,13 +44,17 @@ def test_each_public_name_has_a_type() -> None:
 
 
 @pytest.mark.parametrize("checker", [["mypy", "--strict"], ["basedpyright", "--pythonpath", sys.executable]])
-def test_synchronous_code_has_exact_types(checker: list[str], tmp_path: Path) -> None:
-    (tmp_path / "shop.py").write_text(PROGRAM)
+def test_a_type_checker_reports_exactly_the_wrong_lines(checker: list[str], tmp_path: Path) -> None:
+    """Each checker runs once, over all programs, since most of its time goes into reading Coterie."""
+    wrong = set()
+    for program in PROGRAMS:
+        shutil.copy(program, tmp_path)
+        lines = enumerate(program.read_text().splitlines(), 1)
+        wrong |= {f"{program.name}:{number}" for number, line in lines if line.endswith("# wrong")}
     (tmp_path / "pyrightconfig.json").write_text('{"typeCheckingMode": "strict"}')
-    command = [sys.executable, "-m", *checker, "shop.py"]
+    command = [sys.executable, "-m", *checker, *(program.name for program in PROGRAMS)]
     output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
-    reported = {int(line) for line in re.findall(r"shop\.py:(\d+):.* error:", output)}
-    assert reported == {n for n, line in enumerate(PROGRAM.splitlines(), 1) if "# wrong" in line}, output
+    assert set(re.findall(r"(\w+\.py:\d+):.* error:", output)) == wrong != set(), output
 
 
 def test_the_wheel_has_the_types(tmp_path: Path) -> None:

@@ -1,0 +1,45 @@
+"""How a test says that this machine lacks something that it needs.
+
+`gate.py` makes that a failure in the tiers that CI runs, and lists it at the end of any other run.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from pathlib import Path
+from typing import NoReturn
+
+import pytest
+
+from coterie.testing.lab.namespaces import find_obstacle
+
+NOT_TESTED = "NOT TESTED"
+
+PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"])
+"""Where programs are looked for. `scripts/install.sh` puts most of them into the virtual environment."""
+
+
+def not_tested(reason: str) -> NoReturn:
+    """End the calling test, which cannot run here. `reason` says what is missing and how to get it."""
+    pytest.skip(f"{NOT_TESTED}: {reason}")
+
+
+def program(name: str) -> str:
+    """Return the path of a program, or end the calling test if it is not installed."""
+    return shutil.which(name, path=PATH) or not_tested(f"{name} is not installed; see scripts/install.sh")
+
+
+def python(version: str) -> str:
+    """Return the path of another Python that has Coterie, such as "3.13", or end the calling test."""
+    path = Path(__file__).parents[1] / ".venv" / "pythons" / version / "bin" / "python"
+    if not path.exists():
+        not_tested(f"Python {version} is not installed; run scripts/install.sh python-{version}")
+    return str(path)
+
+
+def require_network_namespaces() -> None:
+    """End the calling test unless it can create network namespaces."""
+    if obstacle := find_obstacle():
+        not_tested(f"no network namespaces: {obstacle}")

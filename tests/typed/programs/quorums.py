@@ -1,0 +1,27 @@
+"""Quorum calls, for type checkers. They must report exactly the lines marked as wrong."""
+
+from typing import assert_type
+
+from coterie import App, Replicated, quorum
+
+
+class Plain:
+    async def read(self, key: str) -> int:
+        raise NotImplementedError
+
+
+class Shelf(Replicated):
+    async def read(self, key: str) -> int:
+        raise NotImplementedError
+
+
+app = App("typed")
+plain, shelf = app.client(Plain), app.client(Shelf)
+
+
+async def use() -> None:
+    assert_type(await quorum(plain, 2, of=3).read("a"), int)
+    assert_type(await quorum(shelf, 2, of=3).read("a"), int)
+    assert_type(await shelf.quorum(2, of=3).read("a"), int)
+    await shelf.quorum(2, of=3).read(1)  # wrong
+    await quorum(plain, 2).read("a")  # wrong
