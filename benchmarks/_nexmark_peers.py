@@ -1,7 +1,7 @@
 """The other candidates of the `nexmark` benchmark: Bytewax, and a plain loop.
 
 Like Coterie, both decode their events from a SQLite file, and write their results to it by key, synced. So a
-result that Bytewax repeats after a crash takes effect once. `make peers` installs Bytewax.
+result that Bytewax repeats after a crash takes effect once. `make bench` installs Bytewax.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ All of them wait until an event is synced to disk, and acknowledge it only after
 The exception is huey, which removes a task before it runs it. Where a setting decides the speed, the peer
 gets the fast one, even if it gives up the order by key that Coterie keeps.
 
-`make peers` installs the frameworks.
+`make bench` installs the frameworks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The same workflow on DBOS, Restate and Temporal. `make peers` installs them.
+"""The same workflow on DBOS, Restate and Temporal. `make bench` installs them.
 
 python -m benchmarks._workflow_peers PORT      serves the workflow that Restate calls
 """
@@ -151,12 +151,12 @@ def installed_peers(engine: str) -> dict[str, Callable[[str, AsyncExitStack], Aw
         peers.append(("restate", open_restate, find_spec("restate") and find_program("restate-server")))
         peers.append(("temporal", open_temporal, find_spec("temporalio") and find_program("temporal")))
     if missing := [name for name, _, found in peers if not found]:
-        sys.stderr.write(f"NOT MEASURED: {', '.join(missing)}. `make peers` installs them.\n")
+        sys.stderr.write(f"NOT MEASURED: {', '.join(missing)}. `make bench` installs them.\n")
     return {name: opener for name, opener, found in peers if found}
 
 
 def find_program(name: str) -> str:
-    """Return the path of a program from `make peers` or on the PATH, or an empty string."""
+    """Return the path of a program from `make bench` or on the PATH, or an empty string."""
     return str(next(Path(sys.prefix).glob(f"peers/**/bin/{name}"), shutil.which(name) or ""))
 
 

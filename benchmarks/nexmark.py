@@ -68,7 +68,7 @@ def run(quick: bool = False) -> list[Row]:
         raise SystemExit(f"COTERIE_BENCH_NEXMARK: there is no {unknown[0]!r}; choose from {', '.join(known)}")
     candidates: dict[str, Candidate] = {"Bytewax": bytewax, "coterie": coterie, "raw": raw}
     if not find_spec("bytewax"):
-        sys.stderr.write("NOT MEASURED: Bytewax. `make peers` installs it, up to Python 3.12.\n")
+        sys.stderr.write("NOT MEASURED: Bytewax. `make bench` installs it, up to Python 3.12.\n")
         del candidates["Bytewax"]
     return [row for name in chosen for row in speed(int(name), candidates, quick=quick)]
 

@@ -2,7 +2,7 @@
 
     python -m benchmarks.shop [--quick] [--json]
 
-`make peers` installs the others. COTERIE_BENCH_PEERS=dbos,celery chooses some. The programs are in
+`make bench` installs the others. COTERIE_BENCH_PEERS=dbos,celery chooses some. The programs are in
 `_checkout/`, and each says which settings it has, and why. Temporal runs as its development server.
 
 The work: reserve stock, charge at a provider over HTTP, and send a parcel, or put the stock back if the
@@ -244,7 +244,7 @@ def chosen_peers() -> list[str]:
             if installed[name]():
                 peers.append(name)
         if name not in peers:
-            sys.stderr.write(f"NOT MEASURED: {name}. `make peers` installs it.\n")
+            sys.stderr.write(f"NOT MEASURED: {name}. `make bench` installs it.\n")
     return peers
 
 

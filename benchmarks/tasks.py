@@ -5,7 +5,7 @@
 `empty jobs`: jobs for each second of processor time in the sender, the worker and the server together. Each
 system has processes and a server of its own, and stores its results. `outbox` starts each job in a
 transaction of SQLAlchemy, one after the other, as Celery and DBOS send theirs; `direct` has 64 calls of
-`start` in flight. Coterie and DBOS use PostgreSQL, and Celery uses Redis. `make peers` installs those two.
+`start` in flight. Coterie and DBOS use PostgreSQL, and Celery uses Redis. `make bench` installs those two.
 
 `an idle worker starts a job`: the time from before the sender's call to the first line of the function.
 `calls of a worker process`: `task.local` with `process=True`, beside the pool of the standard library, and
@@ -110,7 +110,7 @@ def stored_jobs(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
     """Measure the cost of jobs, and the time until they start."""
     peers = [name for name in ("celery", "dbos") if find_spec(name)]
     if missing := sorted({"celery", "dbos"} - {*peers}):
-        sys.stderr.write(f"NOT MEASURED: {', '.join(missing)}. `make peers` installs them.\n")
+        sys.stderr.write(f"NOT MEASURED: {', '.join(missing)}. `make bench` installs them.\n")
     with ExitStack() as stack:
         ways = {name: (System(name, runner, stack), "") for name in peers}
         ours = System("coterie", runner, stack)

@@ -70,7 +70,7 @@ def speed(engine: str, *, quick: bool) -> list[Row]:
     if os.environ.get("COTERIE_BENCH_PEERS") == "plain":
         frameworks = []
     if frameworks and not find_spec("faststream"):
-        sys.stderr.write(f"NOT MEASURED: {', '.join(frameworks)}. `make peers` installs them.\n")
+        sys.stderr.write(f"NOT MEASURED: {', '.join(frameworks)}. `make bench` installs them.\n")
         frameworks = []
     with ExitStack() as stack:
         url = stack.enter_context(served(engine))

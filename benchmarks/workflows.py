@@ -4,7 +4,7 @@
 
 `five steps`: workflows of five steps that do nothing, one at a time and 64 in flight, on SQLite and on
 PostgreSQL. `raw` makes the fewest commits that could do by hand: six for five steps, one after the other.
-`make peers` installs DBOS, Restate and Temporal's development server. The last two keep their own files, so
+`make bench` installs DBOS, Restate and Temporal's development server. The last two keep their own files, so
 they are compared with SQLite. `two nodes`: two processes with 64 workflows in flight each.
 
 `pending`: a node with 10,000 active runs on SQLite is killed, and another node continues all of them.
