@@ -53,7 +53,7 @@ def recent_errors(
         print_json(msgspec.structs.replace(found, groups=groups))
     elif id_:
         for group in groups:
-            _show(group, target)
+            _show(group)
     elif groups:
         print_rows(map(_row, groups))
         echo("For a traceback: " + click.style(f"coterie logs errors {target} {groups[0].id}", fg="cyan"))
@@ -67,7 +67,7 @@ def _row(group: ErrorGroup) -> Row:
     return {**pick(group, "id count"), "last": last, "nodes": nodes, **pick(group, "where message")}
 
 
-def _show(group: ErrorGroup, target: str) -> None:
+def _show(group: ErrorGroup) -> None:
     echo(click.style(visible(group.message), bold=True))
     for name, value in (
         ("where", group.where),
@@ -75,7 +75,7 @@ def _show(group: ErrorGroup, target: str) -> None:
         ("first", f"{moment(group.first)} UTC"),
         ("last", f"{moment(group.last)} UTC"),
         *(("request", each) for each in group.requests[:3]),
-        *(("trace", f"coterie trace {target} {each}") for each in group.traces[:3]),
+        *(("trace", each) for each in group.traces[:3]),
     ):
         echo(f"{name:9}{visible(value)}")
     for line in group.traceback.splitlines():

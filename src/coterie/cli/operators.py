@@ -33,7 +33,6 @@ from . import (
     status,
     top,
     topics,
-    trace,
     workflow_replays,
     workflows,
 )
@@ -44,7 +43,7 @@ __all__ = ["commands"]
 
 _MODULES = (
     *(actors, api_keys, audit, ca, call, can, chaos, config, data, doctor, envoy, errors, in_doubt, key),
-    *(ledger, locks, maps, policies, proto, rekey, replicas, schedules, status, top, topics, trace),
+    *(ledger, locks, maps, policies, proto, rekey, replicas, schedules, status, top, topics),
     *(workflow_replays, workflows),
 )
 _GROUPS = {

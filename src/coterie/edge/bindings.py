@@ -160,13 +160,7 @@ class CentreRoute(CentreOnly):
                 f"an edge node cannot call the centre for {who}: the call would have the edge's own rights",
                 hint="if that is what you want, call within `with acting_as(None):`",
             )
-        told = Metadata(
-            sent.traceparent,
-            sent.idempotency_key,
-            principal=who,
-            tracestate=sent.tracestate,
-            baggage=sent.baggage,
-        )
+        told = Metadata(sent.trace, sent.idempotency_key, principal=who)
         time = asyncio.get_running_loop().time
         try:
             async with asyncio.timeout_at(until := time() + timeout_s), self._room:

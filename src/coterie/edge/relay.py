@@ -8,7 +8,7 @@ from ..calls.resilience.keys import check_key
 from ..calls.services import ServiceBlock
 from ..errors import InvalidArgument, Unsupported
 from ..kernel import Runtime
-from ..kernel.telemetry.baggage import checked_baggage
+from ..kernel.telemetry.tracing import carrier_in, resumed_span
 from ..ports.codec import UNREADABLE, Codec
 from ..ports.context import Metadata, current
 from ..ports.store import Entry, Page
@@ -22,7 +22,6 @@ from .protocol import BATCH_BYTES, Read, Scan, Write
 __all__ = ["invoke", "read", "scan", "write"]
 
 _PAGE_KEYS = 50
-_MAX_TRACEPARENT = 2048
 
 
 async def _plain(mapping: StrongMap[Any], entry: Entry | None) -> Entry | None:
@@ -93,21 +92,19 @@ async def invoke(runtime: Runtime, request: Request, timeout_s: float) -> bytes:
     method = hosted.spec
     arguments = {each.name: value for each, value in zip(method.parameters, values, strict=True)}
     sent = request.metadata or Metadata()  # The edge may claim anything in it.
+    span = resumed_span(carrier_in((sent.trace or {}).items()), method.target, "server", {})
     with for_tenant(sent.principal.tenant if sent.principal else ""):
         metadata = Metadata(
-            sent.traceparent and sent.traceparent[:_MAX_TRACEPARENT],
+            span.carrier,
             sent.idempotency_key and check_key(sent.idempotency_key),
             principal=current().principal,
-            tracestate=sent.tracestate,
-            baggage=checked_baggage(sent.baggage),
         )
-    if (tracer := runtime.operations.tracer) is not None:
-        metadata = tracer.admit(metadata, "edge nodes")
-    result = await dispatcher.invoke(
-        method,
-        method.arguments_json.type(**arguments),
-        timeout_s=timeout_s,
-        metadata=metadata,
-        session=sessions.start() if sessions else None,
-    )
+    with span:
+        result = await dispatcher.invoke(
+            method,
+            method.arguments_json.type(**arguments),
+            timeout_s=timeout_s,
+            metadata=metadata,
+            session=sessions.start() if sessions else None,
+        )
     return method.result.encode(result)

@@ -17,7 +17,7 @@ from ..kernel.executions import Again
 from ..kernel.membership import MembershipBlock
 from ..kernel.telemetry import Counter, Meter
 from ..kernel.telemetry.logs import unexpected
-from ..kernel.telemetry.tracing import UNTRACED, Span
+from ..kernel.telemetry.tracing import Span, is_tracing
 from ..ports.codec import UNREADABLE
 from ..ports.context import CURRENT, Call, Metadata, Principal
 from ..ports.log import Stored
@@ -26,7 +26,7 @@ from .checkpoints import EventExecution
 from .events import JOURNAL, SEEN, event_of, header, time_of
 from .letters import letter_of
 from .topic import Subscription
-from .tracing import baggage_in, processing
+from .tracing import processing
 
 __all__ = ["Delivery", "Handler", "Shorter", "Stretch", "Undecodable"]
 
@@ -73,7 +73,6 @@ class Handler:
         self.subscription: Subscription[Any] = subscription
         self.observed: bool = runtime.operations.observed("handle")
         self.meter: Meter = runtime.bindings[Meter, subscription]
-        self._tracer = runtime.operations.tracer
         self._runtime = runtime
         self._counter = counter
         self._sessions = runtime.sessions
@@ -90,41 +89,40 @@ class Handler:
     def call(self, partition: int, execution: EventExecution, attempt: int) -> Awaitable[None]:
         """Call the handler once, and commit its transaction if it takes one. Raises what the handler does."""
         span = self.start_span(partition, execution.events, attempt)
-        if self.observed or span:
+        if self.observed or is_tracing():
             return self._call_observed(partition, execution, attempt, span)
-        return self._function(self.enter(partition, execution, attempt))
+        return self._function(self.enter(partition, execution, attempt, span))
 
     async def _call_observed(
-        self, partition: int, execution: EventExecution, attempt: int, span: Span | None
+        self, partition: int, execution: EventExecution, attempt: int, span: Span
     ) -> None:
-        with self.operation(partition, execution.events, attempt), span or UNTRACED:
+        with self.operation(partition, execution.events, attempt), span:
             await self._function(self.enter(partition, execution, attempt, span))
 
-    def start_span(self, partition: int, events: Sequence[Stored], attempt: int) -> Span | None:
-        """Start the span for one call of the handler, if that is traced."""
-        if self._tracer is None:
-            return None
+    def start_span(
+        self, partition: int, events: Sequence[Stored], attempt: int, *expected: type[Exception]
+    ) -> Span:
+        """Start the span for one call of the handler. The `expected` exceptions are not failures."""
         group, topic = self.subscription.group, self.subscription.topic
-        return processing(self._tracer, group, topic.name, partition, events, attempt=attempt)
+        return processing(group, topic.name, partition, events, attempt=attempt, expected=expected)
 
     def operation(self, partition: int, events: Sequence[Stored], attempt: int) -> Operation:
         """Return the operation that observers see for one call of the handler."""
         delivery = Delivery(self.subscription, partition, events, attempt, self._runtime.id)
         return self._runtime.operations.begin("handle", self.subscription.name, delivery)
 
-    def enter(self, partition: int, execution: EventExecution, attempt: int, span: Span | None = None) -> Any:
+    def enter(self, partition: int, execution: EventExecution, attempt: int, span: Span) -> Any:
         """Let the current task run within `execution`, and return the argument for the handler."""
         runtime, topic, gives = self._runtime, self.subscription.topic, self.subscription.gives
-        CURRENT.set(Call(runtime.name, runtime.bindings, execution=execution, span=span))
+        CURRENT.set(Call(runtime.name, runtime.bindings, execution=execution))
         events = execution.events
         if self._sessions is not None:  # Anybody may write the headers of an external topic.
             saved = () if topic.at else (header(each.record, SEEN) for each in events)
             with runtime.operations.begin("inherit", self.subscription.name, events):
                 CURRENT.get().session = self._sessions.start(*saved)
-        baggage = baggage_in(events) if events[0].record.headers else None
-        if topic.per_tenant or baggage:
+        if topic.per_tenant or span.carrier:
             owner = Principal("node", "", topic.tenant_of(events[0].record.key)) if topic.per_tenant else None
-            CURRENT.get().metadata = Metadata(principal=owner, baggage=baggage)
+            CURRENT.get().metadata = Metadata(span.carrier, principal=owner)
         try:
             if gives == "batch":
                 return [topic.decode(each.record) for each in execution.batch or events]

@@ -18,7 +18,7 @@ from ..kernel import Operations, Retention, Runtime
 from ..kernel.commits import EXECUTION_KEYS, fitting
 from ..kernel.executions import OUTAGES, PLAIN, Step, begin_step
 from ..kernel.telemetry import Meter
-from ..kernel.telemetry.tracing import describe
+from ..kernel.telemetry.logs import describe
 from ..ports import Entropy, Log, Store
 from ..ports.context import CURRENT
 from ..ports.external import ExternalTopic

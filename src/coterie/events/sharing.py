@@ -112,14 +112,8 @@ class SharedCommits:
         operation = handler.operation(partition, events, 1).__enter__() if handler.observed else None
         try:
             try:
-                if (span := handler.start_span(partition, events, 1)) is None:
-                    await txn.run(handler.subscription.handler, handler.enter(partition, execution, 1))
-                else:
-                    span.expected = (NeedsOwnCommit,)
-                    with span:
-                        await txn.run(
-                            handler.subscription.handler, handler.enter(partition, execution, 1, span)
-                        )
+                with handler.start_span(partition, events, 1, NeedsOwnCommit) as span:
+                    await txn.run(handler.subscription.handler, handler.enter(partition, execution, 1, span))
             except Exception as error:
                 if await self._is_failure(error, txn):
                     raise

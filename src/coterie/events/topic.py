@@ -28,7 +28,6 @@ from ..errors import InvalidArgument, InvalidConfiguration
 from ..kernel import checked_function, checked_name
 from ..kernel.executions import RetryPolicy, recording
 from ..kernel.synchronous import Synchronous, as_async, is_plain
-from ..kernel.telemetry.tracing import UNTRACED
 from ..kernel.tenancy import tenant_prefix
 from ..ports.annotations import signature_of
 from ..ports.codec import UNENCODABLE
@@ -45,7 +44,7 @@ from .formats import Format, MessagePack, Pending, when_ready
 from .positions import Start, checked_start
 from .progress import Order
 from .publishing import Publisher
-from .tracing import producing, with_baggage, with_context
+from .tracing import producing, with_context
 
 __all__ = ["Options", "Subscribing", "Subscription", "Topic"]
 
@@ -107,9 +106,8 @@ class Topic(TopicDefinition[E], Synchronous):
     def staged(self, event: E, after_s: float, key: str | bytes | None, headers: GivenHeaders) -> Staged:
         """Check an event for a transaction or an actor, and return what makes its write."""
         record, publisher = self._authorized(self.outgoing(event, key, headers)), self.binding().sender
-        if (span := producing("create", self.name)) is not None:
+        with producing("create", self.name) as span:
             record = with_context(span, record)
-            span.end()
 
         async def write() -> tuple[Put, Callable[[], None]]:
             put, partition = await publisher.stage(record, await publisher.outbox.due(after_s))
@@ -146,11 +144,8 @@ class Topic(TopicDefinition[E], Synchronous):
         if publisher.operations.has_rules:
             self._authorized(outgoing)
         known_as = event, key, headers and dict(headers)
-        if (span := producing("send", self.name)) is None:
-            await publisher.sender.publish(outgoing, id_, after_s, known_as)
-        else:
-            with span:
-                await publisher.sender.publish(with_context(span, outgoing), id_, after_s, known_as)
+        with producing("send", self.name) as span:
+            await publisher.sender.publish(with_context(span, outgoing), id_, after_s, known_as)
 
     async def publish_many(self, events: Iterable[E]) -> None:
         """Publish `events`, as fast as the engine takes them. If this fails, some may be published."""
@@ -159,9 +154,9 @@ class Topic(TopicDefinition[E], Synchronous):
         publisher, records = self.binding(), map(self.outgoing, events)
         if publisher.operations.has_rules:
             records = map(self._authorized, records)
-        with producing("send", self.name) or UNTRACED as span:
+        with producing("send", self.name) as span:
             await publisher.sender.publish_many(
-                map(partial(with_context, span), records) if span else records, iter(known)
+                map(partial(with_context, span), records) if span.carrier else records, iter(known)
             )
 
     def stored_id(self, id_: str) -> str:
@@ -220,13 +215,11 @@ class Topic(TopicDefinition[E], Synchronous):
         return key
 
     def _stamped(self, record: Record) -> Record:
-        """Return `record` with the publisher's tenant and baggage, and what its causal session has seen."""
+        """Return `record` with the publisher's tenant, and what its causal session has seen."""
         call = CURRENT.get(None)
         who = None if call is None else call.principal
         if who is not None and who.tenant and not (self.per_tenant or self.is_external):
             record = with_header(record, TENANT, who.tenant)
-        if call is not None and (call.metadata is not None or call.span is not None):
-            record = with_baggage(call, record)
         if call is not None and call.session is not None and not self.at:
             with self.binding().operations.begin("stamp", self.name) as operation:
                 seen = call.session.save()

@@ -1,21 +1,18 @@
 """The spans of events, by OpenTelemetry's conventions for messaging.
 
-A handler starts a trace of its own, with a link to the span that published the event. It may run days later,
-many times, or for a batch of events, so the publisher is not its parent.
+An event carries the trace context of its publisher in its headers, and its handler continues that trace. A
+handler of several events at once starts a new trace, with a link to each publisher.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..kernel.telemetry.baggage import baggage_of, checked_baggage
-from ..kernel.telemetry.spans import Attributes, Link
-from ..kernel.telemetry.tracing import MAX_LINKS, Span, Tracer
-from ..ports.context import CURRENT, Call
+from ..kernel.telemetry.tracing import Attributes, Span, carrier_in, child_span, is_tracing, resumed_span
 from ..ports.log import Record, Stored
 from .events import header, with_header
 
-__all__ = ["baggage_in", "processing", "producing", "with_baggage", "with_context"]
+__all__ = ["processing", "producing", "with_context"]
 
 
 def _attributes(operation: str, topic: str) -> Attributes:
@@ -27,50 +24,31 @@ def _attributes(operation: str, topic: str) -> Attributes:
     }
 
 
-def producing(operation: str, topic: str) -> Span | None:
+def producing(operation: str, topic: str) -> Span:
     """Start the span of a publisher: `send`, or `create` for an event that a transaction will commit."""
-    parent: Span | None = CURRENT.get().span
-    if parent is None or not parent.live:
-        return None
-    return parent.child(f"{operation} {topic}", "producer", _attributes(operation, topic))
+    return child_span(f"{operation} {topic}", "producer", _attributes(operation, topic))
 
 
 def with_context(span: Span, record: Record) -> Record:
-    """Return a record with the headers of W3C Trace Context, unless the program has set them itself."""
-    if not span.sampled or header(record, "traceparent"):
-        return record
-    record = with_header(record, "traceparent", span.context.traceparent)
-    return with_header(record, "tracestate", span.state) if span.state else record
-
-
-def with_baggage(call: Call, record: Record) -> Record:
-    """Return a record with the baggage of its publisher, unless the program has set that header itself."""
-    baggage = baggage_of(call)
-    return with_header(record, "baggage", baggage) if baggage and not header(record, "baggage") else record
-
-
-def baggage_in(events: Sequence[Stored]) -> str | None:
-    """Return the baggage for a handler. A batch has one only if all its events have the same."""
-    baggage = header(events[0].record, "baggage")
-    if not baggage or any(header(each.record, "baggage") != baggage for each in events):
-        return None
-    return checked_baggage(baggage)
+    """Return a record with the trace context of `span`, except for headers that the program has set."""
+    for name, value in (span.carrier or {}).items():
+        if not header(record, name):
+            record = with_header(record, name, value)
+    return record
 
 
 def processing(
-    tracer: Tracer, group: str, topic: str, partition: int, events: Sequence[Stored], *, attempt: int
-) -> Span | None:
-    """Start the span of a handler if one of its events was sampled, or if this node samples it."""
-    name = f"{group}/{topic}"
-    links: tuple[Link, ...] = ()
-    for event in events:
-        if event.record.headers and (text := header(event.record, "traceparent")) and len(links) < MAX_LINKS:
-            cause = tracer.extract(text)
-            if cause and cause.sampled and (link := Link(cause.trace_id, cause.span_id)) not in links:
-                links += (link,)
-    # Even the app's own events are limited: one sampled request may publish a million.
-    if not (links and tracer.follows(f"events {name}")) and not tracer.samples(name):
-        return None
+    group: str,
+    topic: str,
+    partition: int,
+    events: Sequence[Stored],
+    *,
+    attempt: int,
+    expected: tuple[type[Exception], ...] = (),
+) -> Span:
+    """Start the span for one call of a handler."""
+    if not (is_tracing() or events[0].record.headers):  # Most events take this path, so it builds nothing.
+        return Span(None)
     attributes = {
         **_attributes("process", topic),
         "messaging.consumer.group.name": group,
@@ -78,8 +56,11 @@ def processing(
         "coterie.offset": events[0].offset,
         "coterie.attempt": attempt,
     }
-    if len(events) > 1:
+    carriers = (carrier_in(each.record.headers) for each in events if each.record.headers)
+    parent = None
+    if len(events) == 1:
+        parent = next(carriers, None)
+    else:
         attributes["messaging.batch.message_count"] = len(events)
-    span = tracer.start(f"process {topic}", "consumer", attributes, None, links)
-    span.give_baggage(baggage_in(events))
-    return span
+    links = filter(None, carriers)
+    return resumed_span(parent, f"process {topic}", "consumer", attributes, links=links, expected=expected)

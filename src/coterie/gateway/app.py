@@ -20,10 +20,9 @@ from ..errors import InvalidConfiguration, NotFound, Overloaded, RemoteError, To
 from ..kernel import Runtime
 from ..kernel.rules import Action
 from ..kernel.telemetry import Counter, Family, Histogram, gauge
-from ..kernel.telemetry.logs import logged_as
+from ..kernel.telemetry.logs import logged_as, request_id
 from ..ports import Clock
-from ..ports.bindings import Bindings
-from ..ports.context import CURRENT, Call, Caller, Metadata, trace_ids
+from ..ports.context import CURRENT, Caller, Metadata
 from ..ports.usage import Usage
 from .access import OPEN_PATHS, Access
 from .authentication import AuthenticatingAccess
@@ -99,7 +98,6 @@ class Gateway:
         self.monotonic: Callable[[], float] = _loop_time if clock is None else clock.monotonic
         self._config = config
         self._mounted = mounted
-        self._tracer = None if runtime is None else runtime.operations.tracer
         self._sessions = None if runtime is None else runtime.sessions
         self._access = _access(config, runtime, mounted=mounted)
         self._caching = Caching(config, mounted=mounted)
@@ -242,9 +240,10 @@ class Gateway:
             allowed = b"GET, HEAD, POST, OPTIONS" if method.max_age_s else b"POST, OPTIONS"
             await exchange.answer_other_method(allowed)
             return
-        start_span(self._tracer, exchange, mounted=self._mounted)
+        exchange.span = start_span(exchange, self._backend.entropy, mounted=self._mounted)
         if (quota := self._access.quota(exchange)) is None:
-            await self._call(exchange, callee, method, guard, receive)
+            with exchange.span.current():
+                await self._call(exchange, callee, method, guard, receive)
             return
         async with quota:  # Before the body: a tenant that withholds its bodies would take all places.
             exchange.metadata = msgspec.structs.replace(exchange.metadata or Metadata(), counted=True)
@@ -384,10 +383,10 @@ class Gateway:
             isinstance(error, RemoteError) and error.remote_traceback
         )
         level, cause = (logging.WARNING, None) if elsewhere else (logging.ERROR, error)
-        ids, own = trace_ids(), trace_ids(Call("", Bindings(), None, exchange.metadata))
-        if ids and own and ids.request_id == own.request_id:  # The line gets the id, and repeats are counted.
+        own = exchange.metadata and exchange.metadata.request_id
+        if own and own == request_id():  # The line gets the id, and repeats are counted.
             logger.log(level, "internal error at %s: %s", exchange.path, error, exc_info=cause)
-            return ids.request_id
+            return own
         identifier = self._backend.entropy.identifier()
         logger.log(level, "internal error %s at %s: %s", identifier, exchange.path, error, exc_info=cause)
         return identifier

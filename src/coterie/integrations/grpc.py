@@ -11,7 +11,7 @@ from grpc import StatusCode, aio
 
 from ..calls.resilience import Guard, Policy
 from ..errors import CoterieError, DeadlineExceeded, Outcome, Overloaded, Unavailable
-from ..kernel.telemetry.tracing import trace_headers
+from ..kernel.telemetry.tracing import current_carrier
 from ..ports.context import CURRENT
 
 __all__ = ["channel"]
@@ -75,7 +75,7 @@ async def _passing_on(
     """Begin a call with the deadline and the trace of the running code."""
     if (here := CURRENT.get(None)) is not None:
         metadata = aio.Metadata(*(details.metadata or ()))
-        for name, value in trace_headers().items():
+        for name, value in (current_carrier() or {}).items():
             if name not in metadata:
                 metadata.add(name, value)
         left_s = None if here.deadline is None else here.deadline - asyncio.get_running_loop().time()

@@ -1,7 +1,7 @@
 """The one hook that sees every operation: each call, commit, lock and scheduled run.
 
 An operation is seen from outside: what kind it is, its name, who asked for it, until when, how it ended and
-how long it took. Traces, metrics and the simulator's recorder get it as an `Observer`.
+how long it took. Metrics and the simulator's recorder get it as an `Observer`.
 Nothing is built for a kind of operation without observers. Permissions are checked by `authorize`.
 
     with operations.begin("acquire", "stock", spec) as operation:
@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import Any, Literal, Protocol, Self, TypeAlias, TypeVar, get_args
 
@@ -20,7 +19,6 @@ from ..errors import CoterieError, Outcome, outcome_of
 from ..ports.context import CURRENT, Call
 from .events import PolicyEvent
 from .rules import Action
-from .telemetry.tracing import Span, Tracer, cleaned, entered
 
 __all__ = ["KINDS", "Kind", "Observer", "Operation", "Operations"]
 
@@ -54,8 +52,6 @@ Kind: TypeAlias = Literal[
     "dead_letter",  # a group gives an event up; subject: the `Delivery`
 ]
 KINDS: frozenset[Kind] = frozenset(get_args(Kind))
-_TRACED = frozenset({"read", "scan", "commit", "get", "update", "transaction", "acquire"})
-"""These get a span here. Calls, events and runs pass a context on, so their blocks start their spans."""
 
 
 class Operation:
@@ -184,42 +180,6 @@ class Observer:
         """A policy did something on behalf of a call: a retry, a hedge, a breaker that opens."""
 
 
-class _SpanObserver(Observer):
-    """Records one operation as a child of `parent`. It leaves out keys and values, which may be personal."""
-
-    def __init__(self, parent: Span) -> None:
-        self._parent = parent
-        self._span: Span | None = None
-        self._scope: AbstractContextManager[Any] | None = None
-
-    def began(self, operation: Operation) -> None:
-        kind, name, parent = operation.kind, operation.name, self._parent
-        if kind == "acquire":  # The name of a lock often holds an id, and the name of a span should not.
-            spec = operation.subject
-            self._span = parent.child(
-                f"acquire {spec.kind}", "internal", cleaned({"coterie.lock.name": spec.name})
-            )
-        elif kind == "transaction":
-            self._span = parent.child(f"transaction {name}", "internal", {})
-        else:
-            system = {"db.system.name": "coterie"} if kind in {"get", "update"} else parent.tracer.database
-            attributes = {**system, "db.operation.name": kind, "db.collection.name": name}
-            self._span = parent.child(f"{kind} {name}".rstrip(), "client", attributes)
-            return
-        if self._span is not None:
-            self._scope = entered(self._span)
-            self._scope.__enter__()
-
-    def ended(self, operation: Operation) -> None:
-        error = None if operation.outcome == "ok" else operation.error
-        if self._scope is not None:
-            self._scope.__exit__(
-                None if error is None else type(error), error, getattr(error, "__traceback__", None)
-            )
-        elif self._span is not None:
-            self._span.end(error)
-
-
 ObserverT = TypeVar("ObserverT", bound=Observer)
 
 
@@ -251,8 +211,6 @@ class Operations:
         """`Permissions.authorize`, if the app has rules."""
         self.has_rules: bool = False
         """Hot paths skip `authorize` without rules."""
-        self.tracer: Tracer | None = None
-        """None if tracing is off."""
         self.attempts: bool = False
         """Whether anybody wants to know of each attempt of a call."""
         for observer in observers:
@@ -273,19 +231,10 @@ class Operations:
     def begin(self, kind: Kind, name: str, subject: Any = None) -> Operation:
         """Return the operation that now begins, to be used with `with`."""
         observers = self._by_kind[kind]
-        if kind in _TRACED and (call := CURRENT.get(None)) and call.span is not None and call.span.live:
-            observers += (_SpanObserver(call.span),)
         return Operation(kind, name, subject, observers, self._time) if observers else _UNOBSERVED
 
     def event(self, event: PolicyEvent) -> None:
         """Tell the observers what a policy did."""
-        if (call := CURRENT.get(None)) and call.span is not None:
-            facts = {
-                "server.address": event.target,
-                "coterie.attempt": event.attempt,
-                "coterie.detail": event.detail,
-            }
-            call.span.event(event.kind.value, facts)
         for observer in self._observers:
             _tell(observer.event, event)
 

@@ -31,7 +31,6 @@ from ..work.tables import TablesBlock
 from ..work.workflows import WorkflowBlock
 from .lifespans import LifespanBlock
 from .tls import TlsBlock
-from .tracing import TracingBlock
 
 __all__ = ["blocks_of", "blocks_of_process"]
 
@@ -75,8 +74,6 @@ def blocks_of_process(
 ) -> Iterator[type[Block]]:
     """Yield all blocks of a node or a caller: those of its app, `extra`, and those that its settings need."""
     yield from _credentials(app, config, ports)
-    if config.tracing == "on":
-        yield TracingBlock
     if serves and "lifespans" in app.features:  # It opens before the app's work, and closes after it.
         yield LifespanBlock
     if config.edge:  # An edge is the only member of a cluster of its own.

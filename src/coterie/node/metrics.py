@@ -11,7 +11,6 @@ from ..gateway import Gateway, HttpServer
 from ..gateway.admin.facts import DETAIL, SUMMARIES
 from ..kernel import Runtime
 from ..kernel.telemetry import Family, Histogram, Key, Reading, counter, gauge, gauges, otlp, process
-from ..kernel.telemetry.exemplars import with_exemplars
 from ..kernel.telemetry.history import FRAME_S, MetricHistory, Snapshot
 from ..kernel.telemetry.red import red_families
 from ..ports.background import Background
@@ -48,7 +47,7 @@ class NodeMetrics:
         self._worst_lag_s = 0.0
         self._started = False
         self._export: MetricExport | None = None
-        if not self._simulated and otlp.wanted("METRICS"):
+        if not self._simulated and otlp.wanted():
             from ..kernel.telemetry import otlp_metrics
 
             self._export = otlp_metrics.MetricExport(
@@ -91,8 +90,6 @@ class NodeMetrics:
             families += process.process_families()
         if self._export is not None:
             families.append(self._export.pushes.family())
-        if (tracer := self._runtime.operations.tracer) is not None:
-            families = list(with_exemplars(families, tuple(tracer.buffer.latest)))
         overflow = counter(
             "coterie_metric_overflows_total",
             "Updates that were counted under the label _other, because a metric had too many series.",

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 from contextvars import ContextVar, Token
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
@@ -22,6 +22,7 @@ __all__ = [
     "CURRENT",
     "Call",
     "Caller",
+    "Carrier",
     "Metadata",
     "Principal",
     "Scope",
@@ -32,10 +33,12 @@ __all__ = [
     "leave",
     "load_session",
     "save_session",
-    "trace_ids",
 ]
 
 T = TypeVar("T")
+
+Carrier: TypeAlias = dict[str, str]
+"""A trace context, as the headers that an OpenTelemetry propagator writes. Coterie only passes it on."""
 
 
 class Principal(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -78,8 +81,7 @@ class Caller(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """What travels with a call besides its arguments and its deadline."""
 
-    traceparent: str | None = None
-    """W3C trace context, version 00."""
+    trace: Carrier | None = None
 
     idempotency_key: str | None = None
 
@@ -92,11 +94,8 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     principal: Principal | None = None
     """Who the call is made for; None for the app itself."""
 
-    tracestate: str | None = None
-    """What tracing vendors add to `traceparent`."""
-
     request_id: str | None = None
-    """The `X-Request-Id` of the HTTP request that led to the call, if it had one."""
+    """The `X-Request-Id` of the HTTP request that led to the call, if any."""
 
     message: str | None = None
     """Identifies a message to an actor, in all attempts to deliver it."""
@@ -106,9 +105,6 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
 
     caller: Caller | None = None
     """The execution that makes the call. It is not passed on."""
-
-    baggage: str | None = None
-    """W3C baggage, as its header has it."""
 
     counted: bool = False
     """Whether the call is part of one that has passed its tenant's quota, and so does not count again."""
@@ -143,8 +139,6 @@ class Call(msgspec.Struct, eq=False):
     lets through does not say that the whole call had no effect."""
     execution: Scope | None = None
     """The scope of the running code, if its effects are to happen once, or not at all."""
-    span: Any = None
-    """The `Span` that the running code belongs to; None if it is not traced."""
     session: Any = None
     """The causal `Session` that the running code belongs to; None in apps without causal maps."""
     work: object = None
@@ -172,7 +166,7 @@ def enter(deadline: float | None = None, key: str | None = None) -> tuple[Call, 
     here = CURRENT.get(_NOWHERE)
     until = here.deadline if deadline is None else deadline
     inner = Call(
-        here.node, here.bindings, until, here.metadata, key or here.key, False, here.execution, here.span,
+        here.node, here.bindings, until, here.metadata, key or here.key, False, here.execution,
         here.session, here.work,
     )  # fmt: skip
     return inner, CURRENT.set(inner)
@@ -213,31 +207,6 @@ def load_session(saved: str) -> None:
     """Let the running code depend on a context that `save_session` has returned."""
     if saved and (session := CURRENT.get(_NOWHERE).session) is not None:
         session.load(saved)
-
-
-class TraceIds(NamedTuple):
-    """What ties a log line or a measurement to a trace."""
-
-    trace_id: str
-    """32 hexadecimal digits."""
-    span_id: str
-    """16 hexadecimal digits."""
-    sampled: bool
-    """Whether the spans of the trace are recorded."""
-    request_id: str
-    """The `X-Request-Id` of the HTTP request, or else the trace id."""
-
-
-def trace_ids(call: Call | None = None) -> TraceIds | None:
-    """Return the ids of the trace that `call` belongs to, by default the current call, or None."""
-    call = call or CURRENT.get(_NOWHERE)
-    span, metadata = call.span, call.metadata
-    request_id = None if metadata is None else metadata.request_id
-    if span is not None and span.trace_id:
-        return TraceIds(span.trace_id, span.span_id, span.sampled, request_id or span.trace_id)
-    if metadata is None or not (parent := metadata.traceparent):
-        return None
-    return TraceIds(parent[3:35], parent[36:52], False, request_id or parent[3:35])
 
 
 async def acting(change: Awaitable[T]) -> T:

@@ -24,7 +24,7 @@ from ..kernel import Block, Channels, Runtime
 from ..kernel.membership import Endpoint, MemberDirectory
 from ..kernel.membership.membership import Membership
 from ..kernel.regions import check_home
-from ..kernel.telemetry.baggage import checked_baggage
+from ..kernel.telemetry.tracing import carrier_in
 from ..ports.codec import UNREADABLE
 from ..ports.context import Metadata, Principal
 from ..ports.wire import Channel, Failure, Handlers, Request
@@ -118,7 +118,6 @@ class _Guard:
         self._permissions: Permissions = runtime.bindings.get(Permissions) or Permissions(runtime.app)
         self._inner = inner
         self._services = runtime.block(ServiceBlock)
-        self._tracer = runtime.operations.tracer
 
     def handlers(self) -> Handlers:
         return msgspec.structs.replace(
@@ -189,8 +188,6 @@ class _Guard:
             except UNREADABLE as error:
                 raise InvalidArgument(f"{self._app} refuses the arguments: {error}") from None
         metadata = request.metadata or Metadata()
-        if self._tracer is not None:
-            metadata = self._tracer.admit(metadata, "other apps")
         if metadata.principal is not None:
             who = self._for_tenant(who, metadata.principal.tenant)
             check_home(self._bindings, who.tenant)
@@ -203,7 +200,7 @@ class _Guard:
             causal=None,
             callers=(),
             caller=None,
-            baggage=checked_baggage(metadata.baggage),
+            trace=carrier_in((metadata.trace or {}).items()),
             counted=False,
         )
         return True

@@ -261,5 +261,4 @@ class Cluster:
             bindings = first.call.bindings.copy()
             bindings[Node, self.app] = first  # So `app.asgi()` starts no node of its own.
             self._call.node, self._call.bindings = first.name, bindings
-            self._call.span = first.call.span
             self._call.session = self._call.session or first.call.session

@@ -12,6 +12,7 @@ import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration, Outcome, RateLimited
 from ...kernel.synchronous import Blocking, Presence, Synchronous, blocking, has_loop, is_plain, on_a_loop
+from ...kernel.telemetry.tracing import is_tracing
 from ...ports.annotations import signature_of
 from ...ports.context import Call, current
 from ..resilience import Balancer, Policy
@@ -21,7 +22,7 @@ from .methods import method_of
 from .quorums import Quorum
 from .recording import call_in_scope, stream_in_scope
 from .spec import MethodSpec, ServiceSpec
-from .tracing import calling, span_name, traced_call, traced_items
+from .tracing import traced_call, traced_stream
 
 __all__ = [
     "ClientMethod",
@@ -183,7 +184,7 @@ def _voting(spec: ServiceSpec, method: MethodSpec, bound: object, wanted: Quorum
         ask = functools.partial(binding.quorum, method, args, kwargs, quorum=wanted)
 
         def send(here: Call) -> Coroutine[Any, Any, Any]:
-            return traced_call(ask, method, here, local=False) if _is_traced(method, here) else ask(here)
+            return traced_call(ask, method, here, local=False) if is_tracing() else ask(here)
 
         return call_in_scope(binding, method, (args, kwargs, wanted), here, send, by_quorum=True)
 
@@ -230,7 +231,7 @@ def send_call(
     binding: ServiceBinding, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
 ) -> Coroutine[Any, Any, Any]:
     """Make a call, within a span if it is traced. It is not recorded."""
-    if (span := here.span) is not None and (span.trace_id or span.tracer.samples(span_name(method))):
+    if is_tracing():
         call = functools.partial(binding.call, method, args, kwargs)
         return traced_call(call, method, here, local=binding.local)
     return binding.call(method, args, kwargs, here)
@@ -241,10 +242,8 @@ def _streaming(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
         binding, here = _binding(bound)
 
         def open_for(here: Call) -> AsyncGenerator[Any, None]:
-            if not _is_traced(method, here):
-                return binding.stream(method, args, kwargs, here)
-            inner = calling(method, here, local=binding.local)
-            return traced_items(binding.stream(method, args, kwargs, inner), lambda: inner.span)
+            opened = functools.partial(binding.stream, method, args, kwargs)
+            return traced_stream(opened, method, here, local=binding.local) if is_tracing() else opened(here)
 
         if here.execution is None:
             items = open_for(here)
@@ -255,11 +254,6 @@ def _streaming(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
                 yield item
 
     return _with_signature(stream, spec, method)
-
-
-def _is_traced(method: MethodSpec, here: Call) -> bool:
-    """Return whether a call is part of a trace that is recorded, or starts one."""
-    return here.span is not None and bool(here.span.trace_id or here.span.tracer.samples(span_name(method)))
 
 
 def _binding(bound: object) -> tuple[ServiceBinding, Call]:

@@ -26,8 +26,8 @@ from ...kernel.sessions.session import Session, Sessions, check_claims
 from ...kernel.synchronous import as_async
 from ...kernel.telemetry import Family
 from ...kernel.telemetry.failures import Failures
-from ...kernel.telemetry.logs import logged_as
-from ...kernel.telemetry.tracing import describe
+from ...kernel.telemetry.logs import describe, logged_as
+from ...kernel.telemetry.tracing import is_tracing, traced_items
 from ...ports.annotations import signature_of
 from ...ports.bindings import Bindings
 from ...ports.clock import Clock
@@ -42,7 +42,7 @@ from .registry import ErrorRegistry
 from .replies import Replies
 from .spec import Admission, MethodSpec, ServiceSpec
 from .statistics import FAULTS, MethodStatistics, call_families
-from .tracing import ServerSpans
+from .tracing import server_span, traced_answer
 
 __all__ = ["Dispatcher", "Hosted", "Receiver"]
 
@@ -130,9 +130,7 @@ class Dispatcher:
         self._replies = replies
         self._failures = failures
         self._operations = operations or Operations()
-        self._spans = ServerSpans(self._operations.tracer, errors)
         self._sessions = bindings.get(Sessions) is not None
-        self._slow_s, self._inspects_all = self._spans.slow_s, self._spans.always or self._sessions
         self._answers = {} if answers is None else answers
         self._loop_time = asyncio.get_running_loop().time
         self._time = self._loop_time if clock is None else clock.monotonic
@@ -196,7 +194,7 @@ class Dispatcher:
         if hosted.limiters and limited:
             return await self._run_limited(hosted, arguments, here, finish)
         statistics, time = hosted.statistics, self._time
-        began, failure = time(), ""
+        began = time()
         statistics.began += 1
         try:
             sent = here.metadata
@@ -209,7 +207,6 @@ class Dispatcher:
             correct_outcome(error, self._errors, here)
             log_undeclared(error, self._errors, hosted.spec.target, here)
             self._failed(hosted, error, here)
-            failure = self._spans.failure(error)
             raise
         except BaseException as error:
             if _is_stray(error):
@@ -218,13 +215,9 @@ class Dispatcher:
             if self._is_late(here, time() - began):
                 late = too_late(hosted.spec, Outcome.UNKNOWN)
                 self._failed(hosted, late.with_traceback(error.__traceback__), here)
-                failure = DeadlineExceeded.__name__
             raise
         finally:
-            seconds = time() - began
-            statistics.ended(seconds)
-            if failure or seconds > self._slow_s:
-                self._spans.notable(hosted.spec, here, seconds, failure)
+            statistics.ended(time() - began)
 
     async def _run_limited(
         self, hosted: Hosted, arguments: tuple[Any, ...], here: Call, finish: Callable[[Any], Any]
@@ -349,10 +342,10 @@ class Dispatcher:
         """
         until = self._loop_time() + timeout_s
         here = Call(self._node, self._bindings, until, metadata, session=session)
-        run = partial(self.run, self._methods[method.target], astuple(arguments), here, _unchanged)
         if (receiver := self._receivers.get(method.target)) is not None:
-            run = partial(receiver.forward, method, astuple(arguments), here)
-        work = self._spans.serve(run, method, here, "internal")
+            work = receiver.forward(method, astuple(arguments), here)
+        else:
+            work = self.run(self._methods[method.target], astuple(arguments), here, _unchanged)
         return await within(work, until, partial(too_late, method, Outcome.UNKNOWN))
 
     def stream(
@@ -367,8 +360,7 @@ class Dispatcher:
         """Call a hosted streaming method with typed arguments and iterate over its items."""
         until = self._loop_time() + timeout_s
         here = Call(self._node, self._bindings, until, metadata, session=session)
-        items = self.iterate(self._methods[method.target], astuple(arguments), here, _unchanged, until=until)
-        return self._spans.stream(items, method, here, "internal")
+        return self.iterate(self._methods[method.target], astuple(arguments), here, _unchanged, until=until)
 
     # The wire calls the two below for every request, each in a context of its own, and enforces the deadline.
 
@@ -377,11 +369,11 @@ class Dispatcher:
         if target not in self._unary and self._resolve(target, streaming=False) is None:
             return self._answer_question(target, request.body)
         hosted, arguments = self.accept(target, request.body)
-        sent = request.metadata
-        here = Call(self._node, self._bindings, request.deadline, sent)
-        if not self._inspects_all and (sent is None or not (sent.traceparent or sent.causal)):
-            return self.run(hosted, arguments, here, hosted.encode)
-        work = self._spans.serve(partial(self.run, hosted, arguments, here, hosted.encode), hosted.spec, here)
+        here = Call(self._node, self._bindings, request.deadline, request.metadata)
+        if is_tracing():
+            work = traced_answer(partial(self.run, hosted, arguments, here, hosted.encode), hosted.spec, here)
+        else:
+            work = self.run(hosted, arguments, here, hosted.encode)
         if self._in_session(here):
             return answer(here, work, self._failure)
         return work
@@ -399,7 +391,8 @@ class Dispatcher:
         hosted, arguments = self.accept(request.target, request.body, streaming=True)
         here = Call(self._node, self._bindings, request.deadline, request.metadata)
         items = self.iterate(hosted, arguments, here, hosted.encode, until=None)
-        items = self._spans.stream(items, hosted.spec, here)
+        if is_tracing():
+            items = traced_items(items, server_span(hosted.spec, here))
         if self._in_session(here):
             return answer_stream(here, items, self._failure)
         return items

@@ -19,9 +19,9 @@ from ...errors import (
     WrongRegion,
 )
 from ...kernel.executions import OUTAGES
-from ...kernel.telemetry.logs import ErrorGroups, mark_logged
-from ...kernel.telemetry.tracing import describe
-from ...ports.context import CURRENT, Call, trace_ids
+from ...kernel.telemetry.logs import ErrorGroups, describe, mark_logged, request_id
+from ...kernel.telemetry.tracing import trace_ids
+from ...ports.context import CURRENT, Call
 from ...ports.wire import Failure
 from ..resilience.stepping import within
 from .registry import OURS, ErrorRegistry, is_confidential, mark_confidential
@@ -135,8 +135,7 @@ def count_outage(error: BaseException, target: str, call: Call) -> None:
     if (groups := call.bindings.get(ErrorGroups)) is not None:
         message, raised = f"{target} failed: {describe(error)}", (type(error), error, None)
         record = logging.LogRecord(OUTAGE_LOGGER, logging.WARNING, "", 0, message, None, raised, target)
-        ids = trace_ids(call)
-        groups.add(record, ids.trace_id if ids and ids.sampled else "", ids.request_id[:128] if ids else "")
+        groups.add(record, trace_ids().trace_id, request_id())
 
 
 def withheld(error: BaseException) -> str:

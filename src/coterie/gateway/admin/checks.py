@@ -120,7 +120,7 @@ CHECKS: Mapping[str, Check] = {
         "network between them.",
     ),
     "engine_slow": Check(
-        "warning", "engine", "coterie trace TARGET --slowest",
+        "warning", "engine", "coterie status TARGET",
         "Each read and write takes that long. Look at the load of the engine's servers, and at the network.",
     ),
     "node_slow": Check(

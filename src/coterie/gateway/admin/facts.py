@@ -10,16 +10,11 @@ from ...kernel.detection import DetectionStatus
 from ...kernel.membership import Member
 from ...kernel.questions import Question
 from ...kernel.telemetry.history import Detail, Period, Periods, Summary
-from ...kernel.telemetry.spans import Search, SpanData, TraceSummary
 
 __all__ = [
     "DETAIL",
     "FACTS",
     "SUMMARIES",
-    "TRACE_HANDLERS",
-    "TRACE_SEARCH",
-    "TRACE_SPANS",
-    "TRACE_SUMMARIES",
     "NodeFacts",
     "NodeStatus",
     "status_of",
@@ -66,10 +61,6 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
 FACTS = Question[None, NodeFacts]("facts")
 DETAIL = Question[Period, Detail | None]("metrics.detail")
 SUMMARIES = Question[Periods, list[Summary | None]]("metrics.summaries")
-TRACE_SEARCH = Question[Search, list[TraceSummary]]("traces.search")
-TRACE_SUMMARIES = Question[list[str], list[TraceSummary]]("traces.summaries")
-TRACE_SPANS = Question[list[str], list[SpanData]]("traces.spans")
-TRACE_HANDLERS = Question[list[str], list[tuple[str, str]]]("traces.handlers")
 
 
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):

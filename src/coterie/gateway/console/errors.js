@@ -82,7 +82,7 @@ function detail({ type, logger, message, first, last, nodes, traces, traceback }
           .map(([node, n]) => `${node} (${number(n)})`)
           .join(", "),
         Traces:
-          traces.length > 0 && row(traces.map((id) => link(address("traces", { id }), code(id.slice(0, 8))))),
+          traces.length > 0 && row(traces.map((id) => code(id))),
       }),
       traceback && block(traceback),
     ),

@@ -83,7 +83,7 @@ export function openHelp() {
       "div.stack",
       {},
       h("h2", { id: "dialog-title" }, "Keys"),
-      facts({ "Ctrl K": "Find a view, an action, a run or a trace", "1 to 9, 0": "Go to a view", ...keys }),
+      facts({ "Ctrl K": "Find a view, an action or a run", "1 to 9, 0": "Go to a view", ...keys }),
       row(
         h(
           "label.row",
@@ -108,9 +108,9 @@ function paletteOptions(text) {
   const known = [...reachable().map(({ title, name }) => jump(title, address(name))), ...actions];
   const words = text.toLowerCase().split(" ");
   const options = known.filter(({ label }) => words.every((word) => label.toLowerCase().includes(word)));
-  if (/^[\da-f]{32}$/.test(text)) options.push(jump(`Open trace ${text}`, address("traces", { id: text })));
-  for (const { name, title } of menu().filter(({ name }) => text && ["workflows", "traces"].includes(name)))
-    options.push(jump(`Search ${title.toLowerCase()} for ${text}`, address(name, { search: text })));
+  const runs = menu().find(({ name }) => name === "workflows");
+  if (text && runs)
+    options.push(jump(`Search ${runs.title.toLowerCase()} for ${text}`, address(runs.name, { search: text })));
   return options.slice(0, MAX_OPTIONS);
 }
 
@@ -141,7 +141,7 @@ export function openPalette() {
     h(
       "div.stack",
       {},
-      h("h2", { id: "dialog-title" }, "Find a view, an action, a run or a trace"),
+      h("h2", { id: "dialog-title" }, "Find a view, an action or a run"),
       h("input", { ...combobox, "aria-activedescendant": `option-${active}`, oninput, onkeydown }),
       h(
         "ul",

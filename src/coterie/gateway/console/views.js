@@ -14,14 +14,12 @@ import { services } from "./services.js";
 import { about, declares } from "./session.js";
 import { state } from "./state.js";
 import { topics } from "./topics.js";
-import { traces } from "./traces.js";
 import { workflows } from "./workflows.js";
 
 /** `needs` says what a program must declare, one of them at least, for the view to be in its menu. */
 export const views = () => [
   { name: "overview", title: "Overview", draw: overview },
   { name: "workflows", title: capitalize(runnables("s", " and ")), draw: workflows, needs: RUNNABLES },
-  { name: "traces", title: "Traces", draw: traces },
   { name: "topics", title: "Topics", draw: topics, needs: ["topic"] },
   { name: "services", title: "Services", draw: services, needs: ["service"] },
   { name: "state", title: "State and locks", draw: state, needs: ["map", "lock", "leader"] },

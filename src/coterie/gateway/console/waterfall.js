@@ -1,4 +1,4 @@
-// Bars on a time axis: the spans of a trace, or the steps of a workflow run.
+// Bars on a time axis: the steps of a workflow run.
 
 import { h } from "./dom.js";
 import { duration } from "./format.js";
@@ -15,7 +15,6 @@ import { footer } from "./widgets.js";
  * @property {number | null} start In Unix seconds, or null if it has not started.
  * @property {number | null} seconds
  * @property {Look} look
- * @property {boolean} [current]
  */
 
 /** @param {[string, string]} headings @param {Bar[]} bars @param {Partial<Record<Look, string>>} legend */
@@ -26,11 +25,11 @@ export function waterfall(headings, bars, legend) {
   const share = (/** @type {number} */ seconds) => `${(100 * seconds) / length}%`;
   const ticks =
     times.length > 0 && [0, 1, 2, 3].map((n) => h("span", {}, n ? duration((length * n) / 4) : "0"));
-  const rows = bars.map(({ key, label, note, depth, start, seconds, look, current }) => {
+  const rows = bars.map(({ key, label, note, depth, start, seconds, look }) => {
     const style = start !== null && { left: share(start - first), width: share(seconds ?? 0) };
     return h(
       "li",
-      { key, "aria-current": current || null },
+      { key },
       h("span.label", { style: { paddingLeft: `${Math.min(depth, 10) * 12}px` } }, label),
       h("span.faint", {}, note),
       h(

@@ -51,7 +51,7 @@ _IN_TABLES = {
     "edges": "edge_maps edge sync sync_every_s local_services edge_token edge_ca edge_certificate",
     "work": "queues threads workers pool",
     "retention": "replies_s runs_s audit_s",
-    "telemetry": "tracing trace_sample trace_slow_s trace_incoming_per_s log_level log_format",
+    "telemetry": "log_level log_format",
 }
 """The settings in each table of the file. Those that say where the data is stand above all tables."""
 
@@ -210,16 +210,6 @@ class NodeConfig:
         1.0, "The node's share of the calls, relative to the weights of the other nodes."
     )
 
-    tracing: Literal["on", "off"] = _setting("on", "`off` records no spans, but passes trace contexts on.")
-    trace_sample: Annotated[float, Range(0, 1)] | None = _setting(
-        None, "The share of new traces to record; by default one a second for each operation.", "SHARE"
-    )
-    trace_slow_s: Annotated[float, Range(0, DAY_S)] = _setting(
-        1.0, "A call that takes this long leaves a span even if it is not sampled."
-    )
-    trace_incoming_per_s: Annotated[float, Range(0, 1_000_000)] = _setting(
-        100.0, "How many traces a node records because HTTP clients, events or other apps ask for it."
-    )
     log_level: str = _setting(
         "", "What is logged, as in `info,coterie.topics=debug`; by default warnings and errors.", "LEVELS"
     )

@@ -48,8 +48,6 @@ class LogFormatter(logging.Formatter):
             str(fields.pop(name, ""))
             for name in ("time", "level", "node", "logger", "message", "traceback", "span_id")
         )
-        if fields.get("request_id") == fields.get("trace_id"):
-            fields.pop("request_id", None)
         rest = " ".join(f"{k}={v!r}" if " " in str(v) else f"{k}={v}" for k, v in fields.items())
         parts = (at, "2"), (node, "36"), (level.upper(), _COLOURS.get(level, "")), (f"{logger}:", "2")
         line = " ".join(self._paint(*part) for part in (*parts, (message, ""), (rest, "2")) if part[0])

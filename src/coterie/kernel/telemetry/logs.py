@@ -17,19 +17,22 @@ import msgspec
 
 from ...errors import CoterieError, InvalidConfiguration, RemoteError
 from ...ports import mask_url
-from ...ports.context import CURRENT, trace_ids
+from ...ports.context import CURRENT
+from .tracing import trace_ids
 
 __all__ = [
     "ErrorGroup",
     "ErrorGroups",
     "add_context",
     "conceal",
+    "describe",
     "exception_of",
     "logged_as",
     "mark_logged",
     "origin",
     "parse_levels",
     "redact",
+    "request_id",
     "traceback_of",
     "unexpected",
 ]
@@ -90,6 +93,21 @@ def _masked(url: str, index: int) -> str:
     return f"{start}{separator}(omitted)"
 
 
+def describe(error: BaseException) -> str:
+    """Return an exception as `Type: message`, shortened and without secrets."""
+    try:
+        message = redact(str(error), 1000)[:256]
+    except Exception:  # noqa: BLE001 - a broken `__str__` must not hide the error itself
+        message = ""
+    return f"{type(error).__name__}: {message}".removesuffix(": ")
+
+
+def request_id() -> str:
+    """Return the id of the HTTP request that the running code serves, or an empty string."""
+    call = CURRENT.get(None)
+    return (call.metadata.request_id or "")[:128] if call and call.metadata else ""
+
+
 def unexpected(error: BaseException) -> BaseException | None:
     """Return `error` as the `exc_info` of a line, or None if its message says it all.
 
@@ -100,8 +118,7 @@ def unexpected(error: BaseException) -> BaseException | None:
 
 def mark_logged(error: BaseException) -> None:
     """Note that `error` is in the log, for the layers that it passes on its way to the caller."""
-    ids = trace_ids()
-    vars(error)["_coterie_logged"] = ids.request_id if ids else ""
+    vars(error)["_coterie_logged"] = request_id()
 
 
 def logged_as(error: BaseException) -> str | None:
@@ -152,7 +169,7 @@ class ErrorGroup(msgspec.Struct, frozen=True, kw_only=True):
     first: float
     last: float
     traces: tuple[str, ...] = ()
-    """The ids of the latest sampled traces, newest first."""
+    """The ids of the latest traces, newest first."""
     requests: tuple[str, ...] = ()
     """The ids of the latest requests, newest first."""
 
@@ -216,20 +233,19 @@ class _RecordFactory:
         if hasattr(record, "coterie_node"):  # The program's own factory stands between two of these.
             return record
         call = CURRENT.get(None)
-        ids = trace_ids()
-        request = ids.request_id[:128] if ids else ""
+        ids, request = trace_ids(), request_id()
         # The names have a prefix because `extra=` refuses names that a record already has.
         vars(record).update(
             coterie_node=call.node if call else "",
-            coterie_trace_id=ids.trace_id if ids else "",
-            coterie_span_id=ids.span_id if ids else "",
+            coterie_trace_id=ids.trace_id,
+            coterie_span_id=ids.span_id,
             coterie_request_id=request,
             coterie_principal=str(call.principal or "") if call else "",
         )
         least = logging.WARNING if record.exc_info else logging.ERROR
         if call and (record.levelno or 0) >= least and (groups := call.bindings.get(ErrorGroups)):
             with suppress(Exception):  # Logging never raises. The handler reports a malformed record.
-                groups.add(record, ids.trace_id if ids and ids.sampled else "", request)
+                groups.add(record, ids.trace_id, request)
         return record
 
 

@@ -22,7 +22,6 @@ __all__ = [
     "MAX_SERIES",
     "Counter",
     "Distribution",
-    "Exemplar",
     "Family",
     "Histogram",
     "Sample",
@@ -62,15 +61,6 @@ MAX_SERIES = 1000
 _MAX_LABEL_CHARACTERS = 500
 
 
-class Exemplar(msgspec.Struct, frozen=True, gc=False):
-    """A traced example of a duration. Ids are hexadecimal; `time` is its end, in seconds since 1970."""
-
-    trace_id: str
-    span_id: str
-    value: float
-    time: float
-
-
 class Distribution(msgspec.Struct, frozen=True, gc=False):
     """What a histogram holds for one set of labels.
 
@@ -80,8 +70,6 @@ class Distribution(msgspec.Struct, frozen=True, gc=False):
     bounds: tuple[float, ...]
     counts: tuple[int, ...]
     sum: float
-    exemplars: dict[int, Exemplar] | None = None
-    """By the index of their bucket."""
 
 
 class Sample(msgspec.Struct, frozen=True, gc=False):

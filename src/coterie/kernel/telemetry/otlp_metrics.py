@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from typing import Any
 
 from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
-from opentelemetry.sdk.metrics import Exemplar
 from opentelemetry.sdk.metrics import export as sdk
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
@@ -91,12 +90,8 @@ def _metric(family: Family, start_ns: int, now_ns: int) -> sdk.Metric:
     for sample in family.samples:
         head, value = (dict(zip(family.labels, sample.labels, strict=True)), start_ns, now_ns), sample.value
         if isinstance(value, Distribution):
-            exemplars = [
-                Exemplar({}, each.value, _ns(each.time), int(each.span_id, 16), int(each.trace_id, 16))
-                for each in (value.exemplars or {}).values()
-            ]
             point = *head, sum(value.counts), value.sum, value.counts, value.bounds
-            histograms.append(sdk.HistogramDataPoint(*point, unknown, unknown, exemplars))
+            histograms.append(sdk.HistogramDataPoint(*point, unknown, unknown))
         else:
             numbers.append(sdk.NumberDataPoint(*head, float(value)))
     cumulative = sdk.AggregationTemporality.CUMULATIVE

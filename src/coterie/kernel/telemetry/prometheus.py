@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from .metrics import Distribution, Family
 
@@ -64,13 +64,8 @@ def _metric(family: Family) -> Metric:
     return metric
 
 
-def _cumulative(distribution: Distribution) -> list[Any]:
-    from prometheus_client.samples import Exemplar
+def _cumulative(distribution: Distribution) -> list[tuple[str, float]]:
     from prometheus_client.utils import floatToGoString
 
     bounds = map(floatToGoString, (*distribution.bounds, math.inf))
-    buckets: list[Any] = list(zip(bounds, map(float, accumulate(distribution.counts)), strict=True))
-    for index, each in (distribution.exemplars or {}).items():
-        ids = {"trace_id": each.trace_id, "span_id": each.span_id}
-        buckets[index] += (Exemplar(ids, each.value, each.time),)
-    return buckets
+    return list(zip(bounds, map(float, accumulate(distribution.counts)), strict=True))

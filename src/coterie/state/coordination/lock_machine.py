@@ -55,8 +55,6 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fal
     task: str = ""
     since: float = 0.0
     """Seconds since 1970, by the clock of the node."""
-    traceparent: str = ""
-    """The span that asks, if it is sampled. Those who wait for it link to it."""
     work: bytes = b""
     """The same for all attempts at the execution that asks."""
 

@@ -21,10 +21,8 @@ from ...kernel.leases import QUEUE_FENCE
 from ...kernel.names import quoted
 from ...kernel.node_lease import NodeLease, NodeLeases
 from ...kernel.reading import read_all
-from ...kernel.telemetry.tracing import Span
 from ...ports.background import backoff_s
 from ...ports.clock import Clock
-from ...ports.context import CURRENT
 from ...ports.entropy import Entropy
 from ...ports.store import ABSENT, Check, Commit, Put, Store, version_of
 from .lease import Lease
@@ -297,7 +295,6 @@ class Queues:
             owner=owner,
             task="" if task is None else task.get_name(),
             since=self._clock.time(),
-            traceparent=span.context.traceparent if (span := _sampled_span()) else "",
             work=_work(),
         )
         tail = self._tail(spec)
@@ -326,9 +323,6 @@ class Queues:
                     self._behind_own.add(own.owner)
                 if not spec.waits:
                     raise _not_free(spec)
-                if span := _sampled_span():
-                    for holder in sorted(queue, key=lambda each: each.version)[: spec.places]:
-                        span.link(holder.request.traceparent)
                 await self._wait_change(spec, state.ahead, id_)
                 failures = 0
             except Unavailable as error:
@@ -388,11 +382,6 @@ class Queues:
 def _work() -> bytes:
     """Return what all attempts at the running execution have in common. Empty outside of one."""
     return digest_of(scope.pages.prefix) if isinstance(scope := current_scope(), Execution) else b""
-
-
-def _sampled_span() -> Span | None:
-    call = CURRENT.get(None)
-    return call.span if call and call.span and call.span.trace_id and call.span.sampled else None
 
 
 def _not_free(spec: QueueSpec) -> DeadlineExceeded:

@@ -42,8 +42,8 @@ class Catalog:
             app, ports.store, ports.clock, ports.entropy, ForeignIndexes(runtime, maps)
         )
         self.observed: Store = self.store
-        """The same Store, for what the program itself reads and writes: observers and traces see that."""
-        if operations.tracer or operations.observed("read") or operations.observed("commit"):
+        """The same Store, for what the program itself reads and writes: observers see that."""
+        if operations.observed("read") or operations.observed("commit"):
             self.observed = ObservedStore(self.store, maps_prefix(app), operations)
         self.lines: Lines = Lines(runtime, self.observed)
         self.indexes: dict[str, IndexBinding] = {}

@@ -1,4 +1,4 @@
-"""The Store that maps use while an observer or a tracer follows their operations."""
+"""The Store that maps use while an observer follows their operations."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from ...kernel import Operations
-from ...ports.context import CURRENT
 from ...ports.store import Commit, Entry, Page, Store, StoreGuarantees, Watch
 
 __all__ = ["ObservedStore"]
@@ -19,7 +18,6 @@ class ObservedStore:
         self._inner = inner
         self._prefix = prefix
         self._operations = operations
-        self._observed = operations.observed("read") or operations.observed("commit")
         self.scan: Callable[..., Coroutine[Any, Any, Page]] = inner.scan
         self.watch: Callable[[str], Watch] = inner.watch
         self.grant: Callable[[float], Coroutine[Any, Any, int]] = inner.grant
@@ -32,13 +30,7 @@ class ObservedStore:
         return self._inner.guarantees
 
     def get(self, key: str) -> Coroutine[Any, Any, Entry | None]:
-        span = CURRENT.get().span
-        followed = (self._observed or (span and span.live)) and key.startswith(self._prefix)
-        return self._get(key) if followed else self._inner.get(key)
-
-    def commit(self, commit: Commit) -> Coroutine[Any, Any, int]:
-        span = CURRENT.get().span
-        return self._commit(commit) if self._observed or (span and span.live) else self._inner.commit(commit)
+        return self._get(key) if key.startswith(self._prefix) else self._inner.get(key)
 
     async def _get(self, key: str) -> Entry | None:
         name, _, within = key[len(self._prefix) :].partition("/")
@@ -46,7 +38,7 @@ class ObservedStore:
             operation.result = entry = await self._inner.get(key)
         return entry
 
-    async def _commit(self, commit: Commit) -> int:
+    async def commit(self, commit: Commit) -> int:
         keys = (*(put.key for put in commit.puts), *commit.deletes, *(check.key for check in commit.checks))
         names = {key[len(self._prefix) :].partition("/")[0] for key in keys if key.startswith(self._prefix)}
         with self._operations.begin("commit", ", ".join(sorted(names)), commit) as operation:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from ...calls.resilience import Policy, deadline
 from ...kernel.executions import once
 from ...kernel.telemetry import otlp
+from ...kernel.telemetry.tracing import is_tracing
 from ...ports.guarantees import Durability, Scope
 from ...state.large.maps import LargeMap
 from ...state.merged.maps import MergedMap
@@ -179,12 +180,11 @@ def _fallbacks(program: Program) -> _Said:
 
 def _monitoring(program: Program) -> _Said:
     config = program.config
-    is_served, is_pushed, is_traced = config.http != "off", otlp.wanted("METRICS"), config.tracing == "on"
-    export = "exported by OTLP" if otlp.wanted("TRACES") else "only the nodes keep them"
+    is_served, is_pushed, is_traced = config.http != "off", otlp.wanted(), is_tracing()
     metrics = "metrics are at /metrics of each node; whether anybody scrapes them cannot be seen from here"
     unserved = "http is off and no OTEL_EXPORTER_OTLP_ENDPOINT is set, so only `coterie top` sees metrics"
     return "yes" if is_traced and (is_served or is_pushed) else "no", [
-        f"spans are recorded, and {export}" if is_traced else "tracing is off",
+        "the program sets a TracerProvider" if is_traced else "importing the program sets no TracerProvider",
         "metrics are exported by OTLP" if is_pushed else metrics if is_served else unserved,
     ]
 

@@ -130,7 +130,6 @@ async def run_node(
         lease_s=lease_s,
         data=DATA,
         cluster_key=_CLUSTER_KEY,
-        tracing="off",
     )
     await _run(engine, app, config, watch or Watch())
 
@@ -149,9 +148,7 @@ async def run_edge(
     Its maps are on the host's disk. Its engine is in memory, so its schedules start over with each process.
     """
     name, urls = socket.gethostname(), ",".join(f"ws://{host}:{_EDGE_PORT}" for host in centre)
-    config = NodeConfig(
-        name=name, listen=f"localhost:{WIRE_PORT}", http="off", tls="mesh", tracing="off", gossip_s=0
-    )
+    config = NodeConfig(name=name, listen=f"localhost:{WIRE_PORT}", http="off", tls="mesh", gossip_s=0)
     config = replace(config, data=DATA, edge=urls, edge_token=_EDGE_TOKEN, sync=sync, sync_every_s=every_s)
     await _run(engine, app, config, watch or Watch())
 
@@ -199,7 +196,7 @@ async def connected(
     """Let the app's handles work in this block. The caller does not join the cluster."""
     loaded, watch = load_app(engine, app), watch or Watch()
     async with open_ports(engine) as ports:
-        config = NodeConfig(name=socket.gethostname(), http="off", cluster_key=_CLUSTER_KEY, tracing="off")
+        config = NodeConfig(name=socket.gethostname(), http="off", cluster_key=_CLUSTER_KEY)
         while True:
             caller = connect(
                 loaded,

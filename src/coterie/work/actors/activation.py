@@ -25,6 +25,7 @@ from ...errors import (
 )
 from ...kernel.executions import EFFECT, StepRecord, is_cancelled, is_outage, is_panic, read_record
 from ...kernel.sessions.session import Sessions
+from ...kernel.telemetry.tracing import resumed_span
 from ...ports.context import CURRENT, Call, Metadata, Principal, load_session, save_session
 from ...ports.store import ABSENT, Entry, Put, version_of
 from ...ports.threads import outlasting
@@ -397,7 +398,8 @@ class Activation:
         CURRENT.set(here)
         try:
             async with asyncio.timeout_at(here.deadline):
-                await self.run_observed(turn, here)
+                with resumed_span(None, f"{self._resources.spec.name}/{turn.method.name}", "internal", {}):
+                    await self.run_observed(turn, here)
         except asyncio.CancelledError as error:
             if is_cancelled():
                 raise

@@ -18,9 +18,9 @@ from ...kernel.executions import Again, Done, Execution, Failed, Journal, RetryP
 from ...kernel.names import quoted
 from ...kernel.sessions.session import Sessions
 from ...kernel.telemetry.logs import redact, unexpected
-from ...kernel.telemetry.tracing import Span, entered
+from ...kernel.telemetry.tracing import resumed_span
 from ...ports.background import Background, cancel_and_wait, wait_at_most
-from ...ports.context import CURRENT, Call, current
+from ...ports.context import CURRENT, Call, Metadata, current
 from ...ports.store import ABSENT, Batch, Change, Check, Commit, Put
 from ...state.coordination.coordination import Coordination
 from .machine import (
@@ -212,15 +212,6 @@ class ScheduleRunner:
         record = self._view.record
         return record is not None and bool(record.runs) and record.runs[-1].node == self._here.node
 
-    def _span(self, attempt: int) -> Span | None:
-        """Start a trace for one attempt, if it is sampled."""
-        tracer, name = self._here.operations.tracer, f"schedule {self._schedule.label}"
-        return (
-            tracer.start(name, "internal", {"coterie.attempt": attempt})
-            if tracer and tracer.samples(name)
-            else None
-        )
-
     async def _run(self, run: Run, tick: Tick, claim: LeasedClaim) -> None:
         """Run the function until it succeeds or gives up, and write down how it ended."""
         here = self._here
@@ -262,14 +253,15 @@ class ScheduleRunner:
             if (error := verdict.error) is not None:
                 text = "%r failed; retrying in %.2g s: %s"
                 _log.warning(text, schedule.name, verdict.pause_s, _text(error), exc_info=unexpected(error))
-            CURRENT.get().span, after = None, verdict
+            after = verdict
             await asyncio.sleep(verdict.pause_s)
 
     async def _call(self, execution: Execution, tick: Tick, tries: int) -> None:
-        span = self._span(tries)  # It stays the current one, so that a failure is logged with its id.
-        CURRENT.set(msgspec.structs.replace(CURRENT.get(), execution=execution, span=span))
+        span = resumed_span(None, f"schedule {self._schedule.label}", "internal", {"coterie.attempt": tries})
+        metadata = Metadata(span.carrier) if span.carrier else None
+        CURRENT.set(msgspec.structs.replace(CURRENT.get(), execution=execution, metadata=metadata))
         with (
-            entered(span),
+            span,
             self._here.operations.begin("run", self._schedule.name, (self._schedule, tick)) as operation,
         ):
             operation.result = await self._schedule.run(tick)

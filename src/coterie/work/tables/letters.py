@@ -13,6 +13,7 @@ from msgspec.structs import asdict
 from ...errors import InvalidArgument, NotFound
 from ...events.topic import Topic
 from ...kernel import Runtime
+from ...kernel.telemetry.tracing import current_carrier, resumed
 from ...ports import Entropy
 from ...ports.codec import UNENCODABLE
 from ...ports.context import CURRENT, Call, Metadata, save_session
@@ -130,9 +131,7 @@ def _row(target: Workflow[..., Any] | Topic[Any], content: object, ordered_by: s
     entropy, here = _entropy(), CURRENT.get(None)
     token, encoded = entropy.secret(16).hex(), _encode(content)
     given = (here and here.metadata) or Metadata()
-    metadata = Metadata(
-        given.traceparent, principal=given.principal, tracestate=given.tracestate, baggage=given.baggage
-    )
+    metadata = Metadata(current_carrier(), principal=given.principal, request_id=given.request_id)
     if target.encrypt is not None:
         tenant = given.principal.tenant if given.principal and target.per_tenant else ""
         encoded = target.encrypt.encrypt(encoded, _SCOPE, token, entropy.secret, tenant)
@@ -157,20 +156,21 @@ def stage(runtime: Runtime, draft: Draft, token: str, body: bytes) -> str:
     session = runtime.sessions and runtime.sessions.start(letter.seen)
     before = CURRENT.set(Call(runtime.name, runtime.bindings, None, letter.metadata, session=session))
     try:
-        match target, _read_content(encoded):
-            case Topic(), _Event(value, key):
-                write = target.staged(target.codec.decode(value), 0.0, key, ()).write
+        with resumed(letter.metadata.trace):
+            match target, _read_content(encoded):
+                case Topic(), _Event(value, key):
+                    write = target.staged(target.codec.decode(value), 0.0, key, ()).write
 
-                async def publish(draft: Draft) -> None:
-                    draft.events.append(await write())
+                    async def publish(draft: Draft) -> None:
+                        draft.events.append(await write())
 
-                draft.defer(object(), publish)
-                return ""
-            case Workflow(), _Signal(id_, message):
-                (run := Handle(target, id_)).staged(draft, message)
-                return run.path
-            case Workflow(), _Start() as start:
-                return _stage_start(runtime, draft, target, start).path
+                    draft.defer(object(), publish)
+                    return ""
+                case Workflow(), _Signal(id_, message):
+                    (run := Handle(target, id_)).staged(draft, message)
+                    return run.path
+                case Workflow(), _Start() as start:
+                    return _stage_start(runtime, draft, target, start).path
         raise InvalidArgument(f"{target!r} cannot do what the row asks for")
     finally:
         CURRENT.reset(before)

@@ -17,7 +17,7 @@ from ...kernel import StepRecord
 from ...kernel.executions import Entry, ItemMarks, Variables
 from ...kernel.names import quoted
 from ...ports.codec import record_decoder
-from ...ports.context import Principal
+from ...ports.context import Carrier, Principal
 from ...ports.wire import Failure
 
 __all__ = [
@@ -210,10 +210,10 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What it can be found by."""
     principal: Principal | None = None
     """Who started it, unless that was the app itself."""
-    trace: tuple[str, str, str] | None = None
-    """The `traceparent`, `tracestate` and request id of whatever started it."""
-    baggage: str | None = None
-    """The W3C baggage of whatever started it."""
+    trace: Carrier | None = None
+    """The trace context of whatever started it."""
+    request_id: str | None = None
+    """The id of the HTTP request that started it, for log lines."""
     seen: str = ""
     """The causal context when it started, began its last turn, or ended."""
     due: float = 0.0

@@ -30,9 +30,8 @@ from ...kernel.claims import Lost
 from ...kernel.executions import Again, Done, Execution, Failed, RetryPolicy, is_outage
 from ...kernel.synchronous import in_thread, is_plain
 from ...kernel.telemetry.logs import redact, unexpected
-from ...kernel.telemetry.tracing import UNTRACED, Span
 from ...ports.codec import UNENCODABLE
-from ...ports.context import CURRENT, Call
+from ...ports.context import CURRENT, Call, Carrier, Metadata
 from ...ports.store import Commit
 from .body import Stuck, Unclosed
 from .children import Child
@@ -57,7 +56,7 @@ from .steps import (
     WaitCall,
     encode_result,
 )
-from .tracing import playing, starting, stepping
+from .tracing import playing, stepping
 from .waits import Waits
 from .workflow import Workflow
 from .workload import Workload
@@ -99,7 +98,7 @@ class Run(OwnedRun, Player):
         self._adopted = adopted
         self._busy = 0  # Steps in progress, not counting those that only wait for a child.
         self._waits: Waits | None = None
-        self._span: Span | None = None
+        self._trace: Carrier | None = None
         self._playback: Playback | None = None
 
     @property
@@ -152,16 +151,15 @@ class Run(OwnedRun, Player):
             await self._concluded(record)
 
     async def _play_traced(self) -> bool:
-        span = self._span = playing(self.runs.operations.tracer, self.head)
-        with span or UNTRACED:
+        with playing(self.head) as span:
+            self._trace = span.carrier
             try:
                 continued = await self._play()
-            except Stuck as stuck:
-                if span is not None:
-                    span.fail(f"Parked: {stuck}")
+            except Stuck:
+                span.fail("Parked")
                 raise
-            if span is not None and self.head.cause is not None:
-                span.fail(str(self.head.cause))
+            if self.head.cause is not None:
+                span.fail(self.head.cause.code)
             return continued
 
     async def _play(self) -> bool:
@@ -241,13 +239,11 @@ class Run(OwnedRun, Player):
                 f"{self._workflow.base!r} in this program. Start that workflow in a step instead"
             )
         self._workflow = workflow
-        # Each turn has its own trace, or that of an endless loop would never end.
-        trace = starting(self.runs.operations.tracer, None, workflow.name, self.head.id)
         await self.next_turn(
             workflow=workflow.name,
             patches=workflow.patches,
             seen=self.seen,
-            trace=trace,
+            trace=None,  # Each turn has its own trace, or that of an endless loop would never end.
             arguments=await self.answer(partial(self.payloads.keep, call.arguments)),
         )
 
@@ -441,7 +437,9 @@ class Run(OwnedRun, Player):
         if isinstance(cast("object", function), SelfRecording):
             own = NumberedStep(self.journal, key, name, detail, self.order)
         running = RunningStep(key, self)
-        span, metadata = stepping(self._span, self.head, name, number)
+        span, head, metadata = stepping(self._trace, name, number), self.head, None
+        if span.carrier or head.principal or head.request_id:
+            metadata = Metadata(span.carrier, principal=head.principal, request_id=head.request_id)
         CURRENT.set(
             Call(
                 self._runtime.name,
@@ -449,7 +447,6 @@ class Run(OwnedRun, Player):
                 until,
                 metadata,
                 execution=own or execution,
-                span=span,
                 session=self.session,
                 work=running,
             )
@@ -463,7 +460,7 @@ class Run(OwnedRun, Player):
             working = _called(function, given, running)
             return working if until is None else within(working, until, partial(_late, call))
 
-        with span or UNTRACED, self.runs.operations.begin("undo" if undoes else "step", call.name, function):
+        with span, self.runs.operations.begin("undo" if undoes else "step", call.name, function):
             result, encoded = await execution.run(work, partial(self._is_answer, function)), b""
         if not undoes:
             try:

@@ -41,7 +41,7 @@ from ...kernel.clock import ClusterClock
 from ...kernel.executions import OUTAGES, PLAIN
 from ...kernel.membership import Member, MembershipBlock, MemberState
 from ...kernel.questions import Question
-from ...kernel.telemetry.baggage import baggage_of
+from ...kernel.telemetry.logs import request_id
 from ...ports import Entropy, Store
 from ...ports.background import Background, backoff_s, wait_at_most
 from ...ports.codec import EncryptionKeys
@@ -263,8 +263,8 @@ class Runs:
             attributes=options.attributes,
             principal=_caller(),
             seen=save_session(),
-            baggage=None if (call := CURRENT.get(None)) is None else baggage_of(call),
-            trace=starting(self.operations.tracer, call, workflow.name, id_),
+            trace=starting(workflow.name, id_),
+            request_id=request_id() or None,
         )
 
     async def _expiry(self, options: Options, delay_s: float) -> float:

@@ -34,6 +34,7 @@ from ...kernel.executions import (
     recording,
 )
 from ...kernel.synchronous import Presence, Synchronous, counts_as_async
+from ...kernel.telemetry.tracing import current_carrier, resumed
 from ...kernel.tenancy import tenant_prefix
 from ...ports import Entropy
 from ...ports.context import CURRENT, acting, current, load_session
@@ -563,12 +564,13 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
 
 def _defer(draft: Draft, chore: Chore) -> None:
     """Let `draft` do a chore before its commit, for the principal and the tenant of the calling code."""
-    here = current()
+    here, trace = current(), current_carrier()
 
     async def as_caller(draft: Draft) -> None:
         token = CURRENT.set(here)
         try:
-            await chore(draft)
+            with resumed(trace):
+                await chore(draft)
         finally:
             CURRENT.reset(token)
 
