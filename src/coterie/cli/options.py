@@ -21,6 +21,7 @@ from ..kernel.executions import OUTAGES
 from ..kernel.secrets import Secret
 from ..kernel.settings.config import OPTIONS, Option
 from ..kernel.tenancy import as_tenant
+from ..kernel.versions import format_key
 from ..node import App, Connection, NodeConfig, connect, load_app
 from ..node.connection import connect_without_engine
 from ..node.settings import KEYS, Setting, resolve
@@ -33,9 +34,9 @@ from .program import program_error
 from .target import is_target, named_program, omitted_target
 
 __all__ = [
+    "COPY_VARIABLE",
     "REMOVED_COMMANDS",
     "RENAMED_COMMANDS",
-    "SOURCE_VARIABLE",
     "Command",
     "Group",
     "ListGroup",
@@ -60,8 +61,8 @@ __all__ = [
     "with_runtime",
 ]
 
-SOURCE_VARIABLE = "COTERIE_SOURCE"
-"""Names the source of `coterie data import` and `compare`, so that no password is in the command line."""
+COPY_VARIABLE = "COTERIE_COPY_TO"
+"""Names the target of `coterie data copy`, so that no password is in the command line."""
 
 _CONNECT_S = 15.0
 """How long a command tries to read which nodes there are. An engine may elect a leader meanwhile."""
@@ -290,7 +291,7 @@ def note_exposed(settings: list[Setting]) -> None:
 
 def note_unknown_variables(app: App, *, only_misspelt: bool = False) -> None:
     """Warn about environment variables that look like settings and are none."""
-    known = [SOURCE_VARIABLE, *(f"COTERIE_{key.upper()}" for key in KEYS)]
+    known = [COPY_VARIABLE, *(f"COTERIE_{key.upper()}" for key in KEYS)]
     known += [database.variable for database in app.databases.values()]
     known += [
         each.variable + end for each in app.declared(Secret).values() for end in ("", "_FILE", "_COMMAND")
@@ -311,7 +312,7 @@ def place_of(app: App, config: NodeConfig) -> str:
 
 async def _note_if_empty(store: Store, app: App, config: NodeConfig) -> None:
     """Say where a command has looked if nothing at all is stored there: it may be the wrong place."""
-    if not (await store.scan("", limit=1)).entries:
+    if all(each.key == format_key(app.name) for each in (await store.scan("", limit=2)).entries):
         note(f"nothing is stored on {place_of(app, config)}; is it the right engine, or the right folder?")
 
 

@@ -1,10 +1,41 @@
-"""The key that shows which entries an import has written: their versions say nothing about their age."""
+"""The keys that describe an app's stored data: its format, and whether it was copied from another engine."""
 
 from __future__ import annotations
 
-__all__ = ["move_key"]
+from ..errors import CorruptData
+from ..ports.store import Commit, Put, Store
+
+__all__ = ["check_format", "format_key", "move_key"]
+
+FORMAT = 2
+"""Raise this with each change to what Coterie stores that an earlier version's data does not survive."""
+
+
+def format_key(app: str) -> str:
+    """Return the key of the empty entry which says that the data of `app` has this version's format."""
+    return f"{app}/format/{FORMAT}"
+
+
+async def check_format(store: Store, app: str) -> None:
+    """Raise `CorruptData` if the app's data has another format. If there is no data yet, mark the Store."""
+    if await store.get(format_key(app)) is not None:
+        return
+    if not (await store.scan(f"{app}/", limit=1)).entries:
+        await store.commit(Commit((Put(format_key(app), b""),)))
+        return
+    marks = (await store.scan(f"{app}/format/", limit=1)).entries  # Another process may have been faster.
+    found = marks[0].key.rpartition("/")[2] if marks else "1"  # Coterie 0.1 has left no mark.
+    if found != str(FORMAT):
+        raise CorruptData(
+            f"the data of the app {app!r} has format {found}, but this version of Coterie reads only format "
+            f"{FORMAT}. Nothing was changed",
+            hint="finish its work with the version that wrote it, and give this one an empty engine",
+        )
 
 
 def move_key(app: str) -> str:
-    """Return the key of the record of an app's last import, which is written after all that it imports."""
+    """Return the key of the record of the app's move to this engine, which is written after all its data.
+
+    The versions of the entries that were copied say nothing about their age.
+    """
     return f"{app}/moved"

@@ -17,6 +17,7 @@ from ..engines.tcp import TcpWire, WireConfig
 from ..errors import InvalidConfiguration, Unsupported
 from ..events.topic import Topic
 from ..kernel import Block, Declarations, NodeConfig
+from ..kernel.versions import check_format
 from ..ports import (
     Clock,
     Engine,
@@ -96,8 +97,9 @@ def open_wire(config: NodeConfig, *, entropy: Entropy, credentials: Credentials 
 async def open_served(
     app: str, config: NodeConfig, stack: AsyncExitStack, *, clock: Clock, entropy: Entropy
 ) -> Opened:
-    """Do what `open_engines` does, but let imported data keep its versions and offsets."""
+    """Like `open_engines`, but check the format of the data, and continue its versions after a move."""
     opened = await open_engines(app, config, stack, clock=clock, entropy=entropy)
+    await check_format(opened.store, app)
     store = await serve_moved(opened.store, app)
     return Opened(store, await serve_moved_log(opened.log, store, app), opened.engines)
 

@@ -1,4 +1,4 @@
-"""Serves data that was imported from another engine: versions continue where they ended there."""
+"""Serves data that was copied from another engine: versions continue where they ended there."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ..errors import Conflict, Fenced, Outcome, Unavailable
-from ..kernel.versions import move_key
+from ..kernel.versions import format_key, move_key
 from ..ports.codec import record_decoder
 from ..ports.participant import Branch, is_host
 from ..ports.store import ABSENT, Batch, Check, Commit, Entry, Page, Put, Store, StoreGuarantees, Watch
@@ -18,61 +18,61 @@ __all__ = ["Ends", "Move", "MovedStore", "read_move", "serve_moved", "stays_behi
 
 
 Ends: TypeAlias = dict[str, list[tuple[int, int]]]
-"""Where an import has ended in each partition of each topic: see `MovedLog`."""
+"""Where a move has ended in each partition of each topic: see `MovedLog`."""
 
 
 class Move(msgspec.Struct, frozen=True, array_like=True):
-    """The record of an import."""
+    """The record of a move."""
 
     base: int
-    """The last version that there was before the import."""
+    """The last version that there was before the move."""
     done: bool
     """Whether the data is complete."""
     ends: Ends = {}
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = record_decoder(Move, "an import")
+_decode = record_decoder(Move, "a move")
 
 
 def stays_behind(app: str, key: str) -> bool:
-    """Return whether an entry describes this engine or its nodes, so that an export leaves it out."""
-    return key == move_key(app) or key.startswith(f"{app}/replica/")
+    """Return whether an entry describes this engine or its nodes, so that a copy leaves it out."""
+    return key in {format_key(app), move_key(app)} or key.startswith(f"{app}/replica/")
 
 
 async def read_move(store: Store, app: str) -> Move | None:
-    """Return the record of the last import of an app; None if there was none."""
+    """Return the record of the last move of an app; None if there was none."""
     entry = await store.get(move_key(app))
     return None if entry is None else _decode(entry.value)
 
 
 async def write_move(store: Store, app: str, move: Move) -> None:
-    """Write the record of an import."""
+    """Write the record of a move."""
     await store.commit(Commit((Put(move_key(app), _encode(move)),)))
 
 
 async def serve_moved(store: Store, app: str) -> Store:
-    """Return the store for an app, whether or not its data was imported.
+    """Return the store for an app, whether or not its data was copied.
 
-    Raises `Unavailable` while the import is unfinished: a node would see only a part of the data.
+    Raises `Unavailable` while the move is unfinished: a node would see only a part of the data.
     """
     move = await read_move(store, app)
     if move is None:
         return store
     if not move.done:
         raise Unavailable(
-            f"the import of the data of {app!r} into this engine is not finished",
-            hint="run `coterie data import` again: it goes on where it stopped",
+            f"the copy of the data of {app!r} to this engine is not complete",
+            hint="run `coterie data copy` again",
             outcome=Outcome.NOT_APPLIED,
         )
     return MovedStore(store, move.base)
 
 
-_BEFORE = "is from before the data was imported"
+_BEFORE = "is from before the data was copied"
 
 
 def _rebased(commit: Commit, base: int) -> Commit:
-    """Return `commit` with the engine's own versions. Raises `Conflict` for one from before the import."""
+    """Return `commit` with the engine's own versions. Raises `Conflict` for one from before the move."""
     if not base or not (commit.checks or commit.ranges):
         return commit
     for check in commit.checks:
@@ -86,8 +86,8 @@ def _rebased(commit: Commit, base: int) -> Commit:
 class MovedStore:
     """A `Store` that adds `base` to the versions of another one.
 
-    So each version is greater than all that there were before the import: fencing tokens do not fall, and
-    a version that a client has kept matches no other entry. Leases are not imported. So a fencing token from
+    So each version is greater than all that there were before the move: fencing tokens do not fall, and
+    a version that a client has kept matches no other entry. Leases are not copied. So a fencing token from
     before belongs to a lease that is over, and is refused.
     """
 

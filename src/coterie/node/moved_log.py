@@ -1,4 +1,4 @@
-"""Serves topics that were imported from another engine: events keep their offsets and times."""
+"""Serves topics that were copied from another engine: events keep their offsets and times."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def copied(stored: Stored) -> Record:
 
 
 def original(stored: Stored, base: int) -> Stored:
-    """Return a copied record as it was. Others came after the import: `base` is added to their offsets."""
+    """Return a copied record as it was. Others came after the move: `base` is added to their offsets."""
     record = stored.record
     if record.headers and record.headers[-1][0] == _HEADER:
         offset, _, time = record.headers[-1][1].partition(" ")
@@ -30,16 +30,16 @@ def original(stored: Stored, base: int) -> Stored:
 
 
 async def serve_moved_log(log: Log | None, store: Store, app: str) -> Log | None:
-    """Return the log for an app, whose `store` says whether its topics were imported."""
+    """Return the log for an app, whose `store` says whether its topics were copied."""
     move = await read_move(store, app) if log is not None and isinstance(store, MovedStore) else None
     return log if log is None or move is None or not move.ends else MovedLog(log, move.ends)
 
 
 class MovedLog:
-    """A `Log` that shows imported records with the offsets and times that they had.
+    """A `Log` that shows copied records with the offsets and times that they had.
 
-    So whatever names an offset holds after the import, too: how far a group has come, the id of an event.
-    `ends` says where the import ended in each partition: at which offset of the engine, and of the source.
+    So whatever names an offset holds after the move, too: how far a group has come, the id of an event.
+    `ends` says where the move ended in each partition: at which offset of the engine, and of the source.
     """
 
     def __init__(self, inner: Log, ends: Mapping[str, Sequence[tuple[int, int]]]) -> None:
@@ -55,7 +55,7 @@ class MovedLog:
         return self._inner.guarantees
 
     def base(self, topic: str, partition: int) -> int:
-        """Return what is added to the offsets of records that came after the import."""
+        """Return what is added to the offsets of records that came after the move."""
         end, source_end = self._end(topic, partition)
         return source_end - end
 

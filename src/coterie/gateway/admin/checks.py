@@ -273,9 +273,9 @@ CHECKS: Mapping[str, Check] = {
         "setting that turns syncing on.",
     ),
     "store_outgrown": Check(
-        "warning", "engine", "coterie data export TARGET app.data",
+        "warning", "engine", "coterie data copy TARGET postgresql://HOST/DATABASE",
         "Scans, watches and the ends of leases get slower with each key. Move to PostgreSQL: stop the nodes, "
-        "export the data, and load it there with `coterie data import`.",
+        "and copy the data.",
     ),
     "mixed_versions": Check(
         "warning", "nodes", "coterie status TARGET --json",

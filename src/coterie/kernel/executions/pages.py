@@ -137,7 +137,7 @@ class Pages:
         if not 0 < version < first:
             return False
         moved = await self.journal.store.get(move_key(self.prefix.partition("/")[0]))
-        return version_of(moved) < first  # An import writes in the order of the keys.
+        return version_of(moved) < first  # A move writes in the order of the keys.
 
     async def survey(self) -> list[Entry]:
         """Return all entries below the prefix, also those of callees."""

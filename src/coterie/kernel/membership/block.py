@@ -13,12 +13,14 @@ from typing import Any
 
 from ...errors import CoterieError
 from ...ports.background import Background
+from ...ports.store import Put
 from ...version import __version__
 from .. import Block, Runtime
 from ..clock import ClusterClock
 from ..members import Event, EventKind, Member, MemberState, View
 from ..questions import PING
 from ..telemetry import Family, counter, gauge
+from ..versions import format_key
 from .directory import MemberDirectory
 from .membership import Membership, name_taken
 from .reachability import Reachability
@@ -49,6 +51,7 @@ class MembershipBlock(Block):
             on_event=self._on_event,
             names=f"{runtime.app.name}/name/",
             is_named=bool(runtime.config.name),
+            marks=(Put(format_key(runtime.app.name), b""),),
             on_replaced=runtime.fail,
         )
         self._reachability = Reachability(runtime, self.membership)

@@ -54,6 +54,8 @@ class Membership:
 
     Only one member at a time holds a name, by a key under `names`; this one does if it `is_named`. A member
     that has lost its name to another stays out of the cluster and calls `on_replaced`.
+
+    The `marks` are written each time that the node enters the cluster, since the engine may have lost them.
     """
 
     def __init__(
@@ -67,12 +69,14 @@ class Membership:
         on_event: Callable[[Event], None] = lambda _event: None,
         names: str = "",
         is_named: bool = False,
+        marks: tuple[Put, ...] = (),
         on_replaced: Callable[[AlreadyExists], None] = lambda _error: None,
     ) -> None:
         self.view: View = View(prefix)
         self.me: Member | None = None
         self.fresh: bool = False
         """Whether the view follows the Store now."""
+        self._marks = marks
         self.leases_lost: int = 0
         self.absences: Absences = Absences()
         self._store = store
@@ -197,7 +201,9 @@ class Membership:
     async def _enter(self, member: Member) -> StoreLease:
         lease = await StoreLease.grant(self._store, self._clock, self._lease_s)
         await self._claim_name(member, lease)
-        await self._store.commit(Commit((Put(self._prefix + member.id, _encode(member), lease.id),)))
+        await self._store.commit(
+            Commit((Put(self._prefix + member.id, _encode(member), lease.id), *self._marks))
+        )
         return lease
 
     async def _claim_name(self, member: Member, lease: StoreLease) -> None:

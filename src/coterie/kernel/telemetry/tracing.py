@@ -43,7 +43,6 @@ Kind: TypeAlias = Literal["internal", "client", "server", "producer", "consumer"
 _W3C_HEADERS = frozenset({"traceparent", "tracestate", "baggage"})
 _MAX_HEADER = 8192
 """The most characters of one header that are passed on. W3C Baggage asks for this many."""
-_MAX_LINKS = 128
 _TRACEPARENT = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-[0-9a-f]{2}")
 
 
@@ -164,9 +163,11 @@ class _RecordedSpan(Span):
         from opentelemetry import trace
 
         linked = (trace.get_current_span(_extracted(each)).get_span_context() for each in links)
-        valid = [trace.Link(each) for each in dict.fromkeys(linked) if each.is_valid][:_MAX_LINKS]
+        by_id = {each.span_id: trace.Link(each) for each in linked if each.is_valid}
         tracer = trace.get_tracer("coterie", __version__)
-        self._span = tracer.start_span(name, parent, trace.SpanKind[kind.upper()], attributes, valid)
+        self._span = tracer.start_span(
+            name, parent, trace.SpanKind[kind.upper()], attributes, [*by_id.values()]
+        )
         self._context = trace.set_span_in_context(self._span, parent)
         self._expected = expected
         super().__init__(_injected(self._context))
