@@ -100,8 +100,8 @@ __all__ = [
 ]
 
 _ELSEWHERE = {
-    "access": "ANYONE MEMBERS EncryptionKeys Ledger Principal Question Quota Receipt Role Secret "
-    "acting_as allow as_tenant principal verify_receipt",
+    "access": "ANYONE MEMBERS EncryptionKeys Ledger Principal Question Receipt Role Secret "
+    "acting_as allow principal verify_receipt",
     "crdt": "AddWinsSet Flag Mergeable MultiValue PNCounter Record Register RemoveWinsSet",
     "errors": " ".join(name for name in errors.__all__ if name[0].isupper()),
     "types": "Batch Database Index Item MapCache MapChange Query Queue RunStatus Session Signal "

@@ -1,8 +1,7 @@
-"""Who may do what: principals, roles, tenants, secrets and keys, and receipts of what was done."""
+"""Who may do what: principals, roles, secrets and keys, and receipts of what was done."""
 
 from .kernel.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
 from .kernel.secrets import Secret
-from .kernel.tenancy import Quota, as_tenant
 from .ports.codec import EncryptionKeys
 from .ports.context import Principal
 from .security.ledger import Ledger, Receipt, verify_receipt
@@ -14,13 +13,11 @@ __all__ = [
     "Ledger",
     "Principal",
     "Question",
-    "Quota",
     "Receipt",
     "Role",
     "Secret",
     "acting_as",
     "allow",
-    "as_tenant",
     "principal",
     "verify_receipt",
 ]

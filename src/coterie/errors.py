@@ -11,7 +11,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable
 from difflib import get_close_matches
-from typing import ClassVar, Self
+from typing import ClassVar
 
 __all__ = [
     "AlreadyExists",
@@ -42,7 +42,6 @@ __all__ = [
     "TooLarge",
     "Unavailable",
     "Unsupported",
-    "WrongRegion",
     "error_of_code",
     "most_similar",
     "outcome_of",
@@ -249,23 +248,6 @@ class PermissionDenied(CoterieError):
 
     code = "permission_denied"
     default_outcome = Outcome.NOT_APPLIED
-
-
-class WrongRegion(PermissionDenied):
-    """The tenant has its home in another region, whose gateway is at `url`."""
-
-    code = "wrong_region"
-    _GO_TO = "its home is at "
-
-    @classmethod
-    def leading_to(cls, url: str, message: str) -> Self:
-        """Return an error with this `url`. It is kept in the hint, which wires and journals preserve."""
-        return cls(message, hint=cls._GO_TO + url)
-
-    @property
-    def url(self) -> str:
-        """The URL that the table `[regions]` has for the tenant's home; empty if it is not known."""
-        return (self.hint or "").partition(self._GO_TO)[2]
 
 
 class NotRunning(CoterieError, RuntimeError):

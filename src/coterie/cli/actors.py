@@ -56,7 +56,7 @@ def show(found: ActorDetail, _: SimpleNamespace) -> None:
 
 
 def _name(each: ActiveActor | ReminderSummary) -> str:
-    return f"{each.type}[{each.key}]" + (f" of {each.tenant}" if each.tenant else "")
+    return f"{each.type}[{each.key}]"
 
 
 def _print_active(found: list[ActiveActor], _: object = None) -> None:

@@ -42,19 +42,17 @@ def create(
     name: str,
     *,
     roles: Roles = (),
-    tenant: str = "",
     days: Annotated[int, Meta(ge=1, le=3660)] = 90,
 ) -> None:
     """Print a new key for the principal service:NAME. It cannot be shown again.
 
     Options:
-        --tenant: The tenant that it acts for.
         --days: Its lifetime.
 
     Examples:
         coterie security api-keys create shop:app billing --role clerk --days 30
     """
-    who = Principal("service", checked_name("a key", name), tenant, roles=checked_roles(program.app, roles))
+    who = Principal("service", checked_name("a key", name), roles=checked_roles(program.app, roles))
     key = program.run(lambda runtime: ApiKeys(runtime).create(who, days * 86400))
     program.report(key, id=key.split("_")[1], key=key)
 
@@ -77,7 +75,7 @@ def list_keys(program: Program, *, sessions: _Sessions = False) -> None:
         return
     rows = []
     for key in keys:
-        who = {"principal": key.principal, "tenant": key.principal.tenant, "roles": list(key.principal.roles)}
+        who = {"principal": key.principal, "roles": list(key.principal.roles)}
         rows.append({"id": key.id, **who, "expires": key.expires, "last_used": key.last_used or None})
     print_rows(rows, "There are no sessions." if sessions else "There are no keys.")
 

@@ -12,13 +12,13 @@ from ..gateway.admin.registry import Cli
 from ..gateway.admin.services import find_method, methods_of, replies, signature_of
 from ..node import App
 from .generator import Program, command
-from .options import as_json, connected, engine_options, no_node, read_json, run_async, tenant
+from .options import connected, no_node, read_json, run_async
 from .output import declared, echo, print_json, print_line, print_table
 
 __all__ = ["call"]
 
 
-@command("services call", (tenant, engine_options, as_json))
+@command("services call")
 def call(
     program: Program,
     method: str | None = None,

@@ -48,7 +48,7 @@ def can(
     if principal != "anonymous" and not (name and kind in {"user", "service", "cert", "app"}):
         hint = "write user:NAME, service:NAME, cert:NAME, app:NAME or anonymous"
         raise InvalidArgument(f"{principal!r} is not a principal", hint=hint)
-    who, permissions = Principal(kind, name, "", groups, checked_roles(app, roles)), Permissions(app)
+    who, permissions = Principal(kind, name, groups, checked_roles(app, roles)), Permissions(app)
     operations = {" ".join(each): each for each in _operations(app)}
     asked = " ".join(("call", *what) if len(what) == 1 else what)
     if asked and asked not in operations:

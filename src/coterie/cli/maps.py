@@ -24,7 +24,6 @@ from ..state.merged.maps import MergedMap
 from ..state.strong import Item
 from ..state.strong.counters import StrongCounter
 from .generator import Program, command, view
-from .options import as_json, engine_options, tenant
 from .output import echo, json_line, pick, print_json, print_rows, print_table, visible
 
 __all__ = ["get", "list_indexes", "put", "scan", "watch"]
@@ -32,10 +31,9 @@ __all__ = ["get", "list_indexes", "put", "scan", "watch"]
 
 _Prefix = Annotated[str, Cli(help="Only keys that start with this.")]
 _Limit = Annotated[int, Meta(ge=1)] | None
-_OF_A_TENANT = (tenant, engine_options, as_json)
 
 
-@command("maps get", _OF_A_TENANT)
+@command("maps get")
 def get(program: Program, name: str, key: str) -> None:
     """Print the value of KEY in the map NAME; exit with 1 if a strong map does not have it.
 
@@ -76,7 +74,7 @@ def put(version: int, _: SimpleNamespace) -> None:
         print_json(version)
 
 
-@command("maps scan", _OF_A_TENANT)
+@command("maps scan")
 def scan(program: Program, name: str, *, prefix: _Prefix = "", limit: _Limit = None) -> None:
     """List the entries of the map NAME in the order of their keys; with --json one object a line.
 
@@ -115,7 +113,7 @@ async def _sums(counter: StrongCounter, prefix: str, limit: int | None) -> Async
                 return
 
 
-@command("maps watch", _OF_A_TENANT)
+@command("maps watch")
 def watch(
     program: Program, name: str, *, prefix: _Prefix = "", new: bool = False, limit: _Limit = None
 ) -> None:

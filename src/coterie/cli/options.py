@@ -20,7 +20,6 @@ from ..kernel import Runtime
 from ..kernel.executions import OUTAGES
 from ..kernel.secrets import Secret
 from ..kernel.settings.config import OPTIONS, Option
-from ..kernel.tenancy import as_tenant
 from ..node import App, Connection, NodeConfig, connect, load_app
 from ..node.connection import connect_without_engine
 from ..node.settings import KEYS, Setting, resolve
@@ -55,7 +54,6 @@ __all__ = [
     "read_json",
     "run_async",
     "seconds",
-    "tenant",
     "with_nodes",
     "with_runtime",
 ]
@@ -89,7 +87,6 @@ _AUDITED_PARAMETERS = (
     "node",
     "side",
     "other",
-    "tenant",
     "lifetime_s",
     "file",
     "replace",
@@ -104,8 +101,6 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 as_json: Callable[[F], F] = click.option("--json", "json_", is_flag=True, help="Print JSON, for machines.")
-tenant: Callable[[F], F] = click.option("--tenant", metavar="NAME", help="Act on the data of this tenant.")
-"""`connected` applies it."""
 
 
 def _with_settings(function: F, settings: Iterable[Option]) -> F:
@@ -365,9 +360,7 @@ async def connected(
             async with asyncio.timeout(_CONNECT_S):
                 connecting = connect(app, config=config, timeout_s=timeout_s)
                 connection = await stack.enter_async_context(connecting)
-                runtime, context = connection.runtime, click.get_current_context(silent=True)
-                if context is not None and (name := context.params.get("tenant")):
-                    stack.enter_context(as_tenant(name))  # First: the log must not get a foreign one's keys.
+                runtime = connection.runtime
                 await audit_command(runtime.ports.store, app.name, create=runtime.operations.has_rules)
         except TimeoutError:
             raise Unavailable(

@@ -21,7 +21,6 @@ from ..gateway.admin.topics import MAX_COUNTED, Letter, Letters, TopicName, Topi
 from ..gateway.admin.values import Json, json_of
 from ..kernel import Runtime
 from .generator import Program, command, confirm, view
-from .options import as_json, engine_options, tenant
 from .output import Cell, echo, json_line, moment, pick, print_json, print_rows, print_table, span, visible
 
 __all__ = ["dead_letters_", "list_topics", "publish", "replay", "tail"]
@@ -34,7 +33,6 @@ _From = Annotated[
         help="earliest, latest, an offset, an age such as 10m, or a time (in UTC unless it has a zone).",
     ),
 ]
-_OF_A_TENANT = (tenant, engine_options, as_json)
 _MAX_CELL = 60
 _NOBODY = ("none", "yellow")
 
@@ -80,7 +78,7 @@ def _rate(per_s: float | None) -> str:
     return "-" if per_s is None else f"{per_s:,g}"
 
 
-@command("topics publish", _OF_A_TENANT)
+@command("topics publish")
 def publish(
     program: Program,
     name: TopicName,
@@ -107,7 +105,7 @@ def publish(
     program.report("", published=name)
 
 
-@command("topics tail", _OF_A_TENANT)
+@command("topics tail")
 def tail(
     program: Program,
     name: TopicName,

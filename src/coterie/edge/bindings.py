@@ -155,7 +155,7 @@ class CentreRoute(CentreOnly):
         self, target: str, body: bytes, *, timeout_s: float, metadata: Metadata | None
     ) -> bytes:
         sent, outcome = metadata or Metadata(), Outcome.NOT_APPLIED
-        if (who := sent.principal) is not None and who.kind != "node":
+        if (who := sent.principal) is not None:
             raise Unsupported(
                 f"an edge node cannot call the centre for {who}: the call would have the edge's own rights",
                 hint="if that is what you want, call within `with acting_as(None):`",
@@ -163,7 +163,6 @@ class CentreRoute(CentreOnly):
         told = Metadata(
             sent.traceparent,
             sent.idempotency_key,
-            principal=who,
             tracestate=sent.tracestate,
             baggage=sent.baggage,
         )

@@ -85,7 +85,7 @@ class EdgeBlock(Block):
         bindings.refuse(Runs, partial(centre_only, "workflows"))
         where = "" if self.runtime.node else " from another process"
         for what, declared in app.everything:
-            with suppress(TypeError):  # What cannot be hashed, such as quotas, is no handle.
+            with suppress(TypeError):  # What cannot be hashed is no handle.
                 bindings.refuse(declared, partial(centre_only, f"the {what} {declared.name!r}{where}"))
 
     def _actors(self) -> list[ServiceSpec]:

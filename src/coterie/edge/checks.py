@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Generator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Mapping
 from typing import Any, TypeVar
 
 import msgspec
 
 from ..errors import CorruptData, InvalidConfiguration, PermissionDenied, ProtocolError, TooLarge
 from ..kernel.rules import Action
-from ..kernel.tenancy import as_tenant, tenant_of, tenant_prefix
 from ..ports.context import current
 from ..security.permissions import Permissions
 from ..state.crdt import Entries, Kind, paths
-from ..state.merged.maps import MAX_KEY_BYTES, MergedMap
+from ..state.merged.maps import MAX_KEY_BYTES
 from ..state.merged.patches import Patch, Spans
-from ..state.strong import StrongMap
 from .protocol import MAX_UPDATE_ENTRIES
 
-__all__ = ["admit", "check_kind", "check_upload", "check_value", "for_tenant", "served", "within_tenant"]
+__all__ = ["admit", "check_kind", "check_upload", "check_value", "served"]
 
 T = TypeVar("T")
 
@@ -51,28 +48,6 @@ def admit(action: Action, target: str) -> None:
     """Raise `PermissionDenied` unless a rule opens `target`. The app itself needs no rule."""
     if (who := current().principal) is not None:
         current().bindings[Permissions].check(who, action, target)
-
-
-def for_tenant(tenant: str) -> AbstractContextManager[None]:
-    """Act for the tenant that an edge names, if any. Raises `PermissionDenied` unless it is its own."""
-    if (who := current().principal) is None:
-        return as_tenant(tenant) if tenant else nullcontext()
-    if tenant not in {"", who.tenant}:
-        hint = "create the edge's API key with --tenant"
-        raise PermissionDenied(f"{who} does not belong to the tenant {tenant!r}", hint=hint)
-    return nullcontext()
-
-
-@contextmanager
-def within_tenant(mapping: MergedMap[Any] | StrongMap[Any], key: str) -> Generator[str, None, None]:
-    """Act for the tenant that a key or prefix of a per-tenant map starts with, and yield the rest of it."""
-    if not mapping.per_tenant:
-        yield key
-        return
-    with for_tenant(tenant_of(key)):
-        if not key.startswith(prefix := tenant_prefix(mapping)):
-            raise PermissionDenied(f"this edge's keys of {mapping.name!r} must start with {prefix!r}")
-        yield key.removeprefix(prefix)
 
 
 def check_kind(name: str, ours: Mapping[str, str], theirs: Mapping[str, str]) -> None:

@@ -36,14 +36,11 @@ def check_syncable(mapping: MergedMap[Any] | StrongMap[Any]) -> None:
 def subscriptions(app: Declarations, sync: str) -> dict[str, list[str]]:
     """Return the prefixes of each map in the setting `sync`. Raises `InvalidConfiguration`."""
     maps, subscribed = app.declared(MergedMap), parse_sync(sync)
-    for name, prefixes in subscribed.items():
+    for name in subscribed:
         if name not in maps:
             hint = f"there are: {', '.join(maps) or 'none'}; strong maps need no --sync"
             raise InvalidConfiguration(f"sync: the app declares no eventual map {name!r}", hint=hint)
         check_syncable(maps[name])
-        if maps[name].per_tenant and not all("/" in each for each in prefixes):
-            hint = f"start each prefix with the tenant: --sync {name}=TENANT/"
-            raise InvalidConfiguration(f"sync: the map {name!r} is kept per tenant", hint=hint)
     return subscribed
 
 

@@ -16,7 +16,7 @@ from ..ports.wire import Request
 from ..state.strong import StrongMap
 from ..state.strong.binding import binding_of
 from ..state.strong.deadlines import deadline_of
-from .checks import admit, for_tenant, within_tenant
+from .checks import admit
 from .protocol import BATCH_BYTES, Read, Scan, Write
 
 __all__ = ["invoke", "read", "scan", "write"]
@@ -35,43 +35,40 @@ async def _plain(mapping: StrongMap[Any], entry: Entry | None) -> Entry | None:
 async def read(mapping: StrongMap[Any], request: Read) -> Entry | None:
     """Return an entry as it is stored."""
     admit("read", mapping.name)
-    with within_tenant(mapping, request.key) as key:
-        binding = binding_of(mapping)
-        return await _plain(mapping, await binding.store.get(binding.locate(key)))
+    binding = binding_of(mapping)
+    return await _plain(mapping, await binding.store.get(binding.locate(request.key)))
 
 
 async def scan(mapping: StrongMap[Any], request: Scan) -> Page:
     """Return a small page: it stays in memory until the edge has read it."""
     admit("read", mapping.name)
     entries, after, room = list[Entry](), request.after, BATCH_BYTES
-    with within_tenant(mapping, request.prefix) as prefix:
-        binding = binding_of(mapping)
-        stored = binding.locate_prefix(prefix)
-        while True:
-            page = await binding.store.scan(stored, after=after, limit=min(request.limit, _PAGE_KEYS))
-            for each in page.entries:
-                if room > 0 and (entry := await _plain(mapping, each)):
-                    entries.append(entry)
-                    room -= len(entry.value)
-            if entries or not page.more:
-                return Page(tuple(entries), page.revision, page.more or room <= 0)
-            after = page.entries[-1].key
+    binding = binding_of(mapping)
+    stored = binding.locate_prefix(request.prefix)
+    while True:
+        page = await binding.store.scan(stored, after=after, limit=min(request.limit, _PAGE_KEYS))
+        for each in page.entries:
+            if room > 0 and (entry := await _plain(mapping, each)):
+                entries.append(entry)
+                room -= len(entry.value)
+        if entries or not page.more:
+            return Page(tuple(entries), page.revision, page.more or room <= 0)
+        after = page.entries[-1].key
 
 
 async def write(mapping: StrongMap[Any], request: Write) -> int:
     """Write through the map's handle, which checks the type and keeps the indexes."""
     admit("write", mapping.name)
-    with within_tenant(mapping, request.key) as key:
-        binding = binding_of(mapping)
-        stored = binding.locate(key, "write")
-        if request.value is None:
-            await mapping.delete(key, expect=request.expect)
-            return 0
-        if request.expect and deadline_of(await binding.store.get(stored)):
-            raise Unsupported(f"an edge node cannot update {key!r}, because it has a time to live")
-        entry = Entry(stored, request.value, 0)
-        _screen(mapping.codec, mapping.opened(entry))
-        return await mapping.put(key, mapping.decode(entry), expect=request.expect)
+    binding, key = binding_of(mapping), request.key
+    stored = binding.locate(key, "write")
+    if request.value is None:
+        await mapping.delete(key, expect=request.expect)
+        return 0
+    if request.expect and deadline_of(await binding.store.get(stored)):
+        raise Unsupported(f"an edge node cannot update {key!r}, because it has a time to live")
+    entry = Entry(stored, request.value, 0)
+    _screen(mapping.codec, mapping.opened(entry))
+    return await mapping.put(key, mapping.decode(entry), expect=request.expect)
 
 
 def _screen(codec: Codec[Any], data: bytes) -> None:
@@ -93,14 +90,13 @@ async def invoke(runtime: Runtime, request: Request, timeout_s: float) -> bytes:
     method = hosted.spec
     arguments = {each.name: value for each, value in zip(method.parameters, values, strict=True)}
     sent = request.metadata or Metadata()  # The edge may claim anything in it.
-    with for_tenant(sent.principal.tenant if sent.principal else ""):
-        metadata = Metadata(
-            sent.traceparent and sent.traceparent[:_MAX_TRACEPARENT],
-            sent.idempotency_key and check_key(sent.idempotency_key),
-            principal=current().principal,
-            tracestate=sent.tracestate,
-            baggage=checked_baggage(sent.baggage),
-        )
+    metadata = Metadata(
+        sent.traceparent and sent.traceparent[:_MAX_TRACEPARENT],
+        sent.idempotency_key and check_key(sent.idempotency_key),
+        principal=current().principal,
+        tracestate=sent.tracestate,
+        baggage=checked_baggage(sent.baggage),
+    )
     if (tracer := runtime.operations.tracer) is not None:
         metadata = tracer.admit(metadata, "edge nodes")
     result = await dispatcher.invoke(

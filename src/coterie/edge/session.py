@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Coroutine
 from contextlib import ExitStack
 from functools import partial
@@ -29,7 +28,6 @@ from ..errors import (
     TooLarge,
     Unsupported,
 )
-from ..kernel.tenancy import Budgets, tenant_of
 from ..ports.background import ignore_error
 from ..ports.context import CURRENT, Call, Metadata, Principal
 from ..ports.wire import Failure, Handlers, Link, Request
@@ -41,7 +39,7 @@ from ..state.merged.logged import Uploaded
 from ..state.merged.patches import Patch
 from . import protocol, relay
 from .centre import Centre
-from .checks import admit, check_kind, check_upload, check_value, served, within_tenant
+from .checks import admit, check_kind, check_upload, check_value, served
 from .deflated import Deflated
 from .feeds import Feed
 from .protocol import SYNC, Changes, Exchange, Hello, Read, Scan, Welcome, Write, printable
@@ -230,9 +228,8 @@ class EdgeSession:
         for name, wanted in hello.maps.items():
             mapping = served(centre.merged, name)
             admit("read", name)
-            for each in wanted.prefixes:
-                with within_tenant(mapping, each) as prefix:
-                    runtime.operations.authorize("read", name, "", partial(dict, prefix=prefix))
+            for prefix in wanted.prefixes:
+                runtime.operations.authorize("read", name, "", partial(dict, prefix=prefix))
             check_kind(name, mapping.kind.description, wanted.kind)
             feeds = centre.feeds(name)
             generation, count = feeds.horizon()
@@ -288,9 +285,8 @@ class EdgeSession:
         mapping, stored = self._centre.merged[feed.name], feed.base + patch.key
         hint = f"the key is {patch.key!r}; fix the cause, {_DISCARD}"
         try:
-            with within_tenant(mapping, patch.key) as key:
-                self._runtime.operations.authorize("write", mapping.name, key)
-            check_value(mapping.kind, key, patch, feed.log.get(stored))
+            self._runtime.operations.authorize("write", mapping.name, patch.key)
+            check_value(mapping.kind, patch.key, patch, feed.log.get(stored))
         except PermissionDenied as error:
             raise PermissionDenied(error.message, hint=hint) from None
         except CorruptData as error:
@@ -320,14 +316,6 @@ class EdgeSession:
                     f"{who} has used up its quota of {limit:,} bytes in the centre",
                     hint=f"delete old keys in the centre, raise [gateway] max_edge_bytes, {_DISCARD}",
                 )
-        budgets = self._runtime.bindings.get(Budgets)
-        if budgets is not None and centre.merged[feed.name].per_tenant:
-            added = Counter[str]()
-            for patch in patches:
-                size = sum(len(path) + len(content) for path, _, _, content in patch.added)
-                added[tenant_of(patch.key.removeprefix(feed.base))] += size and len(patch.key) + size
-            for tenant, size in (+added).items():
-                budgets.charge(tenant, size)
 
     async def _call(self, request: Request) -> bytes:
         self._check_hello(is_hello=False)

@@ -54,7 +54,6 @@ class TopicDeclarations(Declarations):
         publish: Who | None = None,
         subscribe: Who | None = None,
         encrypt: EncryptionKeys | None = None,
-        per_tenant: bool = False,
         wait_for_groups: bool = False,
     ) -> Topic[E]:
         """Declare a topic of events of type `tp`, which are kept for `retention_s`.
@@ -68,8 +67,7 @@ class TopicDeclarations(Declarations):
         JSON unless `format` says otherwise.
 
         `publish` says who may publish. `subscribe` says who may `read` it, or follow it over HTTP.
-        With `encrypt`, values are stored encrypted. With `per_tenant`, each event belongs to the tenant that
-        published it: handlers run for that tenant, and `read` shows it to no other.
+        With `encrypt`, values are stored encrypted.
         """
         partitions = partitions or (1 if at else 16)
         topic = Topic(
@@ -82,7 +80,6 @@ class TopicDeclarations(Declarations):
             at=at,
             format=format,
             encrypt=encrypt,
-            per_tenant=per_tenant,
             wait_for_groups=wait_for_groups,
         )
         for other in self.topics.values():
@@ -166,8 +163,8 @@ class TopicDeclarations(Declarations):
 
 def _check_viewable(*parts: Topic[Any] | StrongMap[Any]) -> None:
     for part in parts:
-        if part.encrypt is not None or part.per_tenant:
+        if part.encrypt is not None:
             raise InvalidConfiguration(
-                f"a view or join cannot use {part!r}: its own state is neither encrypted nor kept per tenant",
+                f"a view or join cannot use {part!r}: its own state is not encrypted",
                 hint="update the map in a subscriber that takes a transaction",
             )

@@ -16,7 +16,6 @@ from ..errors import (
     Unavailable,
 )
 from ..kernel import checked_name
-from ..kernel.tenancy import tenant_of
 from ..ports.codec import Codec, codec_for, type_name
 from ..ports.codec.encryption import EncryptionKeys, MissingKey
 from ..ports.external import TOMBSTONE
@@ -46,7 +45,6 @@ class TopicDefinition(Generic[E]):
         at: str = "",
         format: Format | None = None,  # noqa: A002
         encrypt: EncryptionKeys | None = None,
-        per_tenant: bool = False,
         wait_for_groups: bool = False,
         holds_dead_letters: bool = False,
     ) -> None:
@@ -56,12 +54,11 @@ class TopicDefinition(Generic[E]):
         check_plain_functions(f"the topic {name!r}", key=key)
         if not isinstance(format, Format | None):
             raise InvalidConfiguration(f"format= takes a format such as Json(), not {format!r}")
-        if at and (per_tenant or encrypt is not None):
-            raise InvalidConfiguration(f"the external topic {name!r} cannot be encrypted or kept per tenant")
+        if at and encrypt is not None:
+            raise InvalidConfiguration(f"the external topic {name!r} cannot be encrypted")
         if at and wait_for_groups:
             raise InvalidConfiguration(f"the retention of the external topic {name!r} cannot wait for groups")
         self.encrypt: EncryptionKeys | None = encrypt
-        self.per_tenant: bool = per_tenant
         self.type: type[E] = tp
         self.codec: Codec[E] = codec_for(tp)
         self.declared_partitions: int = partitions
@@ -75,7 +72,7 @@ class TopicDefinition(Generic[E]):
         """Whether it is declared with such a URL. The simulator takes the URL away, and leaves this."""
         url, unbound = urlsplit(at), format or (Json() if at else MessagePack())
         self.format: Format = unbound.bind(self.codec, url.path.strip("/") or name)
-        self.has_keys: bool = key is not None or bool(at) or per_tenant
+        self.has_keys: bool = key is not None or bool(at)
         self._native = type(self.format) is MessagePack and not at
         self.key: Callable[[E], str] | None = key
         self.holds_dead_letters: bool = holds_dead_letters
@@ -86,26 +83,23 @@ class TopicDefinition(Generic[E]):
     @property
     def layout(self) -> tuple[object, ...]:
         """All that decides how its records are read."""
-        return self.type, type(self.format), self.per_tenant, self.encrypt and self._ruled_as
-
-    def tenant_of(self, key: str) -> str:
-        """Return the tenant of the event with this stored key; empty unless the topic is per tenant."""
-        return tenant_of(key) if self.per_tenant else ""
+        return self.type, type(self.format), self.encrypt and self._ruled_as
 
     @property
     def _ruled_as(self) -> str:
         """The topic whose rules apply: dead letters hold the same events as their topic."""
         return self.name.removesuffix(_DEAD) if self.holds_dead_letters else self.name
 
-    def _scope(self, key: str) -> str:
-        return f"topic/{self._ruled_as}/{self.tenant_of(key)}"
+    @property
+    def _scope(self) -> str:
+        return f"topic/{self._ruled_as}"
 
     def plain(self, record: Record) -> Record:
         """Return a record without its encryption, if the topic has one."""
         if self.encrypt is None:
             return record
         try:
-            value = self.encrypt.decrypt(record.value, self._scope(record.key), record.key)
+            value = self.encrypt.decrypt(record.value, self._scope, record.key)
         except MissingKey as error:  # The event is fine, so it waits for the key.
             raise Unavailable(error.message, hint=error.hint, outcome=Outcome.NOT_APPLIED) from None
         except CorruptData as error:

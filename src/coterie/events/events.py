@@ -9,7 +9,6 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from ..errors import InvalidArgument
-from ..kernel.names import quoted
 from ..ports.codec import record_decoder
 from ..ports.external import ESCAPE, TOMBSTONE, as_bytes
 from ..ports.log import Record, Stored
@@ -47,13 +46,11 @@ SEEN = "coterie-seen"
 """The header with the causal context of the publisher."""
 TIME = "coterie-time"
 """The header that says when an event was published, if that was long before it reached the Log."""
-TENANT = "coterie-tenant"
-"""The header with the tenant of the publisher, in a topic that tenants share."""
 RESERVED = frozenset({JOURNAL, NUMBER, ONLY})
 """The headers that steer consumers. A program's own headers with these names are `escaped`."""
 PARTITION = "coterie-partition"
 """The header of a replayed dead letter that has to return to the partition of its journal."""
-_HIDDEN = RESERVED | {TOMBSTONE[0], PARTITION, SEEN, TENANT, TIME}
+_HIDDEN = RESERVED | {TOMBSTONE[0], PARTITION, SEEN, TIME}
 _LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 """Kafka's producers can set any timestamp, even one that `datetime` cannot hold."""
 
@@ -143,12 +140,6 @@ def checked_id(id_: object) -> str:
     if id_.encode(errors="replace").decode() != id_:
         raise InvalidArgument(f"the id {id_!a:.60} is not valid Unicode")
     return id_
-
-
-def tenants_id(tenant: str, id_: str) -> str:
-    """Return an id as it is stored. A tenant cannot name the event of another, or one of the app itself."""
-    prefix = f"tenant:{quoted(tenant)}/" if tenant and id_ else ""
-    return prefix + id_.removeprefix(prefix)  # It may be one that the tenant was shown.
 
 
 def default_id(topic: str, partition: int, offset: int, event: Stored) -> str:

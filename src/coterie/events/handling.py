@@ -19,7 +19,7 @@ from ..kernel.telemetry import Counter, Meter
 from ..kernel.telemetry.logs import unexpected
 from ..kernel.telemetry.tracing import UNTRACED, Span
 from ..ports.codec import UNREADABLE
-from ..ports.context import CURRENT, Call, Metadata, Principal
+from ..ports.context import CURRENT, Call, Metadata
 from ..ports.log import Stored
 from ..ports.store import Put
 from .checkpoints import EventExecution
@@ -121,10 +121,8 @@ class Handler:
             saved = () if topic.at else (header(each.record, SEEN) for each in events)
             with runtime.operations.begin("inherit", self.subscription.name, events):
                 CURRENT.get().session = self._sessions.start(*saved)
-        baggage = baggage_in(events) if events[0].record.headers else None
-        if topic.per_tenant or baggage:
-            owner = Principal("node", "", topic.tenant_of(events[0].record.key)) if topic.per_tenant else None
-            CURRENT.get().metadata = Metadata(principal=owner, baggage=baggage)
+        if events[0].record.headers and (baggage := baggage_in(events)):
+            CURRENT.get().metadata = Metadata(baggage=baggage)
         try:
             if gives == "batch":
                 return [topic.decode(each.record) for each in execution.batch or events]

@@ -18,7 +18,6 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from ..errors import InvalidArgument
 from ..kernel.executions import OUTAGES
-from ..kernel.tenancy import tenant_prefix
 from ..ports.background import Background
 from ..ports.context import load_session
 from ..ports.log import Log, Segment, Stored
@@ -124,10 +123,9 @@ class Tail(Generic[E]):
 
     @asynccontextmanager
     async def reader(
-        self, start: Start | list[Position], key: str | None = None, tenant: str = ""
+        self, start: Start | list[Position], key: str | None = None
     ) -> AsyncGenerator[Reader[E], None]:
         """Read from `start`, or resume at the `positions` of an earlier reader. `key` selects one key."""
-        owner = tenant_prefix(self.topic, tenant) if self.topic.per_tenant else ""
         positions = start if isinstance(start, list) else await self.positions(start)
         ends = positions if start == "latest" else await self.positions("latest")
         await self._find_parents(len(ends))
@@ -138,7 +136,7 @@ class Tail(Generic[E]):
             self._background.every(f"looking for new partitions of {self.topic.name}", _GROW_S, self._grow)
         for end in ends[len(self.caches) :]:
             self._add_partition(end.offset)
-        reader = Reader(self, positions, ends, key, owner)
+        reader = Reader(self, positions, ends, key)
         for partition, position in enumerate(positions):
             where = self._log, self._name, partition
             marks = await mark_before(*where, position.offset) if position.before else ()
@@ -243,12 +241,7 @@ class Reader(Generic[E]):
     """Returns each event of a topic once, those of one partition in order."""
 
     def __init__(
-        self,
-        tail: Tail[E],
-        positions: Sequence[Position],
-        ends: Sequence[Position],
-        key: str | None,
-        owner: str,
+        self, tail: Tail[E], positions: Sequence[Position], ends: Sequence[Position], key: str | None
     ) -> None:
         self.positions: list[Position] = [*positions, *[Position(0)] * (len(ends) - len(positions))]
         """Behind everything that `next` has returned. A partition that was added since is read from 0."""
@@ -258,8 +251,7 @@ class Reader(Generic[E]):
         self.seen: str = ""
         """The causal context of the last event."""
         self._tail = tail
-        self._key = None if key is None else owner + key
-        self._owner = owner
+        self._key = key
         self._partition = -1
         self._page: deque[Stored] = deque()
         self._page_end = 0
@@ -307,8 +299,7 @@ class Reader(Generic[E]):
         topic, partition, stored = self._tail.topic, self._partition, self._page[0]
         position, record = self.positions[partition], stored.record
         found: Event[Any] | Gap | None = None
-        wanted = self._key in {None, record.key} and record.key.startswith(self._owner)
-        if wanted and not position.repeats(stored) and not header(record, ONLY):
+        if self._key in {None, record.key} and not position.repeats(stored) and not header(record, ONLY):
             try:
                 found = event_of(await topic.decoded(record), topic.name, partition, stored)
                 self.seen = "" if topic.at else header(record, SEEN)

@@ -29,10 +29,9 @@ from ..kernel import checked_function, checked_name
 from ..kernel.executions import RetryPolicy, recording
 from ..kernel.synchronous import Synchronous, as_async, is_plain
 from ..kernel.telemetry.tracing import UNTRACED
-from ..kernel.tenancy import tenant_prefix
 from ..ports.annotations import signature_of
 from ..ports.codec import UNENCODABLE
-from ..ports.context import CURRENT, bound, current
+from ..ports.context import CURRENT, bound
 from ..ports.external import TOMBSTONE, GivenHeaders, as_text
 from ..ports.log import Record
 from ..ports.ranges import Range
@@ -40,7 +39,7 @@ from ..ports.store import Put, validate_key
 from ..state.strong import Transaction, Transactional
 from ..state.strong.transactions import Staged
 from .definition import TopicDefinition
-from .events import ID, PROGRAMS_ID, SEEN, TENANT, Event, checked_id, escaped, tenants_id, with_header
+from .events import ID, PROGRAMS_ID, SEEN, Event, checked_id, escaped, with_header
 from .formats import Format, MessagePack, Pending, when_ready
 from .positions import Start, checked_start
 from .progress import Order
@@ -89,7 +88,6 @@ class Topic(TopicDefinition[E], Synchronous):
             subscribe=self._subscribe,
             format=self.format,
             encrypt=self.encrypt,
-            per_tenant=self.per_tenant,
             holds_dead_letters=True,
         )
         letters.presence = self.presence
@@ -137,7 +135,7 @@ class Topic(TopicDefinition[E], Synchronous):
         `key` replaces the key that the topic would compute. `headers` are a mapping or pairs. In an external
         topic, the event `None` is a tombstone.
         """
-        id_ = "" if id == "" else self.stored_id(id)
+        id_ = "" if id == "" else checked_id(id)
         try:
             outgoing = self.outgoing(event, key, headers)
         except Pending:
@@ -164,17 +162,8 @@ class Topic(TopicDefinition[E], Synchronous):
                 map(partial(with_context, span), records) if span else records, iter(known)
             )
 
-    def stored_id(self, id_: str) -> str:
-        """Return an id of the calling code as it is stored. Tenants have their own in every topic."""
-        id_, who = checked_id(id_), current().principal
-        if who is None or not who.tenant:
-            return id_
-        prefix = tenant_prefix(self)  # It also checks that this is the tenant's region.
-        return prefix + id_ if self.per_tenant else tenants_id(who.tenant, id_)
-
     def _authorized(self, record: Record) -> Record:
-        key = record.key.partition("/")[2] if self.per_tenant else record.key  # As the program gave it.
-        self.binding().operations.authorize("publish", self._ruled_as, key)
+        self.binding().operations.authorize("publish", self._ruled_as, record.key)
         return record
 
     def outgoing(self, event: E, key: str | bytes | None = None, headers: GivenHeaders = ()) -> Record:
@@ -194,7 +183,7 @@ class Topic(TopicDefinition[E], Synchronous):
         key = self.key_for(event, key, len(value))
         if self.encrypt is not None:
             random = self.binding().entropy.secret
-            value = self.encrypt.encrypt(value, self._scope(key), key, random, self.tenant_of(key))
+            value = self.encrypt.encrypt(value, self._scope, key, random)
         merged = _merged(own, headers, is_external=self.is_external) if headers else (*own.items(),)
         return self._stamped(Record(value, key, merged))
 
@@ -213,18 +202,13 @@ class Topic(TopicDefinition[E], Synchronous):
             raise InvalidArgument(
                 f"the key of an event must be text of up to 200 characters, not {key!r:.60}"
             )
-        if self.per_tenant:
-            key = tenant_prefix(self) + key
         if not key.isprintable():  # Here, or the Log would refuse all events of the same append.
             validate_key(key, _MAX_BYTES)
         return key
 
     def _stamped(self, record: Record) -> Record:
-        """Return `record` with the publisher's tenant and baggage, and what its causal session has seen."""
+        """Return `record` with the publisher's baggage, and what its causal session has seen."""
         call = CURRENT.get(None)
-        who = None if call is None else call.principal
-        if who is not None and who.tenant and not (self.per_tenant or self.is_external):
-            record = with_header(record, TENANT, who.tenant)
         if call is not None and (call.metadata is not None or call.span is not None):
             record = with_baggage(call, record)
         if call is not None and call.session is not None and not self.at:
@@ -280,8 +264,6 @@ class Topic(TopicDefinition[E], Synchronous):
         return self._subscribing("batch", group=group, most=most, within_s=within_s, **options)
 
     def _subscribing(self, gives: Any, **options: Any) -> Subscribing[Any]:
-        if self.per_tenant and gives == "batch":
-            raise InvalidConfiguration(f"a batch of {self!r} would mix tenants", hint="use subscribe")
 
         def subscribe(handler: Any) -> Subscription[E]:
             subscription: Subscription[E] = Subscription(self, handler=handler, gives=gives, **options)
@@ -299,7 +281,7 @@ def _merged(own: Mapping[str, str], given: GivenHeaders, *, is_external: bool) -
     """Return the headers of the format and those of the publisher, which take precedence.
 
     Other programs name an event by the header `id`. In Coterie's own topics only `publish(id=...)` does so,
-    since it sees to it that the id is new, and the tenant's own.
+    since it sees to it that the id is new.
     """
     pairs = []
     for name, value in given.items() if isinstance(given, Mapping) else given:
@@ -444,7 +426,7 @@ def _dead_letter_topic(topic: Topic[E], given: Topic[E] | bool) -> Topic[E] | No
     if given is topic or not topic.is_like(given):
         raise InvalidConfiguration(
             f"the dead letters of {topic!r} cannot go to {given!r}",
-            hint="dead_letter= takes True, False, or another topic of the app with the same type and format"
-            " and per_tenant; an encrypted topic can only use its own",
+            hint="dead_letter= takes True, False, or another topic of the app with the same type and format;"
+            " an encrypted topic can only use its own",
         )
     return given

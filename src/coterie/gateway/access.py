@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
 from urllib.parse import urlsplit
 
 from ..errors import PermissionDenied
 from ..kernel import Runtime
-from ..kernel.regions import Homes
 from ..kernel.rules import Action
-from ..kernel.tenancy import Budgets
 from .config import LOOPBACK_HOSTS, GatewayConfig
 from .exchange import Exchange
 from .guard import RequestGuard
@@ -54,8 +51,6 @@ class Access:
             rotating.versions if rotating else lambda: (config.token,)
         )
         """Returns the versions of the node's token, the newest first."""
-        self.budgets: Budgets | None = None if runtime is None else runtime.bindings.get(Budgets)
-        self.homes: Homes | None = None if runtime is None else runtime.bindings.get(Homes)
         hosts = config.trusted_hosts
         if hosts is None and not config.secured:
             hosts = LOOPBACK_HOSTS
@@ -100,9 +95,6 @@ class Access:
 
     def watch_revocation(self, exchange: Exchange, guard: RequestGuard) -> None:
         """End a stream once its API key or session is revoked, or the Store cannot confirm it."""
-
-    def quota(self, exchange: Exchange) -> AbstractAsyncContextManager[None] | None:
-        """Return what counts a request against its tenant's quota, if it has one."""
 
     def is_the_app(self, exchange: Exchange) -> bool:
         """Return whether the sender stands for the app itself. This asks no engine."""

@@ -243,12 +243,7 @@ class Gateway:
             await exchange.answer_other_method(allowed)
             return
         start_span(self._tracer, exchange, mounted=self._mounted)
-        if (quota := self._access.quota(exchange)) is None:
-            await self._call(exchange, callee, method, guard, receive)
-            return
-        async with quota:  # Before the body: a tenant that withholds its bodies would take all places.
-            exchange.metadata = msgspec.structs.replace(exchange.metadata or Metadata(), counted=True)
-            await self._call(exchange, callee, method, guard, receive)
+        await self._call(exchange, callee, method, guard, receive)
 
     async def _callee(self, exchange: Exchange, method: MethodSpec) -> Backend | Dispatcher:
         """Raise unless the sender may call a method; return what answers it."""

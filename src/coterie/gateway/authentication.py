@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ssl
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -77,12 +77,6 @@ class AuthenticatingAccess(Access):
         except PermissionDenied as error:
             self._block.denied(ANONYMOUS, "authenticate", "gateway", error.message)
             raise unauthorized(withheld(error) or error.message, b'Bearer error="invalid_token"') from None
-        self._check_home(exchange)
-
-    def _check_home(self, exchange: Exchange) -> None:
-        """Refuse a tenant of another region. Nobody has read the body yet."""
-        if self.homes is not None and (who := exchange.principal) is not None and who.tenant:
-            self.homes.check(who.tenant)
 
     async def _by_header(self, exchange: Exchange) -> None:
         scheme, _, token = exchange.headers[b"authorization"].decode("latin-1").partition(" ")
@@ -144,10 +138,6 @@ class AuthenticatingAccess(Access):
     def watch_revocation(self, exchange: Exchange, guard: RequestGuard) -> None:
         if exchange.credential:
             guard.keep_checking(partial(self.check_revocation, exchange), self._recheck_s)
-
-    def quota(self, exchange: Exchange) -> AbstractAsyncContextManager[None] | None:
-        who = exchange.principal
-        return self.budgets.admit(who.tenant) if self.budgets and who and who.tenant else None
 
     def is_the_app(self, exchange: Exchange) -> bool:
         return self._has_token(exchange)

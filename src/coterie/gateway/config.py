@@ -41,7 +41,6 @@ class OidcConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     algorithms: tuple[str, ...] = ("RS256", "ES256")
     name_claim: str = "sub"
     groups_claim: str = "groups"
-    tenant_claim: str = ""
     client_id: str = ""
     """For browser logins, together with `redirect_url`."""
     redirect_url: str = ""

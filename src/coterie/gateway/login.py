@@ -14,7 +14,6 @@ from urllib.parse import parse_qsl, quote_plus, urlencode
 
 from ..errors import PermissionDenied
 from ..kernel import Runtime
-from ..kernel.regions import check_home
 from ..ports.context import Principal
 from ..security.api_keys import ApiKeys
 from ..security.audit import AuditLog
@@ -143,7 +142,6 @@ class Login:
         await self._page(exchange, _ONWARD, element("a", "Continue", href="../"))
 
     async def _start_session(self, exchange: Exchange, who: Principal, how: str) -> None:
-        check_home(self._runtime.bindings, who.tenant)
         await AuditLog.of(self._runtime).append("log in", "gateway", how, who=describe(who))
         _set_cookie(exchange, SESSION, await self.sessions.create(who, self._session_s), self._session_s)
 

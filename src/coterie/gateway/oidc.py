@@ -125,9 +125,8 @@ class Issuer:
             raise PermissionDenied("the token's email address is not verified")
         groups = _claim(claims, config.groups_claim)
         groups = groups if isinstance(groups, list) else [groups]
-        tenant = _text(claims, config.tenant_claim) if config.tenant_claim else ""
         names = tuple(group for group in groups if isinstance(group, str))
-        return Principal("user", _text(claims, config.name_claim), tenant, names)
+        return Principal("user", _text(claims, config.name_claim), names)
 
     @property
     def _age_s(self) -> float:

@@ -32,7 +32,6 @@ from ..kernel.questions import TIMEOUT_S
 from ..ports.background import ignore_error
 from ..ports.context import CURRENT, Call
 from ..security.audit import AuditLog
-from ..security.permission_block import PermissionBlock
 from ..security.permissions import Permissions
 from .access import Access, check_same_site
 from .admin.about import about
@@ -139,10 +138,6 @@ class Console:
             raise PermissionDenied(
                 "the http_token does not open the console", hint="use `coterie security login`"
             )
-        if who is not None and who.tenant:
-            reason = "it shows all tenants, so it is closed to their users"
-            self._runtime.block(PermissionBlock).denied(who, "view", "console", reason)
-            raise PermissionDenied(f"{who} may not view the console: {reason}")
         exchange.operator = True
         endpoint = endpoints().get(name)
         if endpoint is None or (previews and not endpoint.acts):

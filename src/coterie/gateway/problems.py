@@ -34,7 +34,6 @@ from ..errors import (
     RateLimited,
     TooLarge,
     Unavailable,
-    WrongRegion,
 )
 from ..ports.codec import type_name
 from .backend import DeclaredErrors
@@ -64,7 +63,6 @@ PROBLEM_HEADERS: ResponseHeaders = [
 STATUSES: dict[type[CoterieError], int] = {
     InvalidArgument: 400,
     PermissionDenied: 403,
-    WrongRegion: 421,  # No redirect: clients drop `Authorization` on the way to another host.
     NotFound: 404,
     Cancelled: 409,
     Conflict: 409,
@@ -112,8 +110,6 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     instance: str | None = None
     """The identifier under which the node logged an internal error."""
     errors: tuple[ArgumentFault, ...] = ()
-    home: str | None = None
-    """The URL of the region that serves the tenant, if this one does not."""
 
 
 class HttpError(CoterieError):
@@ -182,8 +178,6 @@ def _for_proxies(problem: Problem, error: BaseException) -> tuple[Problem, Respo
         return problem, []
     if not isinstance(error, CoterieError) or error.outcome is Outcome.UNKNOWN:
         return msgspec.structs.replace(problem, status=502), []
-    if isinstance(error, WrongRegion):  # Waiting does not help.
-        return problem, []
     # The header has whole seconds. They are rounded up: a client that comes too early is refused again.
     seconds = _RETRY_AFTER_S if error.retry_after_s is None else max(1, math.ceil(error.retry_after_s))
     return problem, [(b"retry-after", b"%d" % min(seconds, 86400))]
@@ -213,7 +207,6 @@ def _problem(error: CoterieError, status: int, code: str) -> Problem:
         outcome=error.outcome.value,
         hint=error.hint,
         errors=error.faults if isinstance(error, BadArguments) else (),
-        home=error.url if isinstance(error, WrongRegion) else None,
     )
 
 

@@ -2,8 +2,7 @@
 
 `EventSource` and `WebSocket` cannot send an Authorization header, and the token allows every call. A ticket
 is a random text that the Store knows only by a hash, so a copy of the Store yields none. The hash is keyed
-with the token, so a new token revokes all tickets. The tickets of a tenant share a prefix, and count as
-its stored bytes.
+with the token, so a new token revokes all tickets.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ import re
 import msgspec
 
 from ..kernel.table import Table
-from ..kernel.tenancy import tenant_tag
 from .access import Access
 from .backend import Backend
 from .problems import HttpError
@@ -32,7 +30,6 @@ class Ticket(msgspec.Struct, frozen=True):
     topic: str
     key: str | None
     expires: float
-    tenant: str
     credential: str
     """That of the request for the ticket. Revoking it revokes the ticket."""
 
@@ -43,15 +40,12 @@ class Tickets:
     def __init__(self, backend: Backend, access: Access) -> None:
         self._store, self._entropy = backend.store, backend.entropy
         self._table = Table(backend.store, f"{backend.app_name}/credential/ct/", Ticket, "a ticket")
-        self._tokens, self._budgets = access.tokens, access.budgets
+        self._tokens = access.tokens
 
     async def issue(self, ticket: Ticket, ttl_s: float) -> str:
         """Store a ticket that expires in `ttl_s`, and return its text. Nobody can look that up later."""
-        text = f"ct_{tenant_tag(ticket.tenant)}{self._entropy.secret(24).hex()}"
+        text = f"ct_{self._entropy.secret(32).hex()}"
         key = _key(text, self._tokens()[0])
-        if ticket.tenant and self._budgets is not None:
-            (put,) = self._table.put(key, ticket).puts
-            self._budgets.charge(ticket.tenant, len(put.key) + len(put.value))
         lease = await self._store.grant(ttl_s + _SKEW_S)
         await self._store.commit(self._table.put(key, ticket, lease=lease))
         return text

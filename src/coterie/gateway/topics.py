@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections import Counter
 from collections.abc import Awaitable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import cached_property
 from typing import Annotated, Any, NamedTuple
 from urllib.parse import parse_qsl
@@ -67,7 +66,6 @@ class _Wanted(NamedTuple):
     start: Start | list[Position]
     key: str | None
     seconds: float
-    tenant: str
 
 
 class TopicStreams:
@@ -86,7 +84,6 @@ class TopicStreams:
                     hint="publish what browsers need to a smaller topic",
                 )
         self.open: set[RequestGuard] = set()
-        self._of_tenant: Counter[str] = Counter()
         self._backend = backend
         self._config = config
         self._access = access
@@ -119,9 +116,7 @@ class TopicStreams:
         if "ticket" in query:
             try:
                 ticket = await self._tickets.verify(query["ticket"], name, self._time())
-                tenant, exchange.credential = ticket.tenant, ticket.credential
-                if tenant and self._access.homes:
-                    self._access.homes.check(tenant)
+                exchange.credential = ticket.credential
                 await self._access.check_revocation(exchange)
             except (Overloaded, Unavailable):
                 await exchange.start_stream(SSE)  # After a 503, `EventSource` would never reconnect.
@@ -134,7 +129,6 @@ class TopicStreams:
         else:
             await self._access.authenticate(exchange)
             self._access.authorize(exchange, "subscribe", self._topic(name).name, key or "")
-            tenant = _tenant(exchange, self._topic(name))
             seconds = min(seconds, exchange.expires - self._time())
         if not exchange.websocket and DRAINS not in exchange.scope.get("extensions", ()):
             # Other servers wait for all responses to end before they announce their shutdown.
@@ -142,7 +136,7 @@ class TopicStreams:
         topic = self._topic(name)
         last = exchange.headers.get(b"last-event-id", b"").decode("latin-1") or query.get("last_event_id")
         start = _positions(last, topic) if last else parse_start(query.get("start", "latest"), self._time())
-        return _Wanted(topic, start, key, seconds, tenant)
+        return _Wanted(topic, start, key, seconds)
 
     def _time(self) -> float:
         return self._backend.clock.time()
@@ -165,16 +159,15 @@ class TopicStreams:
             return
         if exchange.scope["query_string"]:  # If `?key=` were ignored, the ticket would allow too much.
             raise InvalidArgument("a ticket takes no query", hint='send JSON: {"key": "ada", "ttl_s": 600}')
-        async with self._access.quota(exchange) or nullcontext():
-            if body := await read_body(receive, exchange.headers, _MAX_TICKET_BYTES):
-                check_content_type(exchange.headers.get(b"content-type", b""))
-            asked = _TICKET_REQUEST.decode_json(body or b"{}")
-            key = None if asked.key is msgspec.UNSET else asked.key
-            self._access.authorize(exchange, "subscribe", topic.name, key or "")
-            now, tenant = self._time(), _tenant(exchange, topic)
-            ttl_s = max(0.0, min(asked.ttl_s, exchange.expires - now))
-            claims = Ticket(topic.name, key, now + ttl_s, tenant, exchange.credential)
-            ticket = await self._tickets.issue(claims, ttl_s)
+        if body := await read_body(receive, exchange.headers, _MAX_TICKET_BYTES):
+            check_content_type(exchange.headers.get(b"content-type", b""))
+        asked = _TICKET_REQUEST.decode_json(body or b"{}")
+        key = None if asked.key is msgspec.UNSET else asked.key
+        self._access.authorize(exchange, "subscribe", topic.name, key or "")
+        now = self._time()
+        ttl_s = max(0.0, min(asked.ttl_s, exchange.expires - now))
+        claims = Ticket(topic.name, key, now + ttl_s, exchange.credential)
+        ticket = await self._tickets.issue(claims, ttl_s)
         answer = msgspec.json.encode({"ticket": ticket, "ttl_s": ttl_s})
         await exchange.respond(200, [*JSON, (b"cache-control", b"no-store")], answer)
 
@@ -191,27 +184,21 @@ class TopicStreams:
             raise Unavailable("the node is shutting down", hint="ask another node")
         if len(self.open) >= (limit := self._config.max_topic_streams):
             raise Overloaded(f"{limit} clients follow topics, which is the limit", hint="try again later")
-        if wanted.tenant and self._of_tenant[wanted.tenant] >= limit - len(self.open):
-            raise Overloaded(
-                "this tenant has as many followers as the node has places left", hint="try again later"
-            )
         guard.called(wanted.seconds + self._config.stall_timeout_s, watch_now=True)
         self._access.watch_revocation(exchange, guard)
         self.open.add(guard)
-        self._of_tenant[wanted.tenant] += 1
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(wanted.seconds):
                     await self._follow(wanted, exchange)
         finally:
             self.open.discard(guard)
-            self._of_tenant -= Counter([wanted.tenant])
         guard.answered()
         await self._unless_stalled(exchange.end_stream())
 
     async def _follow(self, wanted: _Wanted, exchange: Exchange) -> None:
         tail = self._backend.tail(wanted.topic)
-        async with tail.reader(wanted.start, wanted.key, wanted.tenant) as reader:
+        async with tail.reader(wanted.start, wanted.key) as reader:
             found: Event[Any] | Gap | None = None  # The first message gives the client an id to resume at.
             while True:
                 message = _message(wanted.topic, found)
@@ -249,13 +236,6 @@ def _message(topic: Topic[Any], found: Event[Any] | Gap | None) -> dict[str, Any
     except UNENCODABLE as error:
         return _message(topic, Gap(found.partition, f"JSON cannot express offset {found.offset}: {error}"))
     return {"type": "message", "key": found.key, "time": found.time, "value": value}
-
-
-def _tenant(exchange: Exchange, topic: Topic[Any]) -> str:
-    tenant = "" if exchange.principal is None else exchange.principal.tenant
-    if topic.per_tenant and not tenant:
-        raise PermissionDenied(f"{topic!r} is kept per tenant, and these credentials name none")
-    return tenant
 
 
 def _query(exchange: Exchange) -> dict[str, str]:

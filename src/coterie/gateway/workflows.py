@@ -1,6 +1,6 @@
 """`/workflows/NAME/...`: the workflows that the configuration names, as services that only HTTP reaches.
 
-Their methods use ordinary handles for the caller, so the rules, the owner of a run and its tenant count as
+Their methods use ordinary handles for the caller, so the rules and the owner of a run count as
 they do in any other method. The docstrings of those methods are in the OpenAPI document.
 """
 
@@ -82,7 +82,7 @@ class _Calls(Generic[A, R]):
         await runs.check_access(self._workflow.name, path, id)
         async with aclosing(runs.heads(path)) as heads:
             async for head in heads:
-                if (state := self._state(RunStatus.of(head, id))) != last:
+                if (state := self._state(RunStatus.of(head))) != last:
                     yield (last := state)
 
     async def result(self, id: str) -> R:  # noqa: A002

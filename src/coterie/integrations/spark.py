@@ -13,7 +13,7 @@ import json
 import os
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from itertools import pairwise
 from typing import Any, NamedTuple, TypeAlias
@@ -27,7 +27,6 @@ from ..events.reading import Gap, Position
 from ..events.topic import Topic
 from ..kernel.reading import pages
 from ..kernel.synchronous import blocking
-from ..kernel.tenancy import as_tenant, tenant_prefix
 from ..node.target import load_app
 from ..ports.codec import encode_hook, fields_of
 from ..ports.codec.descriptions import LISTS, is_model
@@ -38,7 +37,7 @@ __all__ = ["CoterieSource"]
 
 Rows: TypeAlias = list[tuple[Any, ...]]
 
-_OPTIONS = ("app", "engine", "map", "topic", "tenant", "rows", "failondataloss")
+_OPTIONS = ("app", "engine", "map", "topic", "rows", "failondataloss")
 _PAGE = 1000
 _SAME_ENGINE = "set the option engine to one that the driver and all executors reach"
 _SCALARS: dict[type, types.DataType] = {
@@ -61,7 +60,6 @@ class CoterieSource(DataSource):
     app             the program, as on the command line: `shop:app`
     map, topic      the name of what to read; give one of them
     engine          the URL of the engine; by default the variable COTERIE_ENGINE of each process
-    tenant          whose data to read, if it is kept per tenant
     rows            how many entries of a map make a partition; 50,000 by default
     failOnDataLoss  `false` leaves out events that cannot be read or that retention deletes meanwhile
     """
@@ -84,7 +82,7 @@ class CoterieSource(DataSource):
         if options.keys() - _OPTIONS or "app" not in options or ("map" in options) == ("topic" in options):
             raise InvalidConfiguration(
                 f"the format coterie cannot work with the options {', '.join(options) or 'left out'}",
-                hint="give app, and map or topic; there are also engine, tenant, rows and failOnDataLoss",
+                hint="give app, and map or topic; there are also engine, rows and failOnDataLoss",
             )
         return (_MapReader if "map" in options else _TopicReader)(options)
 
@@ -125,8 +123,6 @@ class _Reader(DataSourceReader):
             what = "strong map" if self.kind == "map" else self.kind
             hint = f"there are: {', '.join(declared) or 'none'}"
             raise InvalidConfiguration(f"the app {app.name!r} declares no {what} {name!r}", hint=hint)
-        if "tenant" in self.options and not declared[name].per_tenant:
-            raise InvalidConfiguration(f"{declared[name]!r} is not kept per tenant", hint="leave out tenant")
         return declared[name]
 
     def _engine(self) -> str:
@@ -137,8 +133,8 @@ class _Reader(DataSourceReader):
 
     @contextmanager
     def _connected(self) -> Generator[Callable[..., Any], None, None]:
-        app, tenant = load_app(self.options["app"]), self.options.get("tenant")
-        with app.sync.connect(self._engine()), as_tenant(tenant) if tenant else nullcontext():
+        app = load_app(self.options["app"])
+        with app.sync.connect(self._engine()):
             yield lambda *call: blocking(app.presence, *call)
 
     @abstractmethod
@@ -199,7 +195,7 @@ class _TopicReader(_Reader):
         positions = await tail.positions("latest")
         if partition >= len(positions) or positions[partition].offset < end:
             raise CorruptData(f"{declared!r} is shorter here than for the driver", hint=_SAME_ENGINE)
-        positions[partition], owner = Position(first), tenant_prefix(declared) if declared.per_tenant else ""
+        positions[partition] = Position(first)
         async with tail.reader(positions) as reader:
             while reader.positions[partition].offset < end and (found := await reader.next(wait=False)):
                 if found.partition != partition:
@@ -209,8 +205,7 @@ class _TopicReader(_Reader):
                         hint = "to go on without them, set the option failOnDataLoss to false"
                         raise CorruptData(f"events of {declared!r} are missing: {found.reason}", hint=hint)
                 elif found.offset < end:
-                    key = found.key.removeprefix(owner)
-                    rows.append((key, found.value, found.time, partition, found.offset, found.id))
+                    rows.append((found.key, found.value, found.time, partition, found.offset, found.id))
                 if len(rows) == _PAGE:
                     yield rows
                     rows = []

@@ -16,7 +16,6 @@ from .rules import Action, Grant, Role, Rule, Who, allow
 from .secrets import Secret
 from .sessions.session import Session, open_session
 from .synchronous import Presence, Synchronous, is_async
-from .tenancy import Quota, Quotas
 
 __all__ = ["Declarations", "Startable", "Started", "checked_function", "checked_name"]
 
@@ -65,8 +64,6 @@ class Declarations:
         self.grants: list[Grant] = []
         self.result_keys: EncryptionKeys | None = None
         """What `encrypt_results` was given."""
-        self.home_of: Callable[[str], str] | None = None
-        """What `tenants` was given as `home`."""
         self.target: str = "TARGET"
         """How the command line has named this app, for the commands that the console shows."""
         self.features: set[str] = set()
@@ -146,31 +143,6 @@ class Declarations:
         handlers of events and in scheduled functions. Workflows have their own `encrypt`.
         """
         self.result_keys = keys
-
-    def tenants(
-        self, quota: Quota | None = None, /, *, home: Callable[[str], str] | None = None, **named: Quota
-    ) -> None:
-        """Give each tenant a `quota`, or a `home`, or both. Those that are `named` get their own quota.
-
-        `home` returns the region of a tenant, as the table `[regions]` names it. It must be quick, and give
-        the same answer in all regions. Elsewhere, work for that tenant raises `WrongRegion`. A process
-        without a region never calls it, and serves all tenants. Changing its answer moves no data.
-        """
-        if home is not None:
-            given: object = home
-            if not callable(given) or is_async(home) or self.home_of is not None:
-                raise InvalidConfiguration(
-                    "an app has one `home`: a plain function from a tenant's name to its region",
-                    hint='such as home=lambda tenant: tenant.partition("-")[0]',
-                )
-            self.home_of = home
-            if quota is None and not named:
-                return
-        quota = Quota() if quota is None else quota
-        if any(type(each) is not Quota for each in (quota, *named.values())):
-            raise InvalidConfiguration("app.tenants takes quotas", hint="such as Quota(calls_per_s=100)")
-        self.features.add("tenants")
-        self.declare("quotas of", Quotas(quota, named))
 
     def session(
         self, seen: str | None = None, *, wait_s: float = 1.0, stale: bool = False

@@ -12,7 +12,6 @@ import msgspec
 
 from ..errors import InvalidConfiguration
 from ..ports.context import Call, Metadata, Principal, current, enter, leave
-from .regions import check_home
 
 __all__ = [
     "ANYONE",
@@ -81,7 +80,7 @@ class Question(msgspec.Struct, frozen=True):
     key: str | None
     """The key of an entry or an event, or the id of a run. None if the operation has none, or covers many.
 
-    It is never empty, so it cannot equal the name of an anonymous caller, or a missing tenant.
+    It is never empty, so it cannot equal the name of an anonymous caller.
     """
     arguments: Mapping[str, Any]
     """Those of a method or a workflow, by name. For a scan or a watch of a map: its `prefix`."""
@@ -171,12 +170,10 @@ def acting_as(who: Principal | None) -> Iterator[None]:
     """Act for `who` within the `with`; with None, as the app itself, which may do everything.
 
     Use it in tests, and in endpoints of your own web framework after they have authenticated a user.
-    Raises `WrongRegion` if the tenant of `who` has its home in another region.
     """
-    call = _call()  # Around `app.connect()` or in a workflow's body, it would silently have no effect.
-    check_home(call.bindings, "" if who is None else who.tenant)
+    _call()  # Around `app.connect()` or in a workflow's body, it would silently have no effect.
     inner, token = enter()
-    who = None if who is None or (who.kind == "node" and not who.tenant) else who
+    who = None if who is None or who.kind == "node" else who
     inner.metadata = msgspec.structs.replace(inner.metadata or Metadata(), principal=who)
     try:
         yield

@@ -30,7 +30,6 @@ from .channels import Channels
 from .declarations import Declarations
 from .executions import Supervisor, follow_branches
 from .operations import Observer, Operations
-from .regions import Homes
 from .requirement import Requirement
 from .results import EncryptedResults
 from .sessions.session import Sessions
@@ -133,8 +132,6 @@ class Runtime:
             {Entropy: ports.entropy, Presence: app.presence, ProgramThreads: self.threads}
         )
         """What handles find on this node."""
-        if config.region and app.home_of is not None:
-            self.bindings[Homes] = Homes(app.home_of, config.region, config.regions)
         self.call: Call = Call(self.name, self.bindings)
         """The root call: handles work in code for which it is the current one."""
         self.sessions: Sessions | None = None

@@ -53,7 +53,7 @@ class App(
         `app.sync(function)` makes any `async def` block, and keeps its types: use it for the methods of
         clients and actors. `with app.sync.connect(url):` chooses an engine.
 
-        Within `with app.sync:`, a thread can use `as_tenant`, `idempotency_key` and `deadline`.
+        Within `with app.sync:`, a thread can use `acting_as`, `idempotency_key` and `deadline`.
         """
         return cast("forms.BlockingApp", BlockingApp(self, self.presence))
 

@@ -20,7 +20,6 @@ from ..security.exports import ExportBlock
 from ..security.ledger.declarations import LedgerBlock
 from ..security.permission_block import PermissionBlock
 from ..security.secret_block import SecretBlock
-from ..security.tenant_block import TenantBlock
 from ..state.coordination import CoordinationBlock
 from ..state.large.block import LargeMapBlock
 from ..state.merged.block import ReplicationBlock
@@ -107,5 +106,3 @@ def _access_control(app: Declarations, config: NodeConfig, *, serves: bool) -> I
         yield PermissionBlock
     if "exports" in app.features or config.tls_peers:
         yield ExportBlock
-    if "tenants" in app.features:
-        yield TenantBlock

@@ -138,7 +138,7 @@ def _maps(old: App, new: App) -> Iterator[Change]:
     put = "; an old node removes new fields only if it puts an entry that it has not read"
     yield from _stored("map", before, after, put)
     for name in before.keys() & after.keys():
-        yield from _protection(f"the map {name!r}", old.maps[name], new.maps[name])
+        yield from _encryption(f"the map {name!r}", old.maps[name].encrypt, new.maps[name].encrypt)
         for index in old.maps[name].indexes.values():
             what, now = (
                 f"the index {index.name!r} of the map {name!r}",
@@ -165,7 +165,7 @@ def _merged_maps(old: App, new: App) -> Iterator[Change]:
         yield Change(Verdict.BREAKS, f"the map {name!r}", "its consistency has changed: use a new name")
     for name in before.keys() & after.keys():
         what, a, b = f"the map {name!r}", before[name], after[name]
-        yield from _protection(what, a, b)
+        yield from _encryption(what, a.encrypt, b.encrypt)
         if a.log != b.log or type(a) is not type(b):
             yield Change(Verdict.BREAKS, what, "its consistency has changed: use a new name")
         elif reason := mismatch(shape_of(b.kind), shape_of(a.kind)):
@@ -186,15 +186,6 @@ def _encryption(what: str, old: EncryptionKeys | None, new: EncryptionKeys | Non
     elif old and new and any(a.decrypt_only and not b.accept_plaintext for a, b in ((old, new), (new, old))):
         between = "first release a version with EncryptionKeys(..., accept_plaintext=True)"
         yield Change(Verdict.TWO_STEPS, what, f"one version refuses the other's plaintext: {between}")
-
-
-def _protection(what: str, old: Any, new: Any) -> Iterator[Change]:
-    """Compare the encryption and the tenancy of a map, a topic or a workflow."""
-    yield from _encryption(what, old.encrypt, new.encrypt)
-    if getattr(old, "per_tenant", False) != getattr(new, "per_tenant", False):
-        yield Change(
-            Verdict.BREAKS, what, "per_tenant has changed, which would mix up owners: use a new name"
-        )
 
 
 def _configs(old: App, new: App) -> Iterator[Change]:
@@ -247,7 +238,7 @@ def _workflows(old: App, new: App) -> Iterator[Change]:
         added = new.workflows[name]
         earlier = [each for each in old.workflows.values() if each.base == added.base]
         if earlier:  # All versions share their ids and their keys.
-            yield from _protection(f"the workflow {name!r}", earlier[-1], added)
+            yield from _encryption(f"the workflow {name!r}", earlier[-1].encrypt, added.encrypt)
     for name in old.workflows.keys() & new.workflows.keys():
         yield from _workflow(f"the workflow {name!r}", old.workflows[name], new.workflows[name])
 
@@ -263,7 +254,7 @@ def _workflow(what: str, old: Workflow[..., Any], new: Workflow[..., Any]) -> It
     elif _outline(old.arguments.info) != _outline(new.arguments.info) or set(new.patches) - set(old.patches):
         reason = "its parameters or patches have changed: old nodes leave runs of the new version to new ones"
         yield Change(Verdict.COMPATIBLE, what, reason)
-    yield from _protection(what, old, new)
+    yield from _encryption(what, old.encrypt, new.encrypt)
     yield from _type(f"the result of {what}", old.result.info, new.result.info)
 
 
@@ -307,7 +298,7 @@ def _topics(old: App, new: App) -> Iterator[Change]:
 
 def _topic(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[Change]:
     yield from _type(what, old.codec.info, new.codec.info, "; old handlers do not see new fields")
-    yield from _protection(what, old, new)
+    yield from _encryption(what, old.encrypt, new.encrypt)
     before, after = urlsplit(old.at), urlsplit(new.at)
     if before.path != after.path or before.scheme.rstrip("s") != after.scheme.rstrip("s"):  # s: with TLS
         reason = "it has moved, and the offsets of its groups belong to the old place: declare a new topic"

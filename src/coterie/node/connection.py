@@ -106,7 +106,6 @@ async def connect_without_engine(
             engines=(),
             credentials=credentials,
         )
-        config = dataclasses.replace(config, region="", regions={})  # This Store is no region's.
         yield await stack.enter_async_context(connect(app, config=config, ports=ports))
 
 

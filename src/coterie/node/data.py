@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
-from ..errors import AlreadyExists, Conflict, InvalidConfiguration, NotFound, Unsupported
+from ..errors import AlreadyExists, Conflict, NotFound, Unsupported
 from ..kernel import NodeConfig, Retention
 from ..kernel.commits import fitting, piece_bytes
 from ..ports import Log, Store, mask_url
@@ -30,7 +30,6 @@ from .data_file import DataFile, Item, Partition, Writer, check_new, differences
 from .engines import open_engines
 from .moved import Ends, Move, read_move, serve_moved, stays_behind, write_move
 from .moved_log import MovedLog, copied, original
-from .regions import check_region, check_settings, check_store, region_key
 
 __all__ = ["Difference", "EngineData", "Source", "compare", "export_data", "import_data", "open_data"]
 
@@ -97,7 +96,6 @@ class EngineData:
         self.store = store
         self.log = log
         self.name = name
-        self.region: str = config.region
         self._config = config
         self._blocks = tuple(blocks_of(None))
 
@@ -166,16 +164,13 @@ async def open_data(
 ) -> AsyncIterator[EngineData]:
     """Open the data of an app where `config` says, or at `url`.
 
-    A `source` shows imported entries with the versions that nodes see. Raises `InvalidConfiguration` if the
-    data belongs to another region than that of `config`.
+    A `source` shows imported entries with the versions that nodes see.
     """
-    check_settings(config)
     if url:
         config = replace(config, engine=url, store="", events="")
     name = mask_url(config.store or config.engine_url(app))
     async with AsyncExitStack() as stack:
         opened = await open_engines(app, config, stack, clock=SystemClock(), entropy=SystemEntropy())
-        await check_store(opened.store, app, config.region)
         store = await serve_moved(opened.store, app) if source else opened.store
         yield EngineData(app, config, store, opened.log, name=name)
 
@@ -226,9 +221,8 @@ async def import_data(
 
     No node of the app starts on the engine until the import is finished. With `running`, nodes may change the
     source meanwhile: the import stays unfinished, and the next one has little left to do. With `replace`,
-    other data of the app in the engine is deleted. Data of another region is refused.
+    other data of the app in the engine is deleted.
     """
-    await _check_region(source, target)
     await _check_unused(target, target.name)
     if not running:
         await _check_unused(source, "the source")
@@ -288,22 +282,6 @@ async def _topics_stay(source: Source, target: EngineData) -> Ends | None:
     return {} if move is None else move.ends
 
 
-async def _check_region(source: Source, target: EngineData) -> None:
-    is_marked = False
-    if isinstance(source, EngineData):
-        is_marked = await check_store(source.store, target.app, target.region)
-    else:
-        async for item in source.entries():
-            if item.key == region_key(target.app):
-                check_region(item.value, target.region, "the source")
-                is_marked = True
-    if target.region and not is_marked:
-        raise InvalidConfiguration(
-            f"the source has no region, so it may hold tenants whose home is not {target.region!r}",
-            hint="if all its data belongs there, first start a node on it with that region",
-        )
-
-
 async def _check_unused(data: Source, name: str) -> None:
     if await data.is_used():
         raise Conflict(
@@ -353,7 +331,7 @@ class _Round:
                     await self._commit()  # A recorded step must not have the version of what it wrote.
                 self._puts.append(wanted)
                 self._bytes += len(wanted.value)
-            elif there is not None and there.key != region_key(self._target.app):  # It keeps its region.
+            elif there is not None:
                 self._found.extra += 1
                 self._deletes.append(there.key)
             if (

@@ -26,7 +26,6 @@ from .engines import (
     open_wire,
 )
 from .offline import OfflineStart
-from .regions import check_directory, check_settings, claim_directory, claim_store
 
 __all__ = ["open_runtime"]
 
@@ -54,9 +53,8 @@ async def open_runtime(
         raise Presence.barred()
     if ports is None:
         app.presence.check_engine()
-    check_settings(config)
     async with AsyncExitStack() as stack:
-        ports = await _open_ports(app, config, ports, stack, node=node, serves=node or serves)
+        ports = await _open_ports(app, config, ports, stack, node=node)
         blocks = tuple(blocks_of_process(app, config, ports, blocks, node=node, serves=node or serves))
         check_guarantees(app, ports.store, blocks)
         databases = open_databases(app, node=node or serves, entropy=ports.entropy)
@@ -88,19 +86,9 @@ async def open_runtime(
 
 
 async def _open_ports(
-    app: Declarations,
-    config: NodeConfig,
-    given: Ports | None,
-    stack: AsyncExitStack,
-    *,
-    node: bool,
-    serves: bool,
+    app: Declarations, config: NodeConfig, given: Ports | None, stack: AsyncExitStack, *, node: bool
 ) -> Ports:
     has_replica = node and not config.edge and "replication" in app.features
-    has_files = has_replica or (given is None and not config.engine and not config.edge)
-    checks_region = given is None or bool(config.region)  # Whoever brings ports has chosen their data.
-    if checks_region and has_files:
-        check_directory(app.name, config)
     if given is None:
         clock: Clock = SystemClock()
         entropy: Entropy = SystemEntropy()
@@ -113,14 +101,8 @@ async def _open_ports(
 
     async def connect(stack: AsyncExitStack) -> Opened:
         if given is not None:
-            opened = Opened(given.store, given.log, given.engines)
-        else:
-            opened = await open_served(app.name, config, stack, clock=clock, entropy=entropy)
-        if checks_region:
-            await claim_store(opened.store, app.name, config.region, serves=serves)
-        if config.region and has_files:
-            claim_directory(app.name, config, entropy)
-        return opened
+            return Opened(given.store, given.log, given.engines)
+        return await open_served(app.name, config, stack, clock=clock, entropy=entropy)
 
     if not has_replica:
         return build(**(await connect(stack))._asdict())

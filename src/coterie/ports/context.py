@@ -44,16 +44,15 @@ class Principal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     kind: str
     """`user`, `service` (an API key), `cert`, `app` (another app), `anonymous`, or `node`."""
     name: str
-    tenant: str = ""
     groups: tuple[str, ...] = ()
     """As the identity provider names them. `app.grant` gives them roles."""
     roles: tuple[str, ...] = ()
     """The roles that its credential carries, in addition to those that the app grants."""
 
     @property
-    def identity(self) -> tuple[str, str, str]:
+    def identity(self) -> tuple[str, str]:
         """What tells it from all others, and stays the same when its groups or roles change."""
-        return self.kind, self.name, self.tenant
+        return self.kind, self.name
 
     def __str__(self) -> str:
         return f"{self.kind}:{self.name}" if self.name else self.kind
@@ -109,9 +108,6 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
 
     baggage: str | None = None
     """W3C baggage, as its header has it."""
-
-    counted: bool = False
-    """Whether the call is part of one that has passed its tenant's quota, and so does not count again."""
 
 
 class Scope(Protocol):

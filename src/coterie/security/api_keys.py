@@ -12,7 +12,6 @@ import msgspec
 
 from ..errors import Conflict, NotFound, PermissionDenied, Unavailable
 from ..kernel import Runtime
-from ..kernel.regions import check_home
 from ..kernel.table import Table
 from ..ports.context import Principal
 from ..ports.ranges import DAY_S
@@ -43,7 +42,6 @@ class ApiKeys:
         self, runtime: Runtime, kind: Literal["API key", "session", "login link"] = "API key"
     ) -> None:
         self._ports = runtime.ports
-        self._bindings = runtime.bindings
         self._store = runtime.ports.store
         self._kind = kind
         self._keys = Table(
@@ -52,8 +50,7 @@ class ApiKeys:
         self._format = re.compile(_PREFIXES[kind] + "_([0-9a-f]{16})_[0-9a-f]{64}")
 
     async def create(self, principal: Principal, ttl_s: float) -> str:
-        """Return a new key. Nobody can look it up later. Raises `WrongRegion` for a foreign tenant."""
-        check_home(self._bindings, principal.tenant)
+        """Return a new key. Nobody can look it up later."""
         id_, now = self._ports.entropy.secret(8).hex(), self._ports.clock.time()
         text = f"{_PREFIXES[self._kind]}_{id_}_{self._ports.entropy.secret(32).hex()}"
         key = ApiKey(id_, _digest(text), principal, now, now + ttl_s)

@@ -23,7 +23,6 @@ from ..errors import InvalidArgument, InvalidConfiguration, NotFound, Outcome, P
 from ..kernel import Block, Channels, Runtime
 from ..kernel.membership import Endpoint, MemberDirectory
 from ..kernel.membership.membership import Membership
-from ..kernel.regions import check_home
 from ..kernel.telemetry.baggage import checked_baggage
 from ..ports.codec import UNREADABLE
 from ..ports.context import Metadata, Principal
@@ -31,10 +30,8 @@ from ..ports.wire import Channel, Failure, Handlers, Request
 from .permissions import Permissions
 from .pki.credentials import NodeCredentials
 
-__all__ = ["FOR_TENANTS", "ExportBlock"]
+__all__ = ["ExportBlock"]
 
-FOR_TENANTS = "coterie:tenants"
-"""The permission of an app that is trusted to say which tenant it calls for."""
 _TARGET = re.compile(rf"([\w-]{{1,64}})>([\w-]{{1,64}})@({VERSION})/(.*)", re.ASCII | re.DOTALL)
 _TRUST_DOMAIN = re.compile(r"spiffe://[\w.-]+/")
 _NOT_ISOLATED = "without certificates, an app that can call the exports has full access to this app"
@@ -113,7 +110,6 @@ class _Guard:
         domain = _TRUST_DOMAIN.match("" if credentials is None else credentials.identity)
         self._apps = domain and re.compile(rf"{re.escape(domain[0])}app/([^/]+)/node/")
         self._app = runtime.app.name
-        self._bindings = runtime.bindings
         self._exports = runtime.app.declared(Export)
         self._permissions: Permissions = runtime.bindings.get(Permissions) or Permissions(runtime.app)
         self._inner = inner
@@ -191,9 +187,6 @@ class _Guard:
         metadata = request.metadata or Metadata()
         if self._tracer is not None:
             metadata = self._tracer.admit(metadata, "other apps")
-        if metadata.principal is not None:
-            who = self._for_tenant(who, metadata.principal.tenant)
-            check_home(self._bindings, who.tenant)
         request.target = target
         # A request id is free text that would appear in this app's logs. A session belongs to one app.
         request.metadata = msgspec.structs.replace(
@@ -204,14 +197,8 @@ class _Guard:
             callers=(),
             caller=None,
             baggage=checked_baggage(metadata.baggage),
-            counted=False,
         )
         return True
-
-    def _for_tenant(self, who: Principal, tenant: str) -> Principal:
-        return (
-            msgspec.structs.replace(who, tenant=tenant) if self._permissions.holds(who, FOR_TENANTS) else who
-        )
 
 
 def _not_here(message: str) -> Failure:

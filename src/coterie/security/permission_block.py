@@ -197,4 +197,4 @@ def describe(who: Principal | None) -> str:
     """Return a principal as the audit log names it."""
     if who is None:
         return "app"
-    return f"{who} of {who.tenant}" if who.tenant else str(who)
+    return str(who)

@@ -114,7 +114,7 @@ class Permissions:
             return
         metadata = (call or CURRENT.get()).metadata
         who = None if metadata is None else metadata.principal
-        if who is not None and who.kind != "node":
+        if who is not None:
             if MEMBERS not in rule.who and self._held_by(who).isdisjoint(rule.who):
                 self._deny(who, action, target, f"that needs {rule}")
             if rule.when and not self._meets(

@@ -142,7 +142,7 @@ class _Rekeying:
             bounds = await publisher.log.bounds(publisher.name, partition)
             async for stored in records_within(publisher, partition, bounds):
                 id_ = key_id(stored.record.value)
-                if id_ != topic.encrypt.current(topic.tenant_of(stored.record.key)):
+                if id_ != topic.encrypt.current():
                     self.found[f"topic {topic.name}", id_, "remaining"] += 1
 
     async def count_copies(self, block: ReplicationBlock) -> None:

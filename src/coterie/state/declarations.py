@@ -54,7 +54,6 @@ class StateDeclarations(Declarations):
         read: Who | None = None,
         write: Who | None = None,
         encrypt: EncryptionKeys | None = None,
-        per_tenant: bool = False,
     ) -> StrongMap[V]: ...
     @overload
     def map(
@@ -68,7 +67,6 @@ class StateDeclarations(Declarations):
         read: Who | None = None,
         write: Who | None = None,
         encrypt: EncryptionKeys | None = None,
-        per_tenant: bool = False,
     ) -> MergedMap[M]: ...
     def map(
         self,
@@ -82,7 +80,6 @@ class StateDeclarations(Declarations):
         read: Who | None = None,
         write: Who | None = None,
         encrypt: EncryptionKeys | None = None,
-        per_tenant: bool = False,
         **removed: Never,
     ) -> StrongMap[Any] | MergedMap[Any]:
         """Declare a map of values of type `tp`.
@@ -94,7 +91,7 @@ class StateDeclarations(Declarations):
 
         `durability` is the least that the engine must guarantee for its writes; a node does not start
         on an engine that gives less. `read` and `write` say which principals the app's code may do that for.
-        With `encrypt`, values are stored encrypted. With `per_tenant`, each tenant has its own entries.
+        With `encrypt`, values are stored encrypted.
         """
         refuse_removed(removed)
         self.restrict("read", name, read)
@@ -102,7 +99,7 @@ class StateDeclarations(Declarations):
         self.declare("map", _MapName(checked_name("a map", name)))
         if consistency != "strong":
             merged = (MergedMap if copied else LargeMap)(
-                name, tp, consistency=consistency, ttl_s=ttl_s, encrypt=encrypt, per_tenant=per_tenant
+                name, tp, consistency=consistency, ttl_s=ttl_s, encrypt=encrypt
             )
             if durability > Durability.POWER_LOSS:
                 raise InvalidConfiguration(
@@ -118,9 +115,7 @@ class StateDeclarations(Declarations):
             raise InvalidConfiguration(
                 f"the strong map {name!r} takes no ttl_s=", hint="give it to each put or update"
             )
-        return self.declare(
-            "map", StrongMap(name, tp, durability=durability, encrypt=encrypt, per_tenant=per_tenant)
-        )
+        return self.declare("map", StrongMap(name, tp, durability=durability, encrypt=encrypt))
 
     def counter(
         self,
@@ -130,15 +125,12 @@ class StateDeclarations(Declarations):
         read: Who | None = None,
         write: Who | None = None,
         encrypt: EncryptionKeys | None = None,
-        per_tenant: bool = False,
     ) -> StrongCounter:
         """Declare exact counters by key, which any number of writers can add to without conflicts.
 
         They are stored in a strong map of this name, so the options are those of `map`.
         """
-        deltas = self.map(
-            name, str, durability=durability, read=read, write=write, encrypt=encrypt, per_tenant=per_tenant
-        )
+        deltas = self.map(name, str, durability=durability, read=read, write=write, encrypt=encrypt)
         return self.declare("counter", StrongCounter(deltas))
 
     @property

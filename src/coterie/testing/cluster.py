@@ -20,7 +20,6 @@ from ..node.blocks import blocks_of
 from ..node.engines import open_engine
 from ..node.moved import serve_moved
 from ..node.moved_log import serve_moved_log
-from ..node.regions import check_store
 from ..ports import Clock, Durability, Engine, Log, Store
 from ..ports.bindings import Bindings
 from ..ports.context import CURRENT, Call
@@ -151,8 +150,6 @@ class Cluster:
             url = NodeConfig(data=folder).engine_url(self.app.name)
         self._engine = await open_engine(url, clock=self._clock, entropy=self._entropy)
         self._resources.push_async_callback(self._engine.close)
-        if self._url is not None and self._engine.store is not None:
-            await check_store(self._engine.store, self.app.name, region="")
 
     async def _close(self) -> None:
         async with self._resources as stack:

@@ -17,7 +17,6 @@ from coterie.ports.codec import EncryptionKeys
 app = App("desk")
 keys = EncryptionKeys("k" * 32)
 stock = app.map("stock", int)
-notes = app.map("notes", str, per_tenant=True)
 cards = app.map("cards", str, encrypt=keys)
 orders = app.topic("orders", str, partitions=1)
 sealed = app.topic("sealed", str, partitions=1, encrypt=keys)

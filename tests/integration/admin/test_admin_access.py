@@ -21,8 +21,8 @@ TOKEN = "t" * 24
 WRITE = {"name": "stock", "key": "tea", "value": "987654"}
 
 
-async def sign_in(node: Node, api: Api, role: str, tenant: str = "") -> None:
-    key = await ApiKeys(node.runtime).create(Principal("service", "ada", tenant, roles=(role,)), 600)
+async def sign_in(node: Node, api: Api, role: str) -> None:
+    key = await ApiKeys(node.runtime).create(Principal("service", "ada", roles=(role,)), 600)
     api.http.headers["authorization"] = f"Bearer {key}"
 
 
@@ -96,9 +96,8 @@ async def test_roles() -> None:
         assert not await allowed()
         api.http.headers["authorization"] = f"Bearer {TOKEN}"
         assert not await allowed()
-        for role, tenant in (("coterie-viewer", ""), ("coterie-operator", "acme")):
-            await sign_in(node, api, role, tenant)
-            assert not await allowed()
+        await sign_in(node, api, "coterie-viewer")
+        assert not await allowed()
         await sign_in(node, api, "coterie-observer")
         actions = {name for name, each in endpoints().items() if each.acts}
         assert not await allowed() & {*actions, "scan_map", "dead_letters", "run_values", "configs"}

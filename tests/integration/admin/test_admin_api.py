@@ -50,9 +50,6 @@ async def test_maps() -> None:
         assert await stock.get("c")
         await api("delete_entry", name="stock", key="c", expect=version)
         assert await stock.get("c") is None
-        await api("put_entry", name="notes", key="n", value='"x"', tenant="acme")
-        assert (await api("scan_map", name="notes", tenant="acme"))["entries"][0]["key"] == "n"
-        assert (await api("scan_map", name="notes", tenant="other"))["entries"] == []
 
 
 async def test_encrypted_values_stay_on_the_node() -> None:

@@ -1,21 +1,13 @@
-"""A program with rules, tenants, encryption and an export, for hosts that are attacked over HTTPS."""
+"""A program with rules, encryption and an export, for hosts that are attacked over HTTPS."""
 
-from coterie import App, idempotent
-from coterie.access import EncryptionKeys, Quota, Role, allow, principal
+from coterie import App
+from coterie.access import EncryptionKeys, Role, allow, principal
 
 app = App("bank")
 CUSTOMER = app.grant(Role("customer"), to=["user:ada", "service:*", "cert:localhost", "app:web"])
-app.tenants(Quota(stored_bytes=10_000), flooder=Quota(calls_per_s=0.0001, burst=5))
 keys = EncryptionKeys("k" * 32)
-boxes = app.map("boxes", str, per_tenant=True, write=CUSTOMER, encrypt=keys)
-visits = app.topic(
-    "visits", str, partitions=1, per_tenant=True, publish=CUSTOMER, subscribe=CUSTOMER, encrypt=keys
-)
-
-
-@app.workflow(allow=CUSTOMER, per_tenant=True)
-async def order(what: str) -> str:
-    return what
+boxes = app.map("boxes", str, write=CUSTOMER, encrypt=keys)
+visits = app.topic("visits", str, partitions=1, publish=CUSTOMER, subscribe=CUSTOMER, encrypt=keys)
 
 
 @app.service(export="1.0")
@@ -32,10 +24,5 @@ class Bank:
     @allow(CUSTOMER)
     async def all(self) -> dict[str, str]:
         return {item.key: item.value async for item in boxes.scan()}
-
-    @allow(CUSTOMER)
-    @idempotent
-    async def order(self, what: str) -> str:
-        return await (await order.options(id="first").start(what)).result()
 
     async def private(self) -> None: ...

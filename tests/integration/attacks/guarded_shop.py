@@ -26,7 +26,7 @@ stock = app.map("stock", int)
 class Shop:
     @allow("orders:write", audit=True)
     async def buy(self) -> str:
-        return f"{principal()} {principal().tenant}".strip()
+        return str(principal())
 
     @allow(ANYONE)
     async def echo(self, text: str = "") -> str:

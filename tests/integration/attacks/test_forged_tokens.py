@@ -98,20 +98,14 @@ async def test_a_weak_or_unreadable_key_is_ignored_and_spoils_no_other() -> None
 
 
 async def test_claims_become_the_principal() -> None:
-    async with trusting(name_claim="email", groups_claim="realm.roles", tenant_claim="org") as (
-        provider,
-        _,
-        buy,
-    ):
+    async with trusting(name_claim="email", groups_claim="realm.roles") as (provider, _, buy):
         claims = {
             "email": "b@x.example",
             "email_verified": True,
             "realm": {"roles": ["staff"]},
-            "org": "north",
         }
-        assert (await buy(provider.token(**claims))).json() == "user:b@x.example north"
-        for wrong in ({"email_verified": "false"}, {"org": None}):
-            assert (await buy(provider.token(**claims | wrong))).status_code == 401
+        assert (await buy(provider.token(**claims))).json() == "user:b@x.example"
+        assert (await buy(provider.token(**claims | {"email_verified": "false"}))).status_code == 401
 
 
 @pytest.mark.slow

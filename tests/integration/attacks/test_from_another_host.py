@@ -1,4 +1,4 @@
-"""Attacks on HTTPS, tenants, exports, backups and the audit log, against `coterie run` in a namespace.
+"""Attacks on HTTPS, exports, backups and the audit log, against `coterie run` in a namespace.
 
 The other files of this folder try more variants on loopback.
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
-from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -22,7 +21,7 @@ from guarded_shop import bearer
 from identity_provider import NEW, Provider, forgeries
 
 from coterie import App
-from coterie.access import EncryptionKeys, Principal, acting_as, as_tenant
+from coterie.access import EncryptionKeys, Principal, acting_as
 from coterie.errors import CorruptData, PermissionDenied
 from coterie.kernel import Runtime
 from coterie.node import NodeConfig
@@ -84,15 +83,12 @@ class Site:
         self.authority.issue_files(folder, app, host, time.time(), SystemEntropy())
         return str(folder)
 
-    async def key(self, tenant: str, ttl_s: float = 3600) -> str:
-        return await ApiKeys(self.operator).create(Principal("service", "x", tenant), ttl_s)
+    async def key(self, ttl_s: float = 3600) -> str:
+        return await ApiKeys(self.operator).create(Principal("service", "x"), ttl_s)
 
-    async def call(self, tenant: str, method: str, **arguments: str) -> httpx.Response:
-        web = self.honest if tenant == "acme" else self.attacker
-        headers = bearer(await self.key(tenant)) | {"Coterie-Timeout": "60"}
-        if method == "order":
-            headers["Idempotency-Key"] = "first"
-        return await web.post(f"/Bank/{method}", json=arguments, headers=headers)
+    async def call(self, method: str, **arguments: str) -> httpx.Response:
+        headers = bearer(await self.key()) | {"Coterie-Timeout": "60"}
+        return await self.honest.post(f"/Bank/{method}", json=arguments, headers=headers)
 
 
 @pytest.fixture
@@ -110,7 +106,7 @@ async def test_forged_old_and_foreign_credentials(site: Site, tmp_path: Path) ->
     async def who(token: str, method: str = "who") -> httpx.Response:
         return await site.attacker.post(f"/Bank/{method}", headers=bearer(token))
 
-    for forged, reason in [*forgeries(site.provider), (await site.key("acme", -1), "expired")] * 5:
+    for forged, reason in [*forgeries(site.provider), (await site.key(-1), "expired")] * 5:
         answer = await who(forged)
         assert (answer.status_code, reason in answer.json()["detail"]) == (401, True), reason
     assert (await who(site.provider.token())).json() == "user:ada"
@@ -119,7 +115,7 @@ async def test_forged_old_and_foreign_credentials(site: Site, tmp_path: Path) ->
     ticket = "ct_" + "0" * 64
     assert (await site.attacker.get(f"/topics/visits?ticket={ticket}")).status_code == 401
 
-    key = await site.key("acme")
+    key = await site.key()
     async with site.attacker.stream("GET", "/topics/visits", headers=bearer(key)) as stream:
         await ApiKeys(site.operator).revoke(key.split("_")[1])
         assert b"revoked" in await stream.aread()
@@ -157,29 +153,6 @@ async def test_a_page_of_another_site(site: Site) -> None:
     assert (await site.honest.post("/Bank/who", headers=own)).json() == "user:ada"
 
 
-async def test_a_greedy_tenant(site: Site) -> None:
-    await site.call("acme", "put", key="x/plan", what="gold")
-    for evil in ("evil", "acm", "acme/x"):
-        assert (await site.call(evil, "all")).json() == {}
-        for key in ("plan", "x/plan", "../acme/x/plan"):
-            await site.call(evil, "put", key=key, what="lead")
-    for tenant in ("evil", "acme", "acm"):  # All use the same idempotency key and the same run id.
-        assert (await site.call(tenant, "order", what=tenant)).json() == tenant
-    headers = bearer(await site.key("evil"))
-    async with site.attacker.stream("GET", "/topics/visits?start=earliest", headers=headers) as stream:
-        assert "lead" in await anext(line async for line in stream.aiter_lines() if "value" in line)
-
-    flood = await asyncio.gather(*(site.call("flooder", "who") for _ in range(40)), site.call("acme", "who"))
-    assert Counter(each.status_code for each in flood[:-1]) == {200: 5, 429: 35}
-    assert flood[-1].status_code == 200
-    assert await site.hosts.logged("one", "has reached its quota") == 1
-
-    for number in range(30):
-        await site.call("hoarder", "put", key=str(number), what="x" * 1000)
-    assert 1 <= len((await site.call("hoarder", "all")).json()) <= 10
-    assert (await site.call("acme", "all")).json() == {"x/plan": "gold"}
-
-
 async def test_another_app_of_the_same_ca(site: Site) -> None:
     at, web = f"{site.hosts.network.address('one')}:{PORT}", App("web")
     client: Any = web.client(bank.Bank, app="bank", version="1.0", at=at)
@@ -188,7 +161,7 @@ async def test_another_app_of_the_same_ca(site: Site) -> None:
     )
     with entered(site.hosts.network.of("attacker")):
         async with web.connect(config=config) as connection:
-            with acting_as(Principal("user", "ada", "acme")):
+            with acting_as(Principal("user", "ada")):
                 assert await client.who() == "app:web"
                 for method in (client.all, client.private):
                     with pytest.raises(PermissionDenied):
@@ -199,21 +172,21 @@ async def test_another_app_of_the_same_ca(site: Site) -> None:
 
 async def test_a_stolen_backup_and_wiped_traces(site: Site) -> None:
     hosts, loot = site.hosts, site.hosts.directory / "attacker"
-    assert (await site.call("acme", "put", key="lovelace", what="gold bars")).is_success
+    assert (await site.call("put", key="lovelace", what="gold bars")).is_success
     loot.mkdir()
     for name in ("vault.db", "vault.db-wal"):  # Closing them in this process would drop SQLite's locks.
         hosts.run("attacker", f"cp {hosts.directory / name} {loot}")
     disk = b"".join(each.read_bytes() for each in loot.glob("vault.db*"))
     assert (b"lovelace" in disk, b"gold bars" in disk) == (True, False)
     thief = App("bank")
-    boxes = thief.map("boxes", str, per_tenant=True, encrypt=EncryptionKeys("guess" * 8))
+    boxes = thief.map("boxes", str, encrypt=EncryptionKeys("guess" * 8))
     async with thief.connect(f"sqlite:///{loot}/vault.db"):
-        with as_tenant("acme"), pytest.raises(CorruptData, match="does not have"):
+        with pytest.raises(CorruptData, match="does not have"):
             await boxes.get("lovelace")
 
     store = site.operator.ports.store
-    await store.commit(Commit((Put("bank/map/boxes/acme/lovelace", b"\xa4lead"),)))
-    assert (await site.call("acme", "all")).json() == {}  # A scan skips what it cannot read.
+    await store.commit(Commit((Put("bank/map/boxes/lovelace", b"\xa4lead"),)))
+    assert (await site.call("all")).json() == {}  # A scan skips what it cannot read.
 
     await hosts.coterie("attacker", "security api-keys create", "backdoor", "--role", "customer")
     await site.hosts.logged("one", "name=backdoor")

@@ -14,7 +14,7 @@ import pytest
 from guarded_shop import bearer, served
 
 from coterie import App
-from coterie.access import ANYONE, Principal, acting_as, allow, as_tenant, principal
+from coterie.access import ANYONE, Principal, acting_as, allow, principal
 from coterie.errors import PermissionDenied
 from coterie.node import Node, NodeConfig
 from coterie.node.mount import asgi
@@ -25,9 +25,9 @@ from coterie.testing import Cluster
 ADA = Principal("user", "ada")
 
 
-async def test_an_empty_name_or_tenant_does_not_match_all_keys() -> None:
+async def test_an_empty_name_does_not_match_all_keys() -> None:
     app = App("notes")
-    own = app.map("own", int, read=allow(ANYONE, when=lambda q: q.key in {q.who.name, q.who.tenant}))
+    own = app.map("own", int, read=allow(ANYONE, when=lambda q: q.key == q.who.name))
     async with Cluster(app, nodes=1):
         await own.put("bob", 1)
         for who in (Principal("anonymous", ""), ADA):
@@ -35,25 +35,14 @@ async def test_an_empty_name_or_tenant_does_not_match_all_keys() -> None:
                 await anext(own.scan())
 
 
-async def test_a_condition_sees_the_key_without_the_tenant() -> None:
+async def test_a_condition_sees_the_key_of_an_event() -> None:
     app, rule = App("notes"), allow(ANYONE, when=lambda q: str(q.key).startswith(f"{q.who.name}/"))
-    edits = app.topic("edits", int, partitions=1, per_tenant=True, publish=rule)
+    edits = app.topic("edits", int, partitions=1, publish=rule)
     async with Cluster(app, nodes=1):
-        with acting_as(Principal("user", "acme", "acme")), pytest.raises(PermissionDenied):
+        with acting_as(Principal("user", "eve")), pytest.raises(PermissionDenied):
             await edits.publish(1, key="ada/diary")
-        with acting_as(Principal("user", "ada", "acme")):
+        with acting_as(Principal("user", "ada")):
             await edits.publish(1, key="ada/diary")
-
-
-async def test_a_tenant_cannot_suppress_an_event_of_another_in_a_shared_topic() -> None:
-    app = App("notes")
-    bills = app.topic("bills", str, partitions=1)
-    async with Cluster(app, nodes=1):
-        for tenant, id_ in (("evil", "7"), ("acme", "7"), ("acme", "7"), *(("last", each) for each in "89")):
-            with as_tenant(tenant):
-                await bills.publish(tenant, id=id_)
-        async with aclosing(bills.read(start="earliest")) as events:
-            assert [(await anext(events)).value for _ in range(3)] == ["evil", "acme", "last"]
 
 
 @pytest.mark.parametrize("remote", [False, True])

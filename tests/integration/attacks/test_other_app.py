@@ -50,7 +50,6 @@ class Public:
 def billing(version: Any = "1.2") -> App:
     app = App("billing")
     app.grant(PARTNER, to=["app:web", "app:portal"])
-    app.grant(Role("front", "coterie:tenants"), to=["app:portal"])
     app.service(export=version)(Billing)
     app.service(allow=ANYONE)(Public)
     return app
@@ -91,14 +90,14 @@ async def company(tmp_path: Path) -> AsyncIterator[Company]:
 
 async def test_a_caller_is_its_app_whoever_it_claims_to_be(company: Company) -> None:
     at = (await company.serve(billing())).runtime.address
-    for name, tenant in (("web", ""), ("portal", "acme")):
+    for name in ("web", "portal"):
         app = App(name)
         client = app.client(Billing, app="billing", version="1.0", at=at)
         async with app.connect(config=company.config(name)):
             assert await client.who() == Principal("app", name)
             assert [each async for each in client.invoices()] == [f"app:{name}"]
-            with acting_as(Principal("user", "root", "acme", roles=("admin",))):
-                assert await client.who() == Principal("app", name, tenant)
+            with acting_as(Principal("user", "root", roles=("admin",))):
+                assert await client.who() == Principal("app", name)
             with pytest.raises(RemoteError) as raised:
                 await client.crash()
             assert "internals" not in f"{raised.value} {raised.value.remote_traceback}"

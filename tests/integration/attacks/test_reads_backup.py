@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from coterie import App, Retry, Transaction, idempotency_key, idempotent, step
-from coterie.access import EncryptionKeys, as_tenant
+from coterie.access import EncryptionKeys
 from coterie.cli import main
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration, Unavailable
 from coterie.kernel.results import EncryptedResults
@@ -23,7 +23,7 @@ from coterie.testing import Cluster
 
 pytestmark = pytest.mark.exhaustive
 
-OLD, NEW, OWN = "o" * 32, "n" * 32, "t" * 32
+OLD, NEW = "o" * 32, "n" * 32
 
 
 class Clinic:
@@ -224,21 +224,6 @@ async def test_a_missing_key_loses_nothing(clinic: Clinic, caplog: pytest.LogCap
         assert await handled.get() == "measles"
 
 
-async def test_a_tenant_s_data_goes_with_its_key(clinic: Clinic) -> None:
-    files = clinic.app.map("files", str, encrypt=clinic.keys, per_tenant=True)
-    async with clinic.app.connect("memory:") as connection:
-        for tenant in ("acme", "globex"):
-            with as_tenant(tenant):
-                await files.put("a", tenant)
-        clinic.use(f"tenant:acme {OWN}", OLD)
-        assert [each.values for each in await rekey(connection.runtime)] == [1]
-        clinic.use(OLD)
-        with as_tenant("globex"):
-            assert await files.get("a") == "globex"
-        with as_tenant("acme"), pytest.raises(CorruptData):
-            await files.get("a")
-
-
 async def test_encryption_is_turned_on_and_off_in_steps(clinic: Clinic) -> None:
     apps = [App("clinic") for _ in range(4)]
     between = EncryptionKeys(OLD, decrypt_only=True), EncryptionKeys(OLD, accept_plaintext=True)
@@ -271,13 +256,12 @@ def test_the_command(
         return 0, capsys.readouterr().out
 
     monkeypatch.setattr("coterie.cli.options.load_app", lambda _: clinic.app)
-    clinic.app.map("ages", int, encrypt=clinic.keys, per_tenant=True)
-    assert run("maps put clinic ages ada 36")[0] == 1
-    assert run("maps put clinic ages ada 36 --tenant acme")[0] == 0
+    clinic.app.map("ages", int, encrypt=clinic.keys)
+    assert run("maps put clinic ages ada 36")[0] == 0
     clinic.use(NEW, OLD)
     code, out = run("security rekey clinic --dry-run --json")
     assert (code, json.loads(out)[0]["state"]) == (1, "remaining")
     code, out = run("security rekey clinic")
     assert (code, "rewritten" in out) == (0, True)
     clinic.use(NEW)
-    assert run("maps get clinic ages ada --tenant acme") == (0, "36\n")
+    assert run("maps get clinic ages ada") == (0, "36\n")

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 from coterie import Actor, App, Policy, idempotent
-from coterie.access import EncryptionKeys, Principal, Quota, Role, allow
+from coterie.access import EncryptionKeys, Principal, Role, allow
 from coterie.crdt import AddWinsSet, PNCounter
 from coterie.node import Node, NodeConfig
 from coterie.ports.context import current
@@ -28,9 +28,6 @@ unruled = app.map("unruled", PNCounter, consistency="eventual")
 hidden = app.map("hidden", PNCounter, consistency="eventual", read=SENSOR)
 stock = app.map("stock", int, read=OWN, write=OWN)
 inbox = app.map("inbox", int, write=OWN)
-visits = app.map("visits", AddWinsSet[str], consistency="eventual", read=OWN, write=OWN, per_tenant=True)
-prices = app.map("prices", int, read=OWN, write=OWN, per_tenant=True)
-app.tenants(Quota(stored_bytes=5000))
 GATES: dict[str, asyncio.Event] = {}
 
 
@@ -81,9 +78,7 @@ office = app.client(Office)
 
 class Halls(Cluster):
     def __init__(self, nodes: int = 1, **gateway: Any) -> None:
-        super().__init__(
-            app, nodes=nodes, lease_s=30, edge_maps="counts,tags,unruled,stock,visits,prices,inbox"
-        )
+        super().__init__(app, nodes=nodes, lease_s=30, edge_maps="counts,tags,unruled,stock,inbox")
         self._gateway = gateway
 
     async def _start(self, config: NodeConfig) -> Node:
@@ -118,12 +113,12 @@ class Halls(Cluster):
         await until(lambda: edge.edge.status().synced_at or edge.edge.status().problem)
         return edge
 
-    async def key(self, name: str, tenant: str = "", days: float = 90) -> str:
-        return await ApiKeys(self.nodes[0].runtime).create(Principal("service", name, tenant), days * 86400)
+    async def key(self, name: str, days: float = 90) -> str:
+        return await ApiKeys(self.nodes[0].runtime).create(Principal("service", name), days * 86400)
 
-    async def sensor(self, name: str, sync: str, tenant: str = "") -> Node:
+    async def sensor(self, name: str, sync: str) -> Node:
         """Start an edge that has an API key."""
-        return await self.again(await self.add_edge(name, sync), edge_token=await self.key(name, tenant))
+        return await self.again(await self.add_edge(name, sync), edge_token=await self.key(name))
 
     async def move(self, edge: Node, index: int) -> None:
         await edge.edge.sleep()

@@ -105,20 +105,6 @@ ATTACKS: dict[str, tuple[list[Any], str]] = {
         [hello(), upload(path=b".x:m", content=b"\x91" * 800 + b"\1")],
         "nested too deeply",
     ),
-    "read another tenant": ([hello("visits", "rival/eve/")], "does not belong"),
-    "read all tenants": ([hello("visits", "")], "must start with 'acme/'"),
-    "read a tenant with a longer name": ([hello("visits", "acme")], "must start with 'acme/'"),
-    "write a strong key of another tenant": (
-        [hello(), Write("prices", "rival/eve/1", b"\1", None)],
-        "does not belong",
-    ),
-    "call for another tenant": (
-        [
-            hello(),
-            Invoke("Office.where()", encode([]), 60, Metadata(principal=Principal("node", "", "rival"))),
-        ],
-        "does not belong",
-    ),
     "call before the hello": ([Invoke("Office.where()", encode([]))], "hello first"),
     "call with a key that is no text": (
         [hello(), Invoke("Office.order(key)", encode(["eve/1"]), 60, Metadata(idempotency_key="\0"))],
@@ -160,7 +146,7 @@ async def attack(*names: str) -> None:
         async with raw(c, await c.key("bob")) as bob:
             await bob.ask(hello(prefix="bob/"), object)
             await bob.ask(upload("bob/1", VICTIM), object)
-        seen, token = c.log("counts").seen.copy(), await c.key("eve", "acme")
+        seen, token = c.log("counts").seen.copy(), await c.key("eve")
         for name in names:
             (*before, last), message = ATTACKS[name]
             async with raw(c, token) as eve:
@@ -314,7 +300,7 @@ async def test_the_quota_holds_across_nodes_and_restarts_and_deleting_frees_it()
 
 
 def throttle_of(c: Halls, name: str) -> quotas.Throttle:
-    return c.nodes[0].runtime.block(CentreBlock).centre.throttles["service", name, ""]
+    return c.nodes[0].runtime.block(CentreBlock).centre.throttles["service", name]
 
 
 async def test_a_busy_principal_waits_even_if_it_reconnects_and_others_do_not() -> None:

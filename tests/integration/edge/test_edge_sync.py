@@ -11,10 +11,9 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from edge_kit import Halls, add, counts, on, prices, resync, stock, tags, totals, until, visits
+from edge_kit import Halls, add, counts, on, resync, stock, tags, totals, until
 
 from coterie import App, Transaction, deadline
-from coterie.access import as_tenant
 from coterie.crdt import PNCounter, Record, Register
 from coterie.edge import client, copy, feeds, this_edge
 from coterie.edge.connection import CentreConnection
@@ -348,20 +347,6 @@ async def test_strong_maps_work_through_the_centre_and_refuse_without_it() -> No
         assert refused.value.outcome is Outcome.NOT_APPLIED
 
 
-async def test_an_edge_uses_the_maps_of_its_tenant_within_the_quota() -> None:
-    async with Halls(api_keys=True) as c:
-        edge = await c.sensor("a", "visits=acme/a/", tenant="acme")
-        with c.on(edge), as_tenant("acme"):
-            await visits.put("a/1", {"x"}, durable=True)
-            await prices.put("a/1", 5)
-            assert [(each.key, each.value) async for each in prices.scan("a/")] == [("a/1", 5)]
-            with pytest.raises(TooLarge, match="stored_bytes=5000"):
-                await visits.put("a/1", {"x" * 6000}, durable=True)
-        for tenant, expected in (("acme", ({"x"}, 5)), ("rival", (set(), None))):
-            with as_tenant(tenant):
-                assert (set(await visits.get("a/1")), await prices.get("a/1")) == expected
-
-
 @pytest.mark.slow
 async def test_the_centre_takes_the_largest_update_that_an_edge_accepts() -> None:
     async with Halls() as c:
@@ -440,7 +425,6 @@ async def test_schedules_run_on_an_edge_and_the_rest_refuses() -> None:
         ({"sync": "plain="}, "MAP=PREFIX"),
         ({"sync": "plan"}, "no eventual map 'plan'"),
         ({"sync": "causal"}, "is causal"),
-        ({"sync": "tenants"}, "per tenant"),
         ({"local_services": "Nope"}, "no service 'Nope'"),
         ({"edge_ca": "missing.pem"}, "cannot be loaded"),
         ({"edge": "", "edge_maps": "causal"}, "is causal"),
@@ -450,6 +434,5 @@ async def test_schedules_run_on_an_edge_and_the_rest_refuses() -> None:
 async def test_wrong_settings_are_refused_at_the_start(settings: Any, message: str, tmp_path: Path) -> None:
     app = App("wrong")
     app.map("causal", PNCounter, consistency="causal")
-    app.map("tenants", PNCounter, consistency="eventual", per_tenant=True)
     with pytest.raises(InvalidConfiguration, match=message):
         await Node(app, NodeConfig(**{"edge": "wss://localhost:1", "data": str(tmp_path)} | settings)).start()

@@ -74,12 +74,12 @@ async def waiter() -> None:
     await wait_for(paid)
 
 
-@app.workflow(allow=CUSTOMER, manage=CLERK, per_tenant=True)
+@app.workflow(allow=CUSTOMER, manage=CLERK)
 async def note() -> int:
     return 1
 
 
-@app.workflow(name="note", version=2, allow=CUSTOMER, manage=CLERK, per_tenant=True)
+@app.workflow(name="note", version=2, allow=CUSTOMER, manage=CLERK)
 async def better_note(text: str) -> str:
     return text
 
@@ -115,13 +115,11 @@ class Client:
         return (await self.post(path, key, **body)).status_code
 
 
-async def client(cluster: Cluster, who: str = "", tenant: str = "") -> Client:
+async def client(cluster: Cluster, who: str = "") -> Client:
     node, headers = cluster.nodes[0], {}
     if who:
         kind, _, name = who.partition(":")
-        headers["Authorization"] = (
-            f"Bearer {await ApiKeys(node.runtime).create(Principal(kind, name, tenant), 900)}"
-        )
+        headers["Authorization"] = f"Bearer {await ApiKeys(node.runtime).create(Principal(kind, name), 900)}"
     gateway = create_asgi(node, GatewayConfig(workflows=SERVED, api_keys=True), runtime=node.runtime)
     transport = httpx.ASGITransport(gateway)
     return Client(httpx.AsyncClient(transport=transport, base_url="http://localhost", headers=headers))
@@ -225,14 +223,12 @@ async def test_a_run_is_reached_by_its_owner_and_by_managers(cluster: Cluster) -
 
 
 @on_cluster(app)
-async def test_each_tenant_has_its_own_runs_of_the_latest_version(cluster: Cluster) -> None:
-    for tenant in ("acme", "evil"):
-        ada = await client(cluster, "user:ada", tenant)
-        assert await ada.refused("note/follow", id="7") == 404
-        assert await ada.ok("note/start", arguments={"text": tenant}, id="7") == {"id": "7"}
-        assert await ada.ok("note/result", id="7") == tenant
-        assert (await ada.ok("note/follow", id="7"))["id"] == "7"
-    assert await (await client(cluster, "user:ada")).refused("note/start", arguments={"text": ""}) == 403
+async def test_a_start_uses_the_latest_version(cluster: Cluster) -> None:
+    ada = await client(cluster, "user:ada")
+    assert await ada.refused("note/follow", id="7") == 404
+    assert await ada.ok("note/start", arguments={"text": "hello"}, id="7") == {"id": "7"}
+    assert await ada.ok("note/result", id="7") == "hello"
+    assert (await ada.ok("note/follow", id="7"))["id"] == "7"
 
 
 @on_cluster(app)

@@ -18,18 +18,15 @@ from warehouse import (
     Size,
     app,
     broken,
-    notes,
     numbers,
     orders,
     other_types,
     sell,
     sold,
     texts,
-    visits,
     words,
 )
 
-from coterie.access import as_tenant
 from coterie.errors import CorruptData, InvalidConfiguration
 from coterie.node import Node, NodeConfig
 
@@ -126,18 +123,6 @@ async def test_types_become_columns(load: Any, engine: str) -> None:
     }
 
 
-async def test_a_tenant_reads_only_its_own(load: Any, engine: str) -> None:
-    async with app.connect(engine):
-        for tenant in ("ada", "bob"):
-            with as_tenant(tenant):
-                await notes.put("name", tenant)
-                await visits.publish(f"/{tenant}")
-    assert [row.key for row in load(topic="visits", tenant="ada").collect()] == ["/ada"]
-    assert [tuple(row) for row in load(map="notes", tenant="bob").collect()] == [("name", "bob")]
-    with pytest.raises(Exception, match="kept per tenant"):
-        load(map="notes").collect()
-
-
 async def test_a_topic_is_read_to_its_end(load: Any, engine: str) -> None:
     node = Node(app, NodeConfig(engine=engine, http="off", lease_s=60))
     await node.start()
@@ -195,7 +180,6 @@ def test_an_executor_with_another_engine_fails(
         ({}, "give app, and map or topic"),
         ({"map": "numbers", "prefix": "a"}, "cannot work with the options"),
         ({"map": "likes"}, "declares no strong map 'likes'"),
-        ({"map": "numbers", "tenant": "ada"}, "is not kept per tenant"),
         ({"map": "numbers", "rows": "0"}, "rows must be"),
     ],
 )

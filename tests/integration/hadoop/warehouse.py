@@ -58,10 +58,8 @@ numbers = app.map("numbers", int)
 orders = app.map(
     "orders", Order, encrypt=EncryptionKeys("the same 32 random characters or more on each node")
 )
-notes = app.map("notes", str, per_tenant=True)
 likes = app.map("likes", PNCounter, consistency="eventual")
 sold = app.topic("sold", int, key=lambda number: str(number % 50), partitions=3)
-visits = app.topic("visits", str, key=str, per_tenant=True)
 broken = app.topic("broken", int, partitions=1)
 
 other_types = App("warehouse")

@@ -27,7 +27,7 @@ app = App("shop")
 app.map("stock", int)
 carts = app.map("carts", AddWinsSet[str], consistency="eventual")
 names = app.map("names", Register[str], consistency="causal")
-notes = app.map("notes", Register[str], consistency="causal", per_tenant=True)
+notes = app.map("notes", Register[str], consistency="causal")
 
 AGREED = "All copies agree with the engine."
 

@@ -12,7 +12,7 @@ from safeguards import fails_without
 from sqlalchemy.orm import Session
 
 from coterie import wait_for
-from coterie.access import EncryptionKeys, as_tenant
+from coterie.access import EncryptionKeys
 from coterie.errors import InvalidArgument, NotFound, Outcome, TooLarge, Unavailable
 from coterie.gateway.admin.diagnosis import Finding
 from coterie.gateway.admin.doctor import doctor
@@ -182,23 +182,19 @@ async def test_a_run_in_the_outbox_is_due(urls: Urls) -> None:
         assert await run.result() == "early"
 
 
-async def test_a_row_keeps_its_tenant_and_its_secret(urls: Urls) -> None:
+async def test_a_row_keeps_its_secret(urls: Urls) -> None:
     shop = Shop(urls)
 
-    @shop.app.task(per_tenant=True, encrypt=EncryptionKeys("k" * 32))
+    @shop.app.task(encrypt=EncryptionKeys("k" * 32))
     async def echo(secret: str) -> str:
         return secret
 
     async with shop.app.connect("memory:"), shop.session() as call:
-        with as_tenant("one"):
-            run = await call("start", echo, "hunter2")
+        run = await call("start", echo, "hunter2")
         await call("commit")
     assert b"hunter2" not in bytes(shop.sql("SELECT body FROM coterie_outbox")[0])
     async with shop.running():
-        with as_tenant("two"), pytest.raises(NotFound):
-            await run.result()
-        with as_tenant("one"):
-            assert await run.result() == "hunter2"
+        assert await run.result() == "hunter2"
 
 
 async def test_bad_input_is_refused_before_any_sql(urls: Urls) -> None:

@@ -20,14 +20,14 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 
 from coterie import Actor, App, Retry, Transaction, deadline, wait_for
-from coterie.access import as_tenant
+from coterie.access import Principal, acting_as, principal
 from coterie.crdt import PNCounter
 from coterie.errors import InvalidArgument, NotRunning, RateLimited
 from coterie.kernel.synchronous.forms import BlockingCluster, BlockingHandle
 from coterie.testing import Cluster, cluster_fixture
 
 app = App("shop")
-stock, own = app.map("stock", int), app.map("own", int, per_tenant=True)
+stock = app.map("stock", int)
 by_count = stock.index("count", lambda count: count)
 sold, approved = app.topic("sold", str), app.signal("approved", bool)
 cluster = cluster_fixture(app, nodes=2, lease_s=30)
@@ -213,12 +213,14 @@ def test_a_lock_excludes_other_threads(cluster: Any) -> None:
         assert stock.sync.get("tea") == 40
 
 
-def test_tenants_and_deadlines(cluster: Any) -> None:
+def test_principals_and_deadlines(cluster: Any) -> None:
+    async def who() -> str:
+        return str(principal())
+
     with app.sync:
-        with as_tenant("one"), deadline(5):
-            own.sync.put("tea", 1)
-        with as_tenant("two"):
-            assert own.sync.get("tea") is None
+        with acting_as(Principal("user", "ada")), deadline(5):
+            assert app.sync(who)() == "user:ada"
+        assert app.sync(who)() != "user:ada"
 
 
 @pytest.mark.parametrize("is_named", [False, True])

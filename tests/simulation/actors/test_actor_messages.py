@@ -9,7 +9,7 @@ from actor_kit import ActorCluster, Notes, Pads, Refused, outcomes, virtual
 from virtual import simulate
 
 from coterie import Actor, App, deadline, idempotency_key
-from coterie.access import EncryptionKeys, Principal, Role, acting_as, as_tenant
+from coterie.access import EncryptionKeys, Principal, Role, acting_as
 from coterie.errors import (
     CallCycle,
     DeadlineExceeded,
@@ -297,7 +297,7 @@ async def test_operators_see_a_hot_actor_and_can_edit_its_state() -> None:
 
 
 @virtual
-async def test_tenants_rules_and_encryption_apply() -> None:
+async def test_rules_and_encryption_apply() -> None:
     class Secret:
         def versions(self) -> tuple[str, ...]:
             return ("k" * 32,)
@@ -305,20 +305,17 @@ async def test_tenants_rules_and_encryption_apply() -> None:
         def require(self, check: object) -> None: ...
 
     writer = Role("writer")
-    c = Pads(2, per_tenant=True, encrypt=EncryptionKeys(Secret()), allow=writer)
+    c = Pads(2, encrypt=EncryptionKeys(Secret()), allow=writer)
     c.app.grant(writer, to=["user:ann"])
     async with c:
-        for tenant in ("a/b", "globex"):
-            with acting_as(Principal("user", "ann", tenant)):
-                assert await c.pad("a").add("classified") == ["classified"]
-                await c.pad("a").later(f"classified {tenant}", 1, 100)
+        with acting_as(Principal("user", "ann")):
+            assert await c.pad("a").add("classified") == ["classified"]
+            await c.pad("a").later("classified too", 1, 100)
         await asyncio.sleep(2)
         assert not [each for each in await c.entries() if b"classified" in each.value]
-        with as_tenant("a/b"):
-            assert await c.pad("a").read() == ["classified", "classified a/b"]
-        for who in (Principal("user", "eve", "globex"), Principal("user", "ann")):
-            with acting_as(who), pytest.raises(PermissionDenied):
-                await c.pad("a").read()
+        assert await c.pad("a").read() == ["classified", "classified too"]
+        with acting_as(Principal("user", "eve")), pytest.raises(PermissionDenied):
+            await c.pad("a").read()
 
 
 @virtual

@@ -121,7 +121,7 @@ async def test_the_last_good_answer_is_that_of_the_same_arguments_and_principal_
         shop.trouble = DOWN
         await asyncio.sleep(59)
         assert (await quote(item="tea"), await quote("rice")) == (30, -4)
-        with acting_as(Principal("node", "", tenant="other")):
+        with acting_as(Principal("user", "other")):
             assert await quote("tea") == -3
         await asyncio.sleep(2)
         assert await quote("tea") == -3

@@ -15,7 +15,7 @@ from over_http import http
 from virtual import FaultyCluster, virtual
 
 from coterie import App, CoterieError, errors
-from coterie.access import ANYONE, MEMBERS, Quota, allow, as_tenant
+from coterie.access import ANYONE, MEMBERS, allow
 from coterie.errors import Outcome, Overloaded, RateLimited
 from coterie.gateway.problems import problem_of
 from coterie.testing import Cluster
@@ -33,8 +33,7 @@ def invites(reply: httpx.Response) -> bool:
     """Return whether a response invites a repetition. Then it must say that nothing has happened."""
     problem = reply.json()
     assert problem["status"] == reply.status_code
-    waiting_helps = reply.status_code in REPEATED and problem["code"] != "wrong_region"
-    assert ("retry-after" in reply.headers) == waiting_helps, problem
+    assert ("retry-after" in reply.headers) == (reply.status_code in REPEATED), problem
     assert reply.status_code not in REPEATED or problem["outcome"] == "not_applied", problem
     return reply.status_code in REPEATED
 
@@ -239,30 +238,6 @@ async def test_a_client_is_not_asked_back_for_a_service_of_another_part_of_the_a
         await cluster.add()
         await asyncio.sleep(1)
         assert (await front.post("/Bank/charge")).status_code == 404
-
-
-@virtual
-async def test_an_endpoint_passes_the_refusal_of_a_quota_on_unless_an_earlier_call_got_through() -> None:
-    app = App("drive")
-    app.tenants(Quota(calls_per_s=0.001, burst=3))
-
-    @app.service
-    class Drive:
-        async def search(self) -> None: ...
-
-    async def twice(_scope: Any, _receive: Any, send: Any) -> None:
-        with as_tenant("acme"):
-            await app.client(Drive).search()
-            await app.client(Drive).search()
-        await send({"type": "http.response.start", "status": 200, "headers": []})
-        await send({"type": "http.response.body", "body": b""})
-
-    transport = httpx.ASGITransport(app.asgi().middleware(twice))
-    async with (
-        Cluster(app, nodes=1),
-        httpx.AsyncClient(transport=transport, base_url="http://localhost") as web,
-    ):
-        assert [(await web.get("/")).status_code for _ in range(3)] == [200, 502, 429]
 
 
 @virtual

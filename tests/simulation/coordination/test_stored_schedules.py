@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from contextlib import nullcontext
 from datetime import datetime
 from typing import Any
 
@@ -12,7 +11,7 @@ import pytest
 from virtual import FaultyCluster, deploy, entries, until, virtual
 
 from coterie import App, SchedulePolicy, step
-from coterie.access import ANYONE, EncryptionKeys, Principal, acting_as, as_tenant, principal
+from coterie.access import ANYONE, EncryptionKeys, Principal, acting_as, principal
 from coterie.errors import AlreadyExists, InvalidArgument, InvalidConfiguration, NotFound, TooLarge
 from coterie.gateway.admin.doctor import doctor
 from coterie.gateway.admin.schedules import pause_schedule, schedules
@@ -134,16 +133,14 @@ async def test_a_replay_changes_no_schedule_again() -> None:
 
 @virtual
 async def test_a_schedule_belongs_to_whoever_has_added_it_and_is_as_secret_as_its_runs() -> None:
-    ada, eve = Principal("user", "ada", "acme"), Principal("user", "eve", "acme")
-    async with Post(allow=ANYONE, per_tenant=True, encrypt=EncryptionKeys(KEY)) as c:
+    ada, eve = Principal("user", "ada"), Principal("user", "eve")
+    async with Post(allow=ANYONE, encrypt=EncryptionKeys(KEY)) as c:
         with acting_as(ada):
             job = await c.letters.add("one", "a secret", every_s=10)
         with acting_as(eve):
             await c.letters.remove("one")
             with pytest.raises(NotFound):
                 await c.letters.get("one")
-            assert await c.letters.list() == []
-        with as_tenant("other"):
             assert await c.letters.list() == []
         await asyncio.sleep(15)
         assert (c.sent[0], (await job.history())[0].status) == (("a secret", ada), "done")
@@ -152,12 +149,11 @@ async def test_a_schedule_belongs_to_whoever_has_added_it_and_is_as_secret_as_it
 
 @virtual
 async def test_the_doctor_reports_a_failing_one_among_many() -> None:
-    async with Post(limit=200, per_tenant=True) as c:
-        with as_tenant("acme"):
-            await asyncio.gather(*(c.letters.add(str(n), "ada", every_s=1e6) for n in range(110)))
-            await c.letters.add("the last", "nobody", every_s=10)
+    async with Post(limit=200) as c:
+        await asyncio.gather(*(c.letters.add(str(n), "ada", every_s=1e6) for n in range(110)))
+        await c.letters.add("the last", "nobody", every_s=10)
         await asyncio.sleep(15)
-        runtime, name = c.nodes[0].runtime, "letter:acme/the last"
+        runtime, name = c.nodes[0].runtime, "letter:the last"
         [found] = [each for each in (await doctor(runtime)).findings if each.check == "schedule_failed"]
         assert found.command == f"coterie schedules TARGET '{name}'"
         assert "Undeliverable" in found.summary
@@ -176,24 +172,6 @@ async def test_their_number_is_limited() -> None:
         await c.letters.add("more", "ada", every_s=1e6)
         with pytest.raises(TooLarge):
             await c.letters.add("7", "ada", every_s=1e6)
-
-
-@pytest.mark.parametrize("per_tenant", [True, False])
-@virtual
-async def test_each_tenant_has_a_limit_of_its_own(per_tenant: bool) -> None:
-    async with Post(limit=2, per_tenant=per_tenant) as c:
-        for tenant in ("evil", "evil/1", "acme"):
-            with as_tenant(tenant):
-                for number in range(2):
-                    await c.letters.add(f"{tenant} {number}", "ada", every_s=1e6)
-                with pytest.raises(TooLarge):
-                    await c.letters.add("more", "ada", every_s=1e6)
-        with as_tenant("evil") if per_tenant else nullcontext():
-            await c.letters.remove("evil 0")
-        with as_tenant("acme"), pytest.raises(TooLarge):
-            await c.letters.add("more", "ada", every_s=1e6)
-        with as_tenant("evil"):
-            await c.letters.add("more", "ada", every_s=1e6)
 
 
 @pytest.mark.parametrize("old", [None, EncryptionKeys("o" * 32)], ids=["plain", "encrypted"])

@@ -31,7 +31,7 @@ from coterie import (
     step,
     wait_for,
 )
-from coterie.access import EncryptionKeys, as_tenant
+from coterie.access import EncryptionKeys, Principal, acting_as, principal
 from coterie.errors import (
     Conflict,
     DeadlineExceeded,
@@ -200,20 +200,20 @@ async def test_a_run_that_has_timed_out_is_no_outage(kind: str) -> None:
 
 
 @virtual
-async def test_a_call_for_one_tenant_is_not_replayed_for_another() -> None:
-    app = App("tenants")
-    charged, orders = app.map("charged", int, per_tenant=True), [["a", "b"], ["b", "a"]]
+async def test_a_call_for_one_principal_is_not_replayed_for_another() -> None:
+    app = App("billing")
+    charged, orders = app.map("charged", int), [["a", "b"], ["b", "a"]]
 
     @app.service
     class Billing:
         async def charge(self) -> None:
-            await charged.update("times", lambda count: (count or 0) + 1)
+            await charged.update(principal().name, lambda count: (count or 0) + 1)
 
     billing = app.client(Billing)
 
     async def code() -> None:
-        for tenant in (order := orders[0]):
-            with as_tenant(tenant):
+        for user in (order := orders[0]):
+            with acting_as(Principal("user", user)):
                 await billing.charge()
             if len(orders) > 1:
                 orders.remove(order)
@@ -222,9 +222,8 @@ async def test_a_call_for_one_tenant_is_not_replayed_for_another() -> None:
     run = hosted(app, "step", code)
     async with Cluster(app, nodes=1):
         await run()
-        for tenant, times in {"a": 1, "b": 0}.items():  # It has diverged, and is parked.
-            with as_tenant(tenant):
-                assert await charged.get("times", 0) == times
+        for user, times in {"a": 1, "b": 0}.items():  # It has diverged, and is parked.
+            assert await charged.get(user, 0) == times
 
 
 @pytest.mark.parametrize("how", ["a map", "repeatable", "a declared error"])

@@ -31,7 +31,7 @@ from coterie import (
     sleep,
     step,
 )
-from coterie.access import EncryptionKeys, Principal, acting_as, as_tenant
+from coterie.access import EncryptionKeys, Principal, acting_as
 from coterie.crdt import AddWinsSet, PNCounter
 from coterie.errors import Conflict, DeadlineExceeded, InvalidArgument, Parked, TimedOut, Unavailable
 from coterie.events.dead_letters import DeadLetters
@@ -333,9 +333,9 @@ async def test_a_dead_letter_keeps_its_time_offset_and_headers_and_the_result_of
 
 
 @virtual
-async def test_the_journal_of_an_encrypted_event_is_sealed_with_the_key_of_its_tenant() -> None:
-    app, keys = App("cards"), EncryptionKeys("a" * 40, f"tenant:acme {'t' * 40}")
-    seen, topic = app.counter("seen"), app.topic("orders", int, encrypt=keys, per_tenant=True)
+async def test_the_journal_of_an_encrypted_event_is_encrypted() -> None:
+    app, keys = App("cards"), EncryptionKeys("a" * 40)
+    seen, topic = app.counter("seen"), app.topic("orders", int, encrypt=keys)
 
     @app.service
     class Vault:
@@ -353,12 +353,10 @@ async def test_the_journal_of_an_encrypted_event_is_sealed_with_the_key_of_its_t
         await asyncio.sleep(10)
 
     async with FaultyCluster(app) as cluster:
-        with as_tenant("acme"):
-            await topic.publish(10)
+        await topic.publish(10)
         await until(lambda: seen.get("cards"))
         stored = b"".join(each.value for each in await entries(cluster.store, app))
-    assert ENCRYPTED + keys.current("acme") in stored
-    assert ENCRYPTED + keys.current() not in stored
+    assert ENCRYPTED + keys.current() in stored
     assert b"4111-secret" not in stored
 
 

@@ -19,7 +19,7 @@ from seeds import exhaustive
 from virtual import deploy, entries, simulate, until, virtual
 
 from coterie import App, Event, Topic, Transaction, step
-from coterie.access import EncryptionKeys, Principal, Role, acting_as, as_tenant, verify_receipt
+from coterie.access import EncryptionKeys, Principal, Role, acting_as, verify_receipt
 from coterie.errors import (
     CorruptData,
     CoterieError,
@@ -314,40 +314,17 @@ async def test_witnesses_that_are_added_or_think_again_are_asked(tmp_path: Path)
 
 
 @virtual
-async def test_tenants_have_their_own_ids_and_readers_cannot_erase(tmp_path: Path) -> None:
+async def test_readers_cannot_erase_and_publishers_cannot_read(tmp_path: Path) -> None:
     clerk, auditor = Role("clerk"), Role("auditor")
     it = shop(tmp_path, topic={"publish": clerk, "subscribe": auditor})
     async with Cluster(it.app):
-        for tenant in ("acme", "bolt"):
-            with acting_as(Principal("user", "ann", tenant, roles=("clerk", "auditor"))):
-                await it.sales.publish(Sale(tenant), id="a")
-                assert tenant.encode() in (await it.ledger.prove("a")).data
+        with acting_as(Principal("user", "ann", roles=("clerk", "auditor"))):
+            await it.sales.publish(Sale("tea"), id="a")
+            assert b"tea" in (await it.ledger.prove("a")).data
         with acting_as(Principal("user", "bob", roles=("auditor",))), pytest.raises(PermissionDenied):
             await it.ledger.erase(0, reason="mine")
         with acting_as(Principal("user", "cy", roles=("clerk",))), pytest.raises(PermissionDenied):
             await it.ledger.prove(0)
-
-
-@pytest.mark.parametrize("options", [{}, {"id": by_id}])
-@virtual
-async def test_a_tenant_can_name_no_event_but_its_own(tmp_path: Path, options: Any) -> None:
-    it = shop(tmp_path, **options)
-    async with Cluster(it.app):
-        for tenant in ("acme", "refund"):
-            with as_tenant(tenant):
-                await it.sales.publish(Sale("7"), id="7")
-        await it.sales.publish(Sale("refund/7"), id="refund/7")
-        await it.ledger.prove("refund/7")
-        assert verify_receipt(await it.ledger.prove("tenant:acme/7"), it.policy).position == 0
-        with as_tenant("refund"):
-            assert verify_receipt(await it.ledger.prove("7"), it.policy).position == 1
-            shown = [each.id async for each in it.ledger.entries()]
-            await it.ledger.erase(shown[1], reason="mine")
-            with pytest.raises(NotFound):
-                await it.ledger.erase("tenant:acme/7", reason="theirs")
-            with pytest.raises(PermissionDenied, match="cannot erase by position"):
-                await it.ledger.erase(0, reason="theirs")
-        assert await values(it) == [Sale("7"), None, Sale("refund/7")]
 
 
 @virtual
@@ -480,7 +457,6 @@ async def test_only_a_kept_checkpoint_reveals_a_new_tree(tmp_path: Path) -> None
     ("topic", "options", "complaint"),
     [
         ({"partitions": 2}, {}, "partitions=1"),
-        ({"per_tenant": True}, {}, "per tenant"),
         ({"at": "kafka://host/sales"}, {}, "external"),
         ({}, {"origin": "my shop"}, "without spaces"),
         ({}, {"key": "PRIVATE+KEY+"}, "must be a secret"),

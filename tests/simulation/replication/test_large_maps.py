@@ -104,7 +104,7 @@ async def test_what_no_backend_need_do_is_refused() -> None:
         await large.update("n", PNCounter.add)
 
     large = other.map("large", PNCounter, consistency="eventual", copied=False)
-    options: list[dict[str, Any]] = [{"consistency": "causal"}, {"ttl_s": 5}, {"per_tenant": True}]
+    options: list[dict[str, Any]] = [{"consistency": "causal"}, {"ttl_s": 5}]
     for number, option in enumerate(options):
         with pytest.raises(Unsupported, match="copied=False"):
             other.map(f"m{number}", PNCounter, **{"consistency": "eventual", "copied": False, **option})

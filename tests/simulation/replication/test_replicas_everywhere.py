@@ -12,7 +12,7 @@ import pytest
 from replica_site import Site, add, app, carts, like, likes, simulated, spread, stock, until
 
 from coterie import App, Transaction
-from coterie.access import Principal, Quota, Role, acting_as, as_tenant
+from coterie.access import Principal, Role, acting_as
 from coterie.crdt import AddWinsSet, PNCounter, Register
 from coterie.errors import (
     InvalidArgument,
@@ -20,8 +20,6 @@ from coterie.errors import (
     Outcome,
     Overloaded,
     PermissionDenied,
-    RateLimited,
-    TooLarge,
     Unavailable,
 )
 from coterie.state.merged import journal, keeper, local, replica
@@ -325,21 +323,14 @@ async def test_two_versions_share_the_maps_that_both_declare(site: Site) -> None
 
 
 @simulated
-async def test_rules_tenants_and_quotas_apply(site: Site) -> None:
+async def test_rules_apply(site: Site) -> None:
     program = App("shop")
-    notes = program.map("notes", Register[str], consistency="eventual", per_tenant=True, read=Role("staff"))
-    program.tenants(Quota(stored_bytes=1000))
+    notes = program.map("notes", Register[str], consistency="eventual", read=Role("staff"))
 
     async def use() -> None:
-        with as_tenant("one"):
-            await notes.put("a", "x" * 600)
-            await asyncio.sleep(2)
-            with pytest.raises((TooLarge, RateLimited), match="stored_bytes"):
-                await notes.put("b", "x" * 600)
-            assert [item.key async for item in notes.scan()] == ["a"]
-        with as_tenant("two"):
-            assert not await notes.get("a")
-        with acting_as(Principal("user", "eve", "one")):
+        await notes.put("a", "x")
+        assert [item.key async for item in notes.scan()] == ["a"]
+        with acting_as(Principal("user", "eve")):
             for attempt in (
                 notes.get("a"),
                 notes.update("a", print),

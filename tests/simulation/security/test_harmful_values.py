@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import sys
-from contextlib import suppress
 from dataclasses import dataclass, field, make_dataclass
 from typing import Any, Generic, TypeVar
 from uuid import UUID
@@ -15,8 +14,7 @@ import pydantic
 import pytest
 from virtual import deploy, virtual
 
-from coterie import Actor, App, CoterieError
-from coterie.access import Quota, as_tenant
+from coterie import App
 from coterie.errors import InvalidArgument
 from coterie.events import Json
 from coterie.ports.codec import codec_for
@@ -89,25 +87,3 @@ async def test_a_default_that_is_new_at_each_read_stops_no_index() -> None:
         await asyncio.sleep(60)
         await users.put("bob", after("bob", -1))
         assert [item.key async for item in by_id.find(-1)] == ["bob"]
-
-
-@virtual
-async def test_a_reminder_renews_itself_although_its_tenant_is_full() -> None:
-    app, ticks = App("billing"), list[int]()
-    app.tenants(Quota(stored_bytes=2000))
-    files = app.map("files", str, per_tenant=True)
-
-    @app.actor(per_tenant=True)
-    class Billing(Actor[None]):
-        async def bill(self) -> None:
-            ticks.append(1)
-            self.remind(self.bill, after_s=10)
-
-    async with Cluster(app, nodes=1):
-        with as_tenant("ada"):
-            await app.client(Billing).for_key("it").bill()
-            for number in range(200):
-                with suppress(CoterieError):
-                    await files.put(str(number), "x")
-                await asyncio.sleep(1)
-    assert len(ticks) >= 20

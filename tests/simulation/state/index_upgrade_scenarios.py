@@ -12,7 +12,7 @@ import pytest
 from strong_map_scenarios import Program, Universe, row, runtime
 
 from coterie import CoterieError, Transaction
-from coterie.access import EncryptionKeys, as_tenant
+from coterie.access import EncryptionKeys
 from coterie.errors import AlreadyExists, Conflict, Unavailable
 from coterie.gateway.admin.indexes import drop_index, indexes, reindex
 from coterie.state.strong import index_binding
@@ -65,41 +65,37 @@ async def delayed_write(u: Universe) -> None:
 
 async def unique_for_old_writers(u: Universe) -> None:
     """A version without the index, or without `unique`, obeys it, until an operator lifts it."""
-    options = {"per_tenant": True, "encrypt": EncryptionKeys("k" * 32)}
+    options = {"encrypt": EncryptionKeys("k" * 32)}
     old, new = (
         Program(row if u.world.tape.seed % 2 else None, **options),
         Program(row, unique=True, **options),
     )
     async with u.caller(old):
-        with as_tenant("other"):
-            await old.seats.put("x", 20)
-        with as_tenant("one"):
-            await old.seats.put("x", 10)
-            await u.node("new", new)
-            await asyncio.sleep(3)
-            for write in (
-                lambda: old.seats.put("y", 11),
-                lambda: old.seats.put("y", 11, ttl_s=60),
-                lambda: old.seats.update("y", lambda _: 11),
-                lambda: old.seats.put_many({"y": 30, "z": 31}),
-            ):
-                with pytest.raises(AlreadyExists, match="unique index 'row'"):
-                    await write()
-            await asyncio.gather(*(old.seats.put("y", seat) for seat in (20, 30, 40)))
-            with pytest.raises(Conflict, match="exists"):
-                await old.seats.put("y", 50, expect=0)
-            await old.seats.put_many({"x": 20, "y": 10})
-            u.world.kill("new")
-            with pytest.raises(Unavailable, match="no node that does"):
-                await old.seats.put("z", 50)
-            await asyncio.sleep(15)
-            with pytest.raises(Unavailable, match="--only-unique"):
-                await old.seats.put("z", 10)
-            await drop_index(runtime(), new.index.path, only_unique=True)
-            await old.seats.put("z", 50)  # The rollback is complete.
+        await old.seats.put("x", 10)
+        await u.node("new", new)
+        await asyncio.sleep(3)
+        for write in (
+            lambda: old.seats.put("y", 11),
+            lambda: old.seats.put("y", 11, ttl_s=60),
+            lambda: old.seats.update("y", lambda _: 11),
+            lambda: old.seats.put_many({"y": 30, "z": 31}),
+        ):
+            with pytest.raises(AlreadyExists, match="unique index 'row'"):
+                await write()
+        await asyncio.gather(*(old.seats.put("y", seat) for seat in (20, 30, 40)))
+        with pytest.raises(Conflict, match="exists"):
+            await old.seats.put("y", 50, expect=0)
+        await old.seats.put_many({"x": 20, "y": 10})
+        u.world.kill("new")
+        with pytest.raises(Unavailable, match="no node that does"):
+            await old.seats.put("z", 50)
+        await asyncio.sleep(15)
+        with pytest.raises(Unavailable, match="--only-unique"):
+            await old.seats.put("z", 10)
+        await drop_index(runtime(), new.index.path, only_unique=True)
+        await old.seats.put("z", 50)  # The rollback is complete.
     async with u.caller(new):
-        with as_tenant("one"):
-            assert [await new.find(term) for term in (1, 2, 5)] == [["y"], ["x"], ["z"]]
+        assert [await new.find(term) for term in (1, 2, 5)] == [["y"], ["x"], ["z"]]
 
 
 async def new_version_of_a_unique_index(u: Universe) -> None:
@@ -217,17 +213,16 @@ async def change_that_shows_during_the_upgrade(u: Universe) -> None:
 
 async def records_of_old_writers(u: Universe) -> None:
     """What a program without the index deletes or overwrites leaves it, although nobody looks it up."""
-    options = {"per_tenant": True, "encrypt": EncryptionKeys("k" * 32)} if u.world.tape.seed % 2 else {}
+    options = {"encrypt": EncryptionKeys("k" * 32)} if u.world.tape.seed % 2 else {}
     new = Program(row, unique=True, **options)
     await u.node("new", new)
     await u.node("other", Program(row, version=2, **options))
     await asyncio.sleep(2)
     async with u.caller(Program(**options)) as old:
-        with as_tenant("one"):
-            for key, seat in (("x", 10), ("y", 20), ("y", 30)):
-                await old.seats.put(key, seat)
-                await asyncio.sleep(310)
-            await old.seats.delete("x")
+        for key, seat in (("x", 10), ("y", 20), ("y", 30)):
+            await old.seats.put(key, seat)
+            await asyncio.sleep(310)
+        await old.seats.delete("x")
     await asyncio.sleep(310)
     areas = Counter(key.split("/")[4] for key in await u.keys("derived/"))
     assert areas == {"terms": 2, "unique": 1}

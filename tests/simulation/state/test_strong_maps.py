@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from coterie import App, Transaction
-from coterie.access import EncryptionKeys, Principal, Role, acting_as, as_tenant
+from coterie.access import EncryptionKeys, Principal, Role, acting_as
 from coterie.errors import (
     AlreadyExists,
     Conflict,
@@ -262,28 +262,26 @@ async def test_handlers_that_share_a_commit_keep_indexes_counters_and_deadlines(
 
 
 @virtual
-async def test_tenants_and_rules_apply_and_encrypted_terms_stay_hidden() -> None:
+async def test_rules_apply_and_encrypted_terms_stay_hidden() -> None:
     club = App("club")
     staff = club.grant(Role("staff"), to=["user:ada"])
-    options = {"encrypt": EncryptionKeys("k" * 32), "per_tenant": True, "read": staff, "write": staff}
+    options = {"encrypt": EncryptionKeys("k" * 32), "read": staff, "write": staff}
     notes, count = club.map("notes", str, **options), club.counter("count", **options)
     by_text, cache = notes.index("text", lambda text: text, unique=True), notes.cache(max_staleness_s=9)
     async with Cluster(club, nodes=1) as cluster:
-        for tenant in ("a", "a|b/c"):
-            with as_tenant(tenant):
-                await notes.put(f"of {tenant}", "diagnosis", ttl_s=60)
-                await count.add("n")
-                assert await keys(by_text.find("diagnosis")) == [f"of {tenant}"]
-                assert (await cache.get("of a"), await count.get("n")) == (
-                    "diagnosis" if tenant == "a" else None,
-                    1,
-                )
+        await notes.put("of a", "diagnosis", ttl_s=60)
+        await count.add("n")
+        assert await keys(by_text.find("diagnosis")) == ["of a"]
+        assert (await cache.get("of a"), await count.get("n")) == (
+            "diagnosis",
+            1,
+        )
         everything = repr(await read_all(cluster.nodes[0].runtime.ports.store, ""))
         assert "diagnosis" not in everything
         assert b"diagnosis".hex() not in everything
         with pytest.raises(Unsupported, match="no order"):
             by_text.range()
-        with acting_as(Principal("user", "eve", "a")):
+        with acting_as(Principal("user", "eve")):
             for refused in (
                 cache.get,
                 by_text.get,
@@ -387,18 +385,6 @@ async def test_bad_input_is_explained() -> None:
                 await call
         with pytest.raises(NotRunning, match="too late"):
             await texts.index("late", len).get(1)
-
-
-@virtual
-async def test_a_node_keeps_a_bounded_number_of_sequence_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.state.coordination.sequence._MAX_BLOCKS", 2)
-    club, given = App("club"), []
-    tickets = club.sequence("tickets", per_tenant=True)
-    async with Cluster(club, nodes=1):
-        for tenant in "abacab":
-            with as_tenant(tenant):
-                given.append(await tickets.next())
-    assert given == [1, 1, 2, 1, 3, 101]
 
 
 @virtual

@@ -22,7 +22,7 @@ import msgspec
 from tls_scenarios import FAULTS, LIFETIME_S, NODES, Cluster, app
 
 from coterie import CoterieError
-from coterie.access import EncryptionKeys, Principal, Quota, Role, allow
+from coterie.access import EncryptionKeys, Principal, Role, allow
 from coterie.engines.tcp import TcpWire, WireConfig
 from coterie.errors import Outcome
 from coterie.kernel.reading import read_all
@@ -40,11 +40,9 @@ PORTS = dict(zip(NODES, itertools.count(7401)))
 """Where the attacker relays to each node."""
 MOVES = ("flip", "drop", "repeat", "inject", "splice", "cut")
 CERTIFICATES = ("foreign", "expired", "premature", "other-app", "stolen", "old-root")
-BURST = 5
 
 CUSTOMER = app.grant(Role("customer"), to=["service:*"])
-app.tenants(Quota(), evil=Quota(calls_per_s=0.0001, burst=BURST))
-boxes = app.map("boxes", str, per_tenant=True, write=CUSTOMER, encrypt=EncryptionKeys("k" * 32))
+boxes = app.map("boxes", str, write=CUSTOMER, encrypt=EncryptionKeys("k" * 32))
 executed = Counter[str]()
 
 
@@ -72,7 +70,6 @@ class Siege(Cluster):
         self.moves = Counter[str]()
         self.expected: dict[str, range] = {"stolen": range(1, 9999), "old-root": range(1, 9999)}
         """How often the nodes may have executed each argument. All others are forbidden."""
-        self.expected["flood"] = range(1, BURST + 1)
         self.keys: dict[str, str] = {}
         self.wrong_answers: list[str] = []
 
@@ -87,8 +84,8 @@ class Siege(Cluster):
         async with self.host() as (config, ports), connect(app, config=config, ports=ports) as connection:
             runtime = connection.runtime
             keys = ApiKeys(runtime)
-            for name, tenant in (("honest", "acme"), ("flood", "evil"), ("revoked", "acme")):
-                self.keys[name] = await keys.create(Principal("service", name, tenant), 3600)
+            for name in ("honest", "revoked"):
+                self.keys[name] = await keys.create(Principal("service", name), 3600)
             self.keys["forged"] = self.keys["honest"][:20] + "0" * 64
             await keys.revoke(self.keys["revoked"].split("_")[1])
             self.expected[SECRET] = range(1, 2)
@@ -171,7 +168,7 @@ class Siege(Cluster):
 
     async def abuse_http(self) -> None:
         while True:
-            for node, kind in itertools.product(NODES, ("flood", "revoked", "forged")):
+            for node, kind in itertools.product(NODES, ("revoked", "forged")):
                 with suppress(OSError):
                     self.overheard.append(await post(node, self.keys[kind], kind))
                 await asyncio.sleep(1)

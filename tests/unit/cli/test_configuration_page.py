@@ -17,7 +17,7 @@ from coterie.node.settings import resolve
 
 PAGE = (Path(__file__).parents[3] / "docs/configuration.md").read_text()
 CLUSTER = {"engine", "store", "events", "rows", "data", "cluster_key", "certificates", "tls"}
-CLUSTER |= {"tls_members", "tls_peers", "edge", "region"}
+CLUSTER |= {"tls_members", "tls_peers", "edge"}
 TAKES = {
     "run": set(OPTIONS),
     "config list": set(OPTIONS),
@@ -100,7 +100,7 @@ def test_each_setting_can_be_given_in_each_place(tmp_path: Path, without: tuple[
         "queues": "default", "threads": 3, "workers": 2, "pool": "dask://h:1",
         "zone": "east", "weight": 2.0, "advertise": "host", "shutdown_delay_s": 1.0,
         "tracing": "off", "trace_sample": 0.5, "trace_slow_s": 2.0, "trace_incoming_per_s": 5.0,
-        "log_level": "info", "release": "1.4", "grpc": "127.0.0.1:9000", "region": "eu",
+        "log_level": "info", "release": "1.4", "grpc": "127.0.0.1:9000",
         "log_format": "json",
         "edge_maps": "m", "edge": "wss://c", "sync": "m=a/", "sync_every_s": 60.0, "edge_token": "t",
         "edge_ca": "ca.pem", "edge_certificate": "edge.pem", "local_services": "Display",

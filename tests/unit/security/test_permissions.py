@@ -158,12 +158,12 @@ async def test_conditions_and_overridden_methods(cluster: Cluster) -> None:
 
 
 async def test_a_run_belongs_to_who_started_it(cluster: Cluster) -> None:
-    ada = Principal("user", ADA.name, "north")
+    ada = Principal("user", ADA.name)
     with acting_as(ada):
         assert await report.options(id="r").run() == await report.options(id="r").run() == ADA.name
         debounced = await report.options(id="d", debounce_s=600).start()
     handle = report.handle("r")
-    for other in (Principal("user", BOB.name, "north"), Principal("user", ADA.name, "south", ("board",))):
+    for other in (Principal("user", BOB.name), Principal("service", ADA.name, roles=("clerk",))):
         with acting_as(other):
             assert (await report.options(id="d", debounce_s=600).start()).id != debounced.id
             with pytest.raises(KeyReused):
@@ -171,7 +171,7 @@ async def test_a_run_belongs_to_who_started_it(cluster: Cluster) -> None:
             for use in (handle.result, handle.cancel, handle.terminate, handle.retry, handle.resume):
                 with pytest.raises(NotFound):
                     await use()
-    with acting_as(Principal("user", "chief", "north", ("board",))):
+    with acting_as(Principal("user", "chief", ("board",))):
         assert await handle.result() == ADA.name
 
 

@@ -9,7 +9,6 @@ import pytest
 from virtual import FaultyCluster, entries, on_cluster, until, virtual
 
 from coterie import App, Transaction, step, wait_for
-from coterie.access import as_tenant
 from coterie.errors import Conflict, InvalidArgument, KeyReused, NotFound, TooLarge, Unavailable
 from coterie.gateway.admin.workflows import show_run
 
@@ -39,11 +38,6 @@ async def send(what: str) -> None:
 async def ship(key: str, *, copies: int = 1) -> str:
     await step(send, key)
     return key * copies
-
-
-@app.workflow(per_tenant=True)
-async def private() -> int:
-    return await wait_for(added)
 
 
 @app.workflow
@@ -112,13 +106,9 @@ async def test_a_transaction_sees_its_own_starts_and_signals() -> None:
         run = txn.start(collect.options(id="c"), 2)
         for number in (1, 1, 2):
             txn.signal(run, added, number, id=str(number))
-        with as_tenant("acme"):
-            txn.signal(txn.start(private.options(id="p")), added, 3)
 
     await all_at_once()
     assert await collect.handle("c").result() == [1, 2]
-    with as_tenant("acme"):
-        assert await private.handle("p").result() == 3
 
 
 @on_cluster(app)

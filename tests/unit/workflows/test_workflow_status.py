@@ -8,7 +8,7 @@ import pytest
 from virtual import FaultyCluster, entries, on_cluster, virtual
 
 from coterie import App, sleep, step, wait_for
-from coterie.access import ANYONE, Role, as_tenant
+from coterie.access import ANYONE, Role
 from coterie.errors import DeadlineExceeded, InvalidArgument, NotFound, Parked
 from coterie.gateway.admin.workflows import run_counts
 from coterie.kernel.rules import acting_as
@@ -54,10 +54,6 @@ async def errand(delay: str) -> str:
         await step(take_long, pivot=delay == "pivot")
     await step(do, "last")
     return delay
-
-
-@app.workflow(per_tenant=True)
-async def private() -> None: ...
 
 
 @pytest.mark.parametrize("delay", ["signal", "sleep", "step", "mistake"])
@@ -133,13 +129,9 @@ async def test_a_caller_sees_only_the_runs_that_it_may_use() -> None:
     for name in ("ada", "bob"):
         with acting_as(Principal("user", name)):
             await errand.options(id=name).run("")
-        with as_tenant(name):
-            await private.options(id=f"of {name}").run()
     with acting_as(Principal("user", "ada")):
         assert [each.id for each in await errand.find()] == ["ada"]
         with pytest.raises(NotFound):
             await errand.handle("bob").status()
     with acting_as(Principal("user", "clara")):
         assert sorted(each.id for each in await errand.find()) == ["ada", "bob"]
-    with as_tenant("bob"):
-        assert [each.id for each in await private.find()] == ["of bob"]

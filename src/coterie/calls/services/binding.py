@@ -292,8 +292,6 @@ class ServiceBinding:
 
 def callee(here: Call, deadline: float | None, metadata: Metadata | None) -> Call:
     """Return the call that a method in this process serves. If it is not sampled, it starts no traces."""
-    if here.execution is not None and metadata and metadata.principal and not metadata.counted:
-        metadata = replace(metadata, counted=True)  # Quotas are not for handlers, steps and reminders.
     inner = Call(here.node, here.bindings, deadline, metadata)
     inner.session = here.session
     if here.span is not None and here.span.trace_id:

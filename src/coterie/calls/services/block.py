@@ -166,7 +166,6 @@ class ServiceBlock(Block):
         runtime, services = self.runtime, self.app.services
         instances = {name: await self._instance(spec) for name, spec in services.items()}
         observed = runtime.operations.observed("serve") or runtime.operations.has_rules
-        observed = observed or "tenants" in self.app.features
         self.dispatcher = (ObservedDispatcher if observed else Dispatcher)(
             runtime.name,
             services,

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from ...errors import InvalidArgument, InvalidConfiguration, Outcome, RateLimited
+from ...errors import InvalidArgument, InvalidConfiguration
 from ...kernel.synchronous import Blocking, Presence, Synchronous, blocking, has_loop, is_plain, on_a_loop
 from ...ports.annotations import signature_of
 from ...ports.context import Call, current
@@ -192,38 +192,14 @@ def _voting(spec: ServiceSpec, method: MethodSpec, bound: object, wanted: Quorum
 
 def _unary(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
     def call(self: object, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
-        had_acted = current().acted
         binding, here = _binding(bound)
         if here.execution is None:
-            sent = send_call(binding, method, args, kwargs, here)
-            metadata = here.metadata
-            if (
-                had_acted
-                or metadata is None
-                or metadata.counted
-                or not (metadata.principal and metadata.principal.tenant)
-            ):
-                return sent
-            here.acted, here.changing = False, here.changing + 1
-            return _unless_refused(sent, here)
+            return send_call(binding, method, args, kwargs, here)
         send = functools.partial(send_call, binding, method, args, kwargs)
         return call_in_scope(binding, method, (args, kwargs), here, send)
 
     describe_with(call, lambda _: ClientMethod(method, bound))
     return _with_signature(call, spec, method)
-
-
-async def _unless_refused(sent: Coroutine[Any, Any, Any], here: Call) -> Any:
-    """Await a call that its tenant's quota may refuse. Then the caller has not acted, and may say so."""
-    is_refused = False
-    try:
-        return await sent
-    except RateLimited as error:
-        is_refused = error.outcome is Outcome.NOT_APPLIED
-        raise
-    finally:
-        here.changing -= 1
-        here.acted |= not is_refused
 
 
 def send_call(

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
-from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
+from contextlib import aclosing
 from typing import Any
 
-from msgspec.structs import replace
-
 from ...kernel import Operations
-from ...kernel.tenancy import Budgets
-from ...ports.context import CURRENT, Call, Metadata
+from ...ports.context import CURRENT, Call
 from .binding import ServiceBinding
 from .dispatch import Dispatcher, Hosted
 from .quorums import Quorum
@@ -59,17 +56,6 @@ class ObservedDispatcher(Dispatcher):
 
         self._operations.authorize("call", method.target, "", by_name, here)
 
-    def _quota(self, here: Call) -> AbstractAsyncContextManager[None] | None:
-        """Return what counts a call against its tenant's quota, before it can take a place in any queue.
-
-        The calls that its method makes are free.
-        """
-        budgets, sent = self._bindings.get(Budgets), here.metadata
-        if budgets is None or (sent is not None and sent.counted):
-            return None
-        here.metadata = replace(sent or Metadata(), counted=True)
-        return budgets.admit(who.tenant) if (who := here.principal) and who.tenant else None
-
     async def run(
         self,
         hosted: Hosted,
@@ -82,12 +68,7 @@ class ObservedDispatcher(Dispatcher):
         CURRENT.set(here)  # An operation notes the current call.
         with self._operations.begin("serve", hosted.spec.target, hosted.spec) as operation:
             self._authorize(hosted.spec, arguments, here)
-            if (quota := self._quota(here)) is not None:
-                async with quota:
-                    result = await super().run(hosted, arguments, here, finish, limited=limited)
-            else:
-                result = await super().run(hosted, arguments, here, finish, limited=limited)
-            operation.result = result
+            operation.result = result = await super().run(hosted, arguments, here, finish, limited=limited)
         return result
 
     async def iterate(
@@ -102,7 +83,7 @@ class ObservedDispatcher(Dispatcher):
         with self._operations.begin("serve", hosted.spec.target, hosted.spec) as operation:
             self._authorize(hosted.spec, arguments, here)
             items = super().iterate(hosted, arguments, here, finish, until=until)
-            async with self._quota(here) or nullcontext(), aclosing(items):
+            async with aclosing(items):
                 async for item in items:
                     operation.progress(item)
                     yield item

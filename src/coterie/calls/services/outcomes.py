@@ -16,7 +16,6 @@ from ...errors import (
     Outcome,
     Parked,
     Unavailable,
-    WrongRegion,
 )
 from ...kernel.executions import OUTAGES
 from ...kernel.telemetry.logs import ErrorGroups, mark_logged
@@ -103,7 +102,7 @@ def correct_outcome(error: Exception, errors: ErrorRegistry, call: Call) -> None
     if not (call.acted or call.changing) or (declared and declared[1] not in COME_BACK):
         return
     # Clients or proxies repeat a call after these errors.
-    is_retried = declared or isinstance(error, (*OUTAGES, NotRunning, Parked, WrongRegion))
+    is_retried = declared or isinstance(error, (*OUTAGES, NotRunning, Parked))
     if (is_retried and error.__cause__ is None) or came_through_a_handle(error) or _is_from_outside(error):
         error.outcome = Outcome.UNKNOWN
 

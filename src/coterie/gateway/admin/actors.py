@@ -17,7 +17,7 @@ from ...work.actors.facts import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeA
 from ...work.actors.parked import end, resume
 from ...work.actors.records import PARTITIONS, group_keys, partition_of, read_reminder
 from .registry import Cli, action, find, query
-from .values import Limit, Tenant, for_tenant, json_of, shown
+from .values import Limit, json_of, shown
 
 __all__ = [
     "ActorDetail",
@@ -57,7 +57,6 @@ class ReminderSummary(msgspec.Struct, frozen=True):
 
     type: str
     key: str
-    tenant: str
     name: str
     due: float
     every_s: float | None
@@ -110,7 +109,7 @@ async def activations(runtime: Runtime, name: str = "", *, limit: _Listed = 20) 
 
 
 @query("actors show", data=True)
-async def actor(runtime: Runtime, name: str, key: str, *, tenant: Tenant = None) -> ActorDetail:
+async def actor(runtime: Runtime, name: str, key: str) -> ActorDetail:
     """Show the node, the saved state and the reminders of the actor KEY of the type NAME.
 
     This does not activate it.
@@ -119,16 +118,15 @@ async def actor(runtime: Runtime, name: str, key: str, *, tenant: Tenant = None)
         coterie actors show examples/auction.py Auction vase
     """
     spec, store = _spec(runtime, name), runtime.ports.store
-    with for_tenant(tenant):
-        path = spec.path(key)
-    partition, states = partition_of(path), spec.states
+    spec.checked_key(key)
+    partition, states = partition_of(key), spec.states
     owner = await store.get(group_keys(runtime.app.name).owner(spec.keys.unit, partition))
     node = next((each.name for each in members_of(runtime) if owner and each.id.encode() == owner.value), "")
-    entry = await store.get(spec.keys.states + path)
+    entry = await store.get(spec.keys.states + key)
     text = json_of(states.codec, states.type() if entry is None else states.decode(entry))
     state = shown(runtime, text, encrypted=states.encrypt is not None)
-    active = bool(await _active(runtime, name, path, 1))
-    found = await _reminders(runtime, spec, spec.keys.reminder(path), 100, failing=False)
+    active = bool(await _active(runtime, name, key, 1))
+    found = await _reminders(runtime, spec, spec.keys.reminder(key), 100, failing=False)
     return ActorDetail(name, key, partition, node, active, state, version_of(entry), found)
 
 
@@ -158,16 +156,14 @@ async def reminders(
     done="The reminder was cancelled.",
     json=lambda given: {"cancelled": given.reminder},
 )
-async def cancel_reminder(
-    runtime: Runtime, name: str, key: str, reminder: str, *, tenant: Tenant = None
-) -> None:
+async def cancel_reminder(runtime: Runtime, name: str, key: str, reminder: str) -> None:
     """Cancel REMINDER of the actor KEY of the type NAME, or end its `unfinished-message`.
 
     Examples:
         coterie actors cancel-reminder examples/auction.py Auction vase _close
     """
     spec = _spec(runtime, name)
-    entry = await _stored(runtime, spec, key, reminder, tenant)
+    entry = await _stored(runtime, spec, key, reminder)
     await end(runtime, spec, entry)
     await EDITED.ask_all(runtime, entry.key)
 
@@ -180,7 +176,7 @@ async def cancel_reminder(
     json=lambda given: {"resumed": given.reminder},
 )
 async def resume_reminder(
-    runtime: Runtime, name: str, key: str, reminder: str, *, tenant: Tenant = None, restart: bool = False
+    runtime: Runtime, name: str, key: str, reminder: str, *, restart: bool = False
 ) -> None:
     """Let the parked REMINDER of the actor KEY of the type NAME continue, or its `unfinished-message`.
 
@@ -191,16 +187,15 @@ async def resume_reminder(
         coterie actors resume-reminder examples/auction.py Auction vase _close
     """
     spec = _spec(runtime, name)
-    entry = await _stored(runtime, spec, key, reminder, tenant)
+    entry = await _stored(runtime, spec, key, reminder)
     if not read_reminder(entry.value).parked:
         raise Conflict(f"{reminder!r} of {name}[{key!r}] is not parked", hint="it is retried by itself")
     await resume(runtime.ports.store, spec, entry, restart=restart)
     await EDITED.ask_all(runtime, entry.key)
 
 
-async def _stored(runtime: Runtime, spec: ActorSpec, key: str, reminder: str, tenant: str | None) -> Entry:
-    with for_tenant(tenant):
-        entry = await runtime.ports.store.get(spec.keys.reminder(spec.path(key), reminder))
+async def _stored(runtime: Runtime, spec: ActorSpec, key: str, reminder: str) -> Entry:
+    entry = await runtime.ports.store.get(spec.keys.reminder(spec.checked_key(key), reminder))
     if entry is None:
         raise NotFound(
             f"{spec.name}[{key!r}] has no reminder {reminder!r}", hint="`coterie actors show` lists them"
@@ -212,8 +207,8 @@ def _spec(runtime: Runtime, name: str) -> ActorSpec:
     return find("actor", name, runtime.app.declared(ActorSpec))
 
 
-async def _active(runtime: Runtime, name: str, path: str, limit: int) -> list[ActiveActor]:
-    answers = await ACTIVATIONS.ask_all(runtime, (name, path, limit))
+async def _active(runtime: Runtime, name: str, key: str, limit: int) -> list[ActiveActor]:
+    answers = await ACTIVATIONS.ask_all(runtime, (name, key, limit))
     found = (each for answer in answers.answered.values() for each in answer)
     return sorted(found, key=lambda each: (not each.hot, -each.messages_per_s, each.type, each.key))[:limit]
 
@@ -225,10 +220,9 @@ async def _reminders(
     async for page in pages(runtime.ports.store, prefix):
         for entry in page:
             if (each := read_reminder(entry.value)).failures or not (failing or each.is_cleanup):
-                tenant, key = spec.split(each.path)
                 name = unquoted(entry.key.rpartition("/")[2])
                 summary = ReminderSummary(
-                    spec.name, key, tenant, name, each.next_attempt, each.every_s,
+                    spec.name, each.actor_key, name, each.next_attempt, each.every_s,
                     each.failures, each.error, each.parked, each.outages,
                 )  # fmt: skip
                 found.append(summary)

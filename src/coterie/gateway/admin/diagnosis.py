@@ -540,9 +540,7 @@ def _actors(facts: Facts) -> Iterator[Finding]:
         what = "A message" if each.name == UNFINISHED else f"The reminder {each.name}"
         what, subjects = f"{what} of {each.type}[{each.key}]", (each.type, each.key, each.name)
         if each.parked:
-            parked = finding("actor_parked", f"{what} is parked: {each.error}", *subjects)
-            target = f"TARGET --tenant={quote(each.tenant)}" if each.tenant else "TARGET"
-            yield msgspec.structs.replace(parked, command=parked.command.replace("TARGET", target, 1))
+            yield finding("actor_parked", f"{what} is parked: {each.error}", *subjects)
         elif each.name == UNFINISHED and each.outages >= MANY_OUTAGES:
             yield finding("actor_waiting", f"{what} is half done, and waits for an outage to end", *subjects)
     all_parked = facts.reminders and all(each.parked for each in facts.reminders)

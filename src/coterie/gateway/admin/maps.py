@@ -16,7 +16,7 @@ from ...state.strong.binding import binding_of
 from ...state.strong.counters import StrongCounter
 from ...work.actors.facts import EDITED
 from .registry import Cli, Table, action, find, query
-from .values import Json, Limit, Tenant, for_tenant, json_of, shown
+from .values import Json, Limit, json_of, shown
 
 __all__ = ["MapSummary", "delete_entry", "find_any_map", "find_map", "maps", "put_entry"]
 
@@ -27,7 +27,6 @@ class MapSummary(msgspec.Struct, frozen=True):
     name: str
     type: str
     encrypted: bool
-    per_tenant: bool
     consistency: str
 
 
@@ -74,7 +73,7 @@ def _consistency(mapping: StrongMap[Any] | MergedMap[Any]) -> str:
 
 @query(
     "maps list",
-    table=Table("name consistency type encrypted per_tenant", empty="The app declares no maps."),
+    table=Table("name consistency type encrypted", empty="The app declares no maps."),
     json="maps",
 )
 async def maps(runtime: Runtime) -> list[MapSummary]:
@@ -88,7 +87,6 @@ async def maps(runtime: Runtime) -> list[MapSummary]:
             name,
             type_name(each.type),
             each.encrypt is not None,
-            each.per_tenant,
             _consistency(each),
         )
         for name, each in sorted(_declared(runtime).items())
@@ -103,21 +101,19 @@ async def scan_map(
     prefix: str = "",
     after: str = "",
     limit: Limit = 100,
-    tenant: Tenant = None,
 ) -> Entries:
     """Return the entries whose keys start with `prefix` and come after the key `after`."""
     found, entries = find_map(runtime, name), list[MapEntry]()
-    with for_tenant(tenant):
-        binding = binding_of(found)
-        start = binding.locate_prefix(prefix)
-        last, more = after and binding.prefix + after, True
-        while more and len(entries) <= limit:  # A page may be cut short, or hold entries of erased tenants.
-            page = await binding.store.scan(start, after=last, limit=limit + 1)
-            for entry, value in found.readable(await binding.all_unexpired(page.entries)):
-                text = shown(runtime, json_of(found.codec, value), encrypted=found.encrypt is not None)
-                entries.append(MapEntry(entry.key.removeprefix(binding.prefix), text, entry.version))
-            if more := page.more:
-                last = page.entries[-1].key
+    binding = binding_of(found)
+    start = binding.locate_prefix(prefix)
+    last, more = after and binding.prefix + after, True
+    while more and len(entries) <= limit:  # A page may be cut short, or hold unreadable entries.
+        page = await binding.store.scan(start, after=last, limit=limit + 1)
+        for entry, value in found.readable(await binding.all_unexpired(page.entries)):
+            text = shown(runtime, json_of(found.codec, value), encrypted=found.encrypt is not None)
+            entries.append(MapEntry(entry.key.removeprefix(binding.prefix), text, entry.version))
+        if more := page.more:
+            last = page.entries[-1].key
     return Entries(entries[:limit], len(entries) > limit)
 
 
@@ -136,7 +132,6 @@ async def put_entry(
     *,
     expect: Annotated[int, msgspec.Meta(ge=0)] | None = None,
     ttl_s: Annotated[float | None, Cli("--ttl")] = None,
-    tenant: Tenant = None,
 ) -> int:
     """Write VALUE (JSON; `-` reads it from standard input) under KEY in the map NAME, print its version.
 
@@ -158,12 +153,11 @@ async def put_entry(
         new = codec_for(found.type).decode_json(value)
     except InvalidArgument as error:
         raise InvalidArgument(f"{name}: {error.message}") from error
-    with for_tenant(tenant):
-        if isinstance(found, MergedMap):
-            await found.put(key, new)
-            return 0
-        version = await found.put(key, new, expect=expect, ttl_s=ttl_s)
-        await _tell_actors(runtime, name, key)
+    if isinstance(found, MergedMap):
+        await found.put(key, new)
+        return 0
+    version = await found.put(key, new, expect=expect, ttl_s=ttl_s)
+    await _tell_actors(runtime, name, key)
     return version
 
 
@@ -180,7 +174,6 @@ async def delete_entry(
     key: str,
     *,
     expect: Annotated[int, msgspec.Meta(ge=1)] | None = None,
-    tenant: Tenant = None,
 ) -> None:
     """Remove KEY from the map NAME, if it is there.
 
@@ -190,13 +183,12 @@ async def delete_entry(
     Examples:
         coterie maps delete examples/shop.py stock tea
     """
-    with for_tenant(tenant):
-        found = runtime.app.declared(StrongCounter).get(name) or find_any_map(runtime, name)
-        if not isinstance(found, StrongMap) and expect is None:
-            await found.delete(key)
-            return
-        await find_map(runtime, name).delete(key, expect=expect)
-        await _tell_actors(runtime, name, key)
+    found = runtime.app.declared(StrongCounter).get(name) or find_any_map(runtime, name)
+    if not isinstance(found, StrongMap) and expect is None:
+        await found.delete(key)
+        return
+    await find_map(runtime, name).delete(key, expect=expect)
+    await _tell_actors(runtime, name, key)
 
 
 async def _tell_actors(runtime: Runtime, name: str, key: str) -> None:

@@ -74,11 +74,11 @@ async def find_schedule(runtime: Runtime, name: str) -> Schedule:
     known = runtime.app.declared(Schedule)
     if name in known:
         return known[name]
-    workflow, _, path = name.partition(":")
+    workflow, _, id_ = name.partition(":")
     if (stored := runtime.app.declared(Schedules).get(workflow)) is not None:
-        if definition := await stored.definition_of(path):
-            return StoredSchedule(stored.workflow, path, definition)
-        raise NotFound(f"the workflow {workflow} has no schedule {path!r}")
+        if definition := await stored.definition_of(id_):
+            return StoredSchedule(stored.workflow, id_, definition)
+        raise NotFound(f"the workflow {workflow} has no schedule {id_!r}")
     near = most_similar(name, known)
     hint = "it declares none: @app.every(seconds) or @app.cron('0 3 * * *')"
     if near:

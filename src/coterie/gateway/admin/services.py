@@ -28,7 +28,7 @@ from ...kernel import NodeConfig, Runtime
 from ...kernel.members import members_of
 from ...ports.codec import type_name
 from .registry import Table, action, query
-from .values import for_tenant, schema_of
+from .values import schema_of
 
 __all__ = [
     "Applied",
@@ -128,21 +128,20 @@ async def replies(
     consequence="This is a real call with real effects. It runs as the app itself, so no rule restricts it.",
     done="{method} answered.",
 )
-async def call(runtime: Runtime, method: str, arguments: str = "{}", *, tenant: str | None = None) -> Reply:
+async def call(runtime: Runtime, method: str, arguments: str = "{}") -> Reply:
     """Call a method with a JSON object of arguments. A stream is followed for 3 seconds, or 20 items."""
     app, clock = runtime.block(ServiceBlock).app, runtime.ports.clock
     spec, began, values = find_method(app, method), clock.monotonic(), []
-    with for_tenant(tenant):
-        limit = asyncio.timeout(_STREAM_S if spec.streaming else None)
-        try:
-            async with limit, aclosing(replies(app, spec, spec.decode_named(arguments))) as items:
-                async for item in items:
-                    values.append(item.decode())
-                    if len(values) == _STREAM_ITEMS:
-                        break
-        except TimeoutError:
-            if not limit.expired():
-                raise
+    limit = asyncio.timeout(_STREAM_S if spec.streaming else None)
+    try:
+        async with limit, aclosing(replies(app, spec, spec.decode_named(arguments))) as items:
+            async for item in items:
+                values.append(item.decode())
+                if len(values) == _STREAM_ITEMS:
+                    break
+    except TimeoutError:
+        if not limit.expired():
+            raise
     return Reply(values, clock.monotonic() - began)
 
 

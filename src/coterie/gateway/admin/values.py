@@ -4,25 +4,22 @@ from __future__ import annotations
 
 import json
 import math
-from contextlib import AbstractContextManager, nullcontext
 from typing import Annotated, Any
 
 import msgspec
 
 from ...kernel import Runtime
-from ...kernel.tenancy import as_tenant
 from ...ports.codec import UNENCODABLE, Codec
 from ...ports.codec.schemas import Schemas
 from .registry import Cli
 
-__all__ = ["Json", "Limit", "Listed", "Tenant", "for_tenant", "json_of", "schema_of", "shown"]
+__all__ = ["Json", "Limit", "Listed", "json_of", "schema_of", "shown"]
 
 
 Limit = Annotated[int, msgspec.Meta(ge=1, le=500)]
 """How many rows the console may ask for."""
 Listed = Annotated[Limit, Cli(most=math.inf, help="Show at most this many.")]
 """The same as an option of a command, which may ask for any number."""
-Tenant = Annotated[str | None, Cli(metavar="NAME", help="Act on the data of this tenant.")]
 Json = Annotated[str, Cli(json=True)]
 _MAX_SHOWN = 16 * 1024
 
@@ -41,11 +38,6 @@ def shown(runtime: Runtime, text: str, *, encrypted: bool) -> str | None:
     A command decrypts with its operator's own keys, so it shows everything.
     """
     return None if runtime.node and (encrypted or len(text) > _MAX_SHOWN) else text
-
-
-def for_tenant(tenant: str | None) -> AbstractContextManager[None]:
-    """Act on the data of `tenant` within the `with`, if one is given."""
-    return as_tenant(tenant) if tenant else nullcontext()
 
 
 def schema_of(tp: Any) -> dict[str, Any]:

@@ -37,7 +37,7 @@ export function actors() {
         "Types",
         { columns: 5 },
         table(types, { key: ({ name }) => name, current: chosen.name }, [
-          ["Type", ({ name }) => pick({ type: name, key: "", tenant: "" }, name), "wrap"],
+          ["Type", ({ name }) => pick({ type: name, key: "" }, name), "wrap"],
           ["Active", ({ nodes }) => number(sum(nodes, (node) => node.active)), "numeric"],
           ["Messages/s", ({ nodes }) => number(sum(nodes, (node) => node.messages_per_s)), "numeric"],
         ]),
@@ -95,17 +95,17 @@ function placement({ name, partitions, nodes }) {
   );
 }
 
-/** @param {{ key: string, tenant: string }} actor */
-const opener = ({ key, tenant }) => [pick({ key, tenant }, key), tenant && faint(` of ${tenant}`)];
+/** @param {{ key: string }} actor */
+const opener = ({ key }) => pick({ key }, key);
 
 /** @param {ActorType} type */
 function busiest({ name }) {
-  const current = `${param("tenant")}/${param("key")}`;
+  const current = param("key");
   return panel(
     "Busiest actors",
     { columns: 5 },
     loaded(live("activations", { name }, { holdWhile: "tbody:hover" }), (active) =>
-      table(active, { key: ({ tenant, key }) => `${tenant}/${key}`, current, empty: "None is in memory." }, [
+      table(active, { key: ({ key }) => key, current, empty: "None is in memory." }, [
         ["Key", (actor) => row(opener(actor), actor.hot && badge("need", "Hot")), "wrap"],
         ["Node", ({ node }) => node],
         ["Messages/s", ({ messages_per_s }) => number(messages_per_s), "numeric"],
@@ -121,9 +121,9 @@ function actorPanel({ name }) {
   return panel(
     "Actor",
     { columns: 7, detail: true },
-    padded(row(filter("key", "Key"), filter("tenant", "Tenant, if any"))),
+    padded(filter("key", "Key")),
     key
-      ? loaded(live("actor", { name, key, tenant: param("tenant") || null }, { smooth: true }), (actor) => [
+      ? loaded(live("actor", { name, key }, { smooth: true }), (actor) => [
           padded(
             facts({
               Node: [actor.node || "none", faint(actor.active ? ", in memory" : ", not in memory")],
@@ -150,29 +150,21 @@ function failing({ name, nodes }) {
 
 /** @param {ReminderSummary[]} reminders */
 function reminderTable(reminders) {
-  return table(
-    reminders,
-    { key: ({ tenant, key, name }) => `${tenant}/${key}/${name}`, empty: "No reminders." },
+  return table(reminders, { key: ({ key, name }) => `${key}/${name}`, empty: "No reminders." }, [
+    ["Reminder", ({ name, every_s }) => [name, every_s && faint(` every ${duration(every_s)}`)], "wrap"],
+    ["Actor", opener, "wrap wide"],
+    ["Due", ({ due, parked }) => (parked ? badge("need", "Parked") : moment(due))],
+    ["Failures", ({ failures, error }) => (failures ? `${failures}: ${error}` : faint("none")), "wrap wide"],
     [
-      ["Reminder", ({ name, every_s }) => [name, every_s && faint(` every ${duration(every_s)}`)], "wrap"],
-      ["Actor", opener, "wrap wide"],
-      ["Due", ({ due, parked }) => (parked ? badge("need", "Parked") : moment(due))],
-      [
-        "Failures",
-        ({ failures, error }) => (failures ? `${failures}: ${error}` : faint("none")),
-        "wrap wide",
-      ],
-      [
-        "Actions",
-        ({ type: name, key, tenant, name: reminder, parked }) => {
-          const which = { name, key, reminder, tenant: tenant || null };
-          return row(
-            parked && actionButton("Resume", "resume_reminder", which),
-            actionButton("Cancel", "cancel_reminder", which),
-          );
-        },
-        "controls",
-      ],
+      "Actions",
+      ({ type: name, key, name: reminder, parked }) => {
+        const which = { name, key, reminder };
+        return row(
+          parked && actionButton("Resume", "resume_reminder", which),
+          actionButton("Cancel", "cancel_reminder", which),
+        );
+      },
+      "controls",
     ],
-  );
+  ]);
 }

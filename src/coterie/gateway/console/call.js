@@ -29,13 +29,7 @@ export function callPanel({ method, doc, schema, streaming }) {
       doc && remark(prose(doc)),
       about().may_act ? fields.map(input) : remark("Only operators may call methods from here."),
       line && command(line),
-      row(
-        actionButton("Call", "call", args, {
-          primary: true,
-          done,
-          fields: { tenant: "Tenant, if the app has tenants" },
-        }),
-      ),
+      row(actionButton("Call", "call", args, { primary: true, done })),
       own.reply && [
         badge("ok", `${streaming ? "First items" : "Last reply"}, after ${duration(own.reply.took_s)}`),
         own.reply.values.map(jsonBlock),

@@ -41,14 +41,7 @@ export function state() {
       loaded(maps, (all) =>
         table(all.filter(isStrong), { key: ({ name }) => name, current: chosen?.name, empty }, [
           ["Map", ({ name }) => pick({ map: name, prefix: "", after: "" }, name), "wrap"],
-          [
-            "Values",
-            (map) => [
-              code(map.type),
-              faint(map.encrypted && ", encrypted", map.per_tenant && ", per tenant"),
-            ],
-            "wrap",
-          ],
+          ["Values", (map) => [code(map.type), faint(map.encrypted && ", encrypted")], "wrap"],
         ]),
       ),
     ),
@@ -132,51 +125,46 @@ function indexPanel() {
 }
 
 /** @param {MapSummary} map */
-function entries({ name, per_tenant }) {
-  const map = { name, ...(per_tenant && { tenant: param("tenant") }) };
+function entries({ name }) {
   const fields = { value: "Value, as JSON" };
   const range = { prefix: param("prefix"), after: param("after") || undefined, limit: PAGE };
   return [
-    padded(
-      per_tenant && filter("tenant", "Tenant", { after: "" }),
-      filter("prefix", "Key starts with", { after: "" }),
-    ),
-    map.tenant !== "" &&
-      loaded(
-        live("scan_map", { ...map, ...range }, { everyS: 5, holdWhile: "tbody:hover" }),
-        ({ entries, more }) => [
-          table(entries, { key: ({ key }) => key, empty: "No entry matches." }, [
-            ["Key", ({ key }) => key, "wrap"],
-            [
-              "Value",
-              ({ value }) =>
-                value === null
-                  ? faint("encrypted or too large")
-                  : code(value.length > 200 ? `${value.slice(0, 200)}…` : value),
-              "wrap",
+    padded(filter("prefix", "Key starts with", { after: "" })),
+    loaded(
+      live("scan_map", { name, ...range }, { everyS: 5, holdWhile: "tbody:hover" }),
+      ({ entries, more }) => [
+        table(entries, { key: ({ key }) => key, empty: "No entry matches." }, [
+          ["Key", ({ key }) => key, "wrap"],
+          [
+            "Value",
+            ({ value }) =>
+              value === null
+                ? faint("encrypted or too large")
+                : code(value.length > 200 ? `${value.slice(0, 200)}…` : value),
+            "wrap",
+          ],
+          ["Version", ({ version }) => version, "numeric wide"],
+          [
+            "Actions",
+            ({ key, value, version: expect }) => [
+              actionButton("Edit", "put_entry", { name, key, value: value ?? "", expect }, { fields }),
+              actionButton("Delete", "delete_entry", { name, key, expect }),
             ],
-            ["Version", ({ version }) => version, "numeric wide"],
-            [
-              "Actions",
-              ({ key, value, version: expect }) => [
-                actionButton("Edit", "put_entry", { ...map, key, value: value ?? "", expect }, { fields }),
-                actionButton("Delete", "delete_entry", { ...map, key, expect }),
-              ],
-              "controls",
-            ],
-          ]),
-          footer(
-            actionButton(
-              "Add entry",
-              "put_entry",
-              { ...map, key: "", value: "", expect: 0 },
-              { fields: { key: "Key", ...fields } },
-            ),
-
-            range.after && button("First page", () => setParams({ after: "" }), { key: "first" }),
-            more && button("Next page", () => setParams({ after: entries.at(-1)?.key })),
+            "controls",
+          ],
+        ]),
+        footer(
+          actionButton(
+            "Add entry",
+            "put_entry",
+            { name, key: "", value: "", expect: 0 },
+            { fields: { key: "Key", ...fields } },
           ),
-        ],
-      ),
+
+          range.after && button("First page", () => setParams({ after: "" }), { key: "first" }),
+          more && button("Next page", () => setParams({ after: entries.at(-1)?.key })),
+        ),
+      ],
+    ),
   ];
 }

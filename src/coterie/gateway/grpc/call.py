@@ -95,7 +95,6 @@ class GrpcCall:
             b"grpc-message": detail.encode()[:_MAX_DETAIL_BYTES].decode(errors="ignore"),
             b"coterie-code": problem.code,
             b"coterie-outcome": problem.outcome,
-            b"coterie-home": problem.home,
         }
         own = [(name, quote(text, safe="/:[]").encode()) for name, text in texts.items() if text]
         self.stream.end(own + self._trailers)

@@ -22,7 +22,6 @@ __all__ = [
     "RecordKind",
     "classes_in",
     "digest_of",
-    "running_tenant",
     "up_to_last_effect",
 ]
 
@@ -104,12 +103,6 @@ class Ask(msgspec.Struct, eq=False, gc=False):
         """Return the places in which its items differ from those of `record`."""
         marks = self.keys.marks if self.keys is not None else lambda digest: [digest]
         return self.items.differing(record.items, marks) if self.items is not None else []
-
-
-def running_tenant() -> str:
-    """Return the tenant that the running code acts for. Empty if there is none."""
-    here = CURRENT.get(None)
-    return "" if here is None or here.principal is None else here.principal.tenant
 
 
 def digest_of(arguments: object) -> bytes:

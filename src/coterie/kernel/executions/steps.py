@@ -40,7 +40,7 @@ from .execution import Execution, ownership_lost
 from .journal import Journal, StepRecord
 from .outages import is_outage
 from .pages import Send
-from .records import FINAL_READS, REPLY_TO, Ask, Record, RecordKind, digest_of, running_tenant
+from .records import FINAL_READS, REPLY_TO, Ask, Record, RecordKind, digest_of
 
 __all__ = [
     "OUTLIVED",
@@ -229,7 +229,7 @@ def sealed(answer: bytes, keys: EncryptionKeys | None) -> bytes:
     """Return an answer as a journal keeps it: what comes from encrypted data stays encrypted."""
     if keys is None or not answer:
         return answer
-    return keys.encrypt(answer, _SCOPE, "", current().bindings[Entropy].secret, running_tenant())
+    return keys.encrypt(answer, _SCOPE, "", current().bindings[Entropy].secret)
 
 
 def unsealed(kept: bytes, keys: EncryptionKeys | None) -> bytes:

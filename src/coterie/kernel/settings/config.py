@@ -45,7 +45,7 @@ REMOVED: dict[str, str] = {
 """The settings that no longer exist, each with what to use instead."""
 
 _IN_TABLES = {
-    "node": "name listen advertise lease_s gossip_s drain_s shutdown_delay_s region zone release weight",
+    "node": "name listen advertise lease_s gossip_s drain_s shutdown_delay_s zone release weight",
     "gateway": "http grpc http_token",
     "security": "cluster_key certificates tls tls_members tls_peers",
     "edges": "edge_maps edge sync sync_every_s local_services edge_token edge_ca edge_certificate",
@@ -201,7 +201,6 @@ class NodeConfig:
     audit_s: Annotated[float, Range(MIN_AUDIT_S)] = _setting(
         400 * 86400.0, "How long the audit log keeps an event."
     )
-    region: str = _setting("", "The cluster's region: a name in `[regions]`.", "NAME", for_clients=True)
     zone: str = _setting("", "The node's rack or site, for callers that prefer what is near.", "NAME")
     release: str = _setting(
         "", "The version of your program, for `coterie services endpoints --share`.", "NAME"
@@ -233,8 +232,6 @@ class NodeConfig:
     """The table `[admission]` of the file: what replaces the limits of services and methods at a node."""
     gateway: Mapping[str, Any] = field(default_factory=dict)
     """The table `[gateway]` of the file: limits, timeouts and trusted hosts of the HTTP gateway."""
-    regions: Mapping[str, str] = field(default_factory=dict)
-    """The table `[regions]` of the file: the URL of each region's gateway, by its name."""
     secrets: Mapping[str, Secret] = field(default_factory=dict)
     """The settings that come from a file or a command, and so may change while the node runs."""
 

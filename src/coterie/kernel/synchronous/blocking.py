@@ -126,7 +126,7 @@ class Blocking:
 
 
 class BlockingApp(Blocking):
-    """`app.sync`. Within `with app.sync:`, a thread can use `as_tenant`, `deadline` and the like."""
+    """`app.sync`. Within `with app.sync:`, a thread can use `acting_as`, `deadline` and the like."""
 
     def __call__(self, function: Any, /) -> Any:
         """Return a function that blocks, for any `async def` or method of a client."""

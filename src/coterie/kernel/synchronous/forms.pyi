@@ -102,25 +102,17 @@ class BlockingApp(_Form):
         self, engine: str | None = None, *, config: NodeConfig | None = None
     ) -> AbstractContextManager[BlockingConnection]:
         """Join as a caller that serves nothing: within the `async with`, the handles work."""
-    def lock(self, name: str, *, wait_s: float | None = 30.0, per_tenant: bool = False) -> BlockingLock:
+    def lock(self, name: str, *, wait_s: float | None = 30.0) -> BlockingLock:
         """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`."""
-    def read_write_lock(
-        self, name: str, *, wait_s: float | None = 30.0, per_tenant: bool = False
-    ) -> BlockingReadWriteLock:
+    def read_write_lock(self, name: str, *, wait_s: float | None = 30.0) -> BlockingReadWriteLock:
         """Return the lock `name` that many hold for reading, or one for writing. See `ReadWriteLock`."""
-    def semaphore(
-        self, name: str, places: int, *, wait_s: float | None = 30.0, per_tenant: bool = False
-    ) -> BlockingSemaphore:
+    def semaphore(self, name: str, places: int, *, wait_s: float | None = 30.0) -> BlockingSemaphore:
         """Return the lock `name` that up to `places` hold at once. See `Semaphore`."""
-    def barrier(
-        self, name: str, parties: int, *, wait_s: float | None = 30.0, per_tenant: bool = False
-    ) -> BlockingBarrier:
+    def barrier(self, name: str, parties: int, *, wait_s: float | None = 30.0) -> BlockingBarrier:
         """Return the point `name` that `parties` tasks pass together: `await barrier.wait()`."""
-    def election(
-        self, name: str, *, wait_s: float | None = None, per_tenant: bool = False
-    ) -> BlockingElection:
+    def election(self, name: str, *, wait_s: float | None = None) -> BlockingElection:
         """Return the election `name`: `async with election as lease:` waits until this task leads."""
-    def sequence(self, name: str, *, block: int = 100, per_tenant: bool = False) -> BlockingSequence:
+    def sequence(self, name: str, *, block: int = 100) -> BlockingSequence:
         """Return the sequence `name` of unique numbers: `await sequence.next()`. See `Sequence`."""
     def session(
         self, seen: str | None = None, *, wait_s: float = 1.0, stale: bool = False
@@ -485,9 +477,6 @@ class BlockingIndex(_Form, Generic[_K, _V]):
 class BlockingHandle(_Form, Generic[_R]):
     @property
     def id(self) -> str: ...
-    @property
-    def path(self) -> str:
-        """The run's name on the command line: `checkout/order-7`."""
     def result(self) -> _R:
         """Wait for the run to end, and return its result."""
     def status(self) -> RunStatus:

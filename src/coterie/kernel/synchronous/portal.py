@@ -55,7 +55,7 @@ def check_may_block() -> None:
 class _Request(NamedTuple):
     operation: Callable[[], Awaitable[Any]]
     call: Call | None
-    """What is current for the thread, which may have entered a tenant or a deadline."""
+    """What is current for the thread, which may have set a principal or a deadline."""
     reply: Future[tuple[Any, Call | None]]
     is_exit: bool
 

@@ -45,20 +45,17 @@ class _Ring:
 
     def __init__(self, lines: tuple[str, ...]) -> None:
         self.keys: dict[bytes, bytes] = {}
-        self.first: dict[str, bytes] = {}
-        """The id of the key that encrypts, by tenant; the app's is under the empty name."""
         self.ciphers: dict[tuple[bytes, str], Any] = {}
-        for line in lines:
-            owned = type(line) is str and line.startswith("tenant:")
-            tenant, _, key = line.removeprefix("tenant:").rpartition(" ") if owned else ("", "", line)
-            if type(key) is not str or len(key) < _SHORTEST or (owned and not tenant):
+        for key in lines:
+            if type(key) is not str or len(key) < _SHORTEST:
                 raise InvalidConfiguration(
                     f"an encryption key must be text of at least {_SHORTEST} random characters",
-                    hint="make one with `openssl rand -hex 32`; a tenant's line is `tenant:NAME KEY`",
+                    hint="make one with `openssl rand -hex 32`",
                 )
             id_ = hashlib.sha256(b"id" + key.encode()).digest()[:4]
             self.keys[id_] = key.encode()
-            self.first.setdefault(tenant.strip(), id_)
+        self.first: bytes = next(iter(self.keys), b"")
+        """The id of the key that encrypts."""
 
 
 class EncryptionKeys:
@@ -103,18 +100,16 @@ class EncryptionKeys:
     def __repr__(self) -> str:
         return "EncryptionKeys((secret))"
 
-    def current(self, tenant: str = "") -> bytes:
+    def current(self) -> bytes:
         """Return the id of the key that encrypts new values; empty with `decrypt_only`."""
-        return b"" if self.decrypt_only else _first(self._ring(), tenant)
+        return b"" if self.decrypt_only else self._ring().first
 
     def retired(self) -> set[bytes]:
         """Return the ids of the keys that only decrypt."""
         ring = self._ring()
-        return ring.keys.keys() - (() if self.decrypt_only else ring.first.values())
+        return ring.keys.keys() - (() if self.decrypt_only else (ring.first,))
 
-    def encrypt(
-        self, value: bytes, scope: str, place: str, secret: Callable[[int], bytes], tenant: str = ""
-    ) -> bytes:
+    def encrypt(self, value: bytes, scope: str, place: str, secret: Callable[[int], bytes]) -> bytes:
         """Return `value` encrypted, so that it decrypts only for the same `scope` and `place`.
 
         `secret` returns random bytes: `Entropy.secret`.
@@ -122,7 +117,7 @@ class EncryptionKeys:
         if self.decrypt_only:
             return value
         ring, nonce = self._ring(), secret(_NONCE)
-        id_ = _first(ring, tenant)
+        id_ = ring.first
         sealed: bytes = self._cipher(ring, id_, scope).encrypt(nonce, value, place.encode())
         return ENCRYPTED + id_ + nonce + sealed
 
@@ -154,7 +149,7 @@ class EncryptionKeys:
     def mark(self, digest: bytes) -> bytes:
         """Return what to store in place of a digest, so that guesses cannot be tested without the key."""
         ring = self._ring()
-        return digest if self.decrypt_only else _mark(ring.keys[_first(ring, "")], digest)
+        return digest if self.decrypt_only else _mark(ring.keys[ring.first], digest)
 
     def is_mark(self, stored: bytes, digest: bytes) -> bool:
         """Return whether `stored` stands for `digest`, under any of the keys."""
@@ -181,14 +176,6 @@ class EncryptionKeys:
             subkey = hmac.digest(ring.keys[id_], b"aes" + scope.encode(), "sha256")
             cipher = ring.ciphers[id_, scope] = self._new_cipher(subkey)
         return cipher
-
-
-def _first(ring: _Ring, tenant: str) -> bytes:
-    if id_ := ring.first.get(tenant) or ring.first.get(""):
-        return id_
-    raise InvalidConfiguration(
-        f"there is no encryption key for {tenant or 'the app'}", hint="add a line without `tenant:`"
-    )
 
 
 def _mark(key: bytes, digest: bytes) -> bytes:

@@ -122,9 +122,9 @@ def _check(topic: Topic[E], key: object) -> None:
         )
     if len(topic.name) > _MAX_NAME:
         raise InvalidConfiguration(f"the topic of a ledger has a name of up to {_MAX_NAME} characters")
-    if topic.at or topic.per_tenant:
+    if topic.at:
         raise InvalidConfiguration(
-            f"{topic!r} cannot have a ledger, since it is external or kept per tenant",
+            f"{topic!r} cannot have a ledger, since it is external",
             hint="let a subscriber publish its events to another topic",
         )
     if isinstance(topic.format, CloudEvents):

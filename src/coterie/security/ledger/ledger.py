@@ -16,9 +16,9 @@ from ...errors import (
     InvalidConfiguration,
     NotFound,
     Outcome,
-    PermissionDenied,
     Unavailable,
 )
+from ...events.events import checked_id
 from ...events.formats import when_ready
 from ...events.topic import Topic
 from ...kernel.secrets import Secret
@@ -92,7 +92,7 @@ class Ledger(Synchronous, Generic[E]):
         """
         if type(id) not in {str, int} or id == "" or (isinstance(id, int) and not 0 <= id < 10**16):
             raise InvalidArgument(f"prove takes the id of an event or its position, not {id!r:.60}")
-        id = self._stored(id)  # noqa: A001
+        id = self._checked(id)  # noqa: A001
         position, checkpoint = await self._wait_sealed(id, Range(0, DAY_S).number("wait_s", wait_s))
         if (record := await self.storage.record_at(position)) is None or record.id is None:
             raise NotFound(f"entry {position} of {self!r} was erased, or records an erasure")
@@ -138,8 +138,7 @@ class Ledger(Synchronous, Generic[E]):
         """Delete the data of all events with an id, or of the one at a position. The tree stays valid.
 
         For each, an entry with its position and the `reason` is appended, which cannot be erased. The topic
-        keeps the event until its retention ends. Raises `NotFound` if the ledger does not have it yet, and
-        `PermissionDenied` if a tenant names a position.
+        keeps the event until its retention ends. Raises `NotFound` if the ledger does not have it yet.
         """
         if (
             type(reason) is not str
@@ -149,12 +148,8 @@ class Ledger(Synchronous, Generic[E]):
             raise InvalidArgument(
                 f"the reason of an erasure is one line of up to {_MAX_REASON_CHARACTERS:,} characters"
             )
-        if isinstance(id := self._stored(id), str):  # noqa: A001
+        if isinstance(id := self._checked(id), str):  # noqa: A001
             positions = [each.value async for each in self.storage.ids.scan(id_key(id))]
-        elif (who := current().principal) is not None and who.tenant:
-            raise PermissionDenied(
-                f"{who} cannot erase by position: the entry may be another tenant's", hint="name its id"
-            )
         else:
             positions = [id] if type(id) is int and 0 <= id < (await self.storage.head()).size else []
         if not positions:
@@ -227,8 +222,8 @@ class Ledger(Synchronous, Generic[E]):
                 f"the policy of {self!r} cannot be read: {problem}", hint="policy= names a file"
             ) from None
 
-    def _stored(self, id_: str | int) -> str | int:
-        return self._topic.stored_id(id_) if isinstance(id_, str) else id_
+    def _checked(self, id_: str | int) -> str | int:
+        return checked_id(id_) if isinstance(id_, str) else id_
 
     async def _wait_sealed(self, id_: str | int, wait_s: float) -> tuple[int, Checkpoint]:
         loop, storage, looks = asyncio.get_running_loop(), self.storage, 0

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from ...errors import CoterieError, InvalidConfiguration
-from ...events.events import ID, TENANT, header, tenants_id
+from ...events.events import ID, header
 from ...events.handling import Shorter, Stretch
 from ...events.retention import LEDGER
 from ...events.topic import Subscription, Topic
@@ -95,7 +95,7 @@ class Sequencer:
             except Exception as error:  # noqa: BLE001 - the program's own code runs here
                 id_ = error
         if isinstance(id_, str) and len(id_) <= _MAX_ID_CHARACTERS:
-            return tenants_id(header(event.record, TENANT), id_)
+            return id_
         _log.error(
             "the event at offset %d of %r is in its ledger without an id: id= must return a text of up to "
             "%d characters, and has given a %s",
@@ -107,7 +107,7 @@ class Sequencer:
 def _check_size(events: Iterable[Stored]) -> None:
     size = 0
     for count, event in enumerate(events):
-        names = header(event.record, ID) + header(event.record, TENANT)
-        size += len(event.record.value) + len(names.encode(errors="replace")) + _MAX_ID_CHARACTERS
+        id_ = header(event.record, ID)
+        size += len(event.record.value) + len(id_.encode(errors="replace")) + _MAX_ID_CHARACTERS
         if count and size > MAX_EVENT_BYTES:
             raise Shorter(count, is_usual=True)

@@ -26,7 +26,7 @@ from ...ports.codec import record_decoder
 from ...ports.context import acting
 from ...ports.store import Batch, Check, Commit, Put, version_of
 from .coordination import DEFAULT_WAIT_S, Coordination, bound, wait_until
-from .names import checked_name, scoped
+from .names import checked_name
 
 __all__ = ["Barrier"]
 
@@ -46,14 +46,11 @@ class Barrier(Synchronous):
     there: so at that moment all of them were alive and waiting.
     """
 
-    def __init__(
-        self, name: str, parties: int, *, wait_s: float | None = DEFAULT_WAIT_S, per_tenant: bool = False
-    ) -> None:
+    def __init__(self, name: str, parties: int, *, wait_s: float | None = DEFAULT_WAIT_S) -> None:
         if type(parties) is not int or not 1 <= parties <= _MAX_PARTIES:
             raise InvalidArgument(f"a barrier is for 1 to {_MAX_PARTIES} parties, not {parties!r}")
         self.name: str = checked_name("a barrier", name)
         self.parties: int = parties
-        self.per_tenant: bool = per_tenant
         self._wait_s = wait_s
 
     def __repr__(self) -> str:
@@ -81,9 +78,8 @@ class Barrier(Synchronous):
             raise TooLarge(
                 f"{self!r} is released by one commit, which on this engine has room for {most} parties"
             )
-        kind, name = scoped("barrier", self.name, per_tenant=self.per_tenant)
         node_lease = await here.queues.node_leases.current()
-        prefix = f"{here.app}/{kind}/{quoted(name)}/"
+        prefix = f"{here.app}/barrier/{quoted(self.name)}/"
         key = f"{prefix}at/{here.entropy.identifier()}"
         version = await acting(node_lease.commit(key, Commit((Put(key, _encode(_ARRIVED), node_lease.id),))))
         try:

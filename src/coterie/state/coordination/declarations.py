@@ -42,45 +42,35 @@ class CoordinationDeclarations(Declarations):
         """The shared configurations, by name."""
         return self.declared(Settings)
 
-    def lock(self, name: str, *, wait_s: float | None = 30.0, per_tenant: bool = False) -> Lock:
-        """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`.
+    def lock(self, name: str, *, wait_s: float | None = 30.0) -> Lock:
+        """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`."""
+        return self._named("lock", Lock(name, wait_s=wait_s))
 
-        With `per_tenant`, each tenant has its own lock of that name, and code without a tenant gets
-        `PermissionDenied`. The same goes for the other locks, barriers, elections and sequences.
-        """
-        return self._named("lock", Lock(name, wait_s=wait_s, per_tenant=per_tenant))
-
-    def read_write_lock(
-        self, name: str, *, wait_s: float | None = 30.0, per_tenant: bool = False
-    ) -> ReadWriteLock:
+    def read_write_lock(self, name: str, *, wait_s: float | None = 30.0) -> ReadWriteLock:
         """Return the lock `name` that many hold for reading, or one for writing. See `ReadWriteLock`."""
-        lock = ReadWriteLock(name, wait_s=wait_s, per_tenant=per_tenant)
+        lock = ReadWriteLock(name, wait_s=wait_s)
         lock.read.presence = lock.write.presence = self.presence
         return self._named("read-write lock", lock)
 
-    def semaphore(
-        self, name: str, places: int, *, wait_s: float | None = 30.0, per_tenant: bool = False
-    ) -> Semaphore:
+    def semaphore(self, name: str, places: int, *, wait_s: float | None = 30.0) -> Semaphore:
         """Return the lock `name` that up to `places` hold at once. See `Semaphore`."""
-        return self._named("semaphore", Semaphore(name, places, wait_s=wait_s, per_tenant=per_tenant))
+        return self._named("semaphore", Semaphore(name, places, wait_s=wait_s))
 
-    def barrier(
-        self, name: str, parties: int, *, wait_s: float | None = 30.0, per_tenant: bool = False
-    ) -> Barrier:
+    def barrier(self, name: str, parties: int, *, wait_s: float | None = 30.0) -> Barrier:
         """Return the point `name` that `parties` tasks pass together: `await barrier.wait()`."""
-        return self.adopt(Barrier(name, parties, wait_s=wait_s, per_tenant=per_tenant))
+        return self.adopt(Barrier(name, parties, wait_s=wait_s))
 
-    def election(self, name: str, *, wait_s: float | None = None, per_tenant: bool = False) -> Election:
+    def election(self, name: str, *, wait_s: float | None = None) -> Election:
         """Return the election `name`: `async with election as lease:` waits until this task leads."""
-        return self._named("election", Election(name, wait_s=wait_s, per_tenant=per_tenant))
+        return self._named("election", Election(name, wait_s=wait_s))
 
-    def sequence(self, name: str, *, block: int = 100, per_tenant: bool = False) -> Sequence:
+    def sequence(self, name: str, *, block: int = 100) -> Sequence:
         """Return the sequence `name` of unique numbers: `await sequence.next()`. See `Sequence`."""
-        return self.adopt(Sequence(name, block=block, per_tenant=per_tenant))
+        return self.adopt(Sequence(name, block=block))
 
     def _named(self, kind: str, lock: L) -> L:
         if len(self.locks) < _MAX_LOCKS:
-            self.locks[f"{'per-tenant ' if lock.per_tenant else ''}{kind} {lock.name!r}"] = lock
+            self.locks[f"{kind} {lock.name!r}"] = lock
         return self.adopt(lock)
 
     def leader(self, name: str) -> Callable[[D], D]:

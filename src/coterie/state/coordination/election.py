@@ -36,10 +36,8 @@ class Election(Lockable):
     dies, as soon as its lease has expired.
     """
 
-    def __init__(self, name: str, *, wait_s: float | None = None, per_tenant: bool = False) -> None:
-        super().__init__(
-            QueueSpec("election", checked_name("an election", name)), wait_s, per_tenant=per_tenant
-        )
+    def __init__(self, name: str, *, wait_s: float | None = None) -> None:
+        super().__init__(QueueSpec("election", checked_name("an election", name)), wait_s)
 
     async def leader(self) -> Leader | None:
         """Return the present leader, or None."""

@@ -21,8 +21,7 @@ from .lock_machine import Mode, Queued, holders, read_request
 
 __all__ = ["KINDS", "Deadlock", "Queue", "deadlocks", "force_release", "read_queues", "scan_queues"]
 
-_SHARED = ("lock", "election", "rwlock", "semaphore")
-KINDS: tuple[str, ...] = (*_SHARED, *(f"tenant-{kind}" for kind in _SHARED))
+KINDS: tuple[str, ...] = ("lock", "election", "rwlock", "semaphore")
 
 
 class Queue(msgspec.Struct, frozen=True):

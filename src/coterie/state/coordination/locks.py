@@ -5,14 +5,12 @@ from __future__ import annotations
 import sys
 from types import TracebackType
 
-import msgspec
-
 from ...errors import InvalidArgument
 from ...kernel.synchronous import Synchronous
 from .coordination import DEFAULT_WAIT_S, bound
 from .lease import Lease
 from .lock_machine import Mode
-from .names import checked_name, scoped
+from .names import checked_name
 from .queueing import QueueSpec
 from .sections import end_section
 
@@ -24,24 +22,15 @@ _MAX_PLACES = 500
 class Lockable(Synchronous):
     """A lock that is held by `async with`, whose body is cancelled when the lease is lost."""
 
-    def __init__(self, spec: QueueSpec, wait_s: float | None, *, per_tenant: bool = False) -> None:
+    def __init__(self, spec: QueueSpec, wait_s: float | None) -> None:
         if wait_s is not None and not wait_s >= 0:
             raise InvalidArgument(f"wait_s must be at least 0, or None for any time, not {wait_s}")
-        self.per_tenant: bool = per_tenant
-        self._declared = spec
+        self._spec = spec
         self._wait_s = wait_s
 
     @property
     def name(self) -> str:
-        return self._declared.name
-
-    @property
-    def _spec(self) -> QueueSpec:
-        """The queue that the calling code uses."""
-        if not self.per_tenant:
-            return self._declared
-        kind, name = scoped(self._declared.kind, self.name, per_tenant=True)
-        return msgspec.structs.replace(self._declared, kind=kind, name=name)
+        return self._spec.name
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
@@ -83,8 +72,8 @@ class Lock(Lockable):
     has expired; only `fence=lease` keeps it from writing after that.
     """
 
-    def __init__(self, name: str, *, wait_s: float | None = DEFAULT_WAIT_S, per_tenant: bool = False) -> None:
-        super().__init__(QueueSpec("lock", checked_name("a lock", name)), wait_s, per_tenant=per_tenant)
+    def __init__(self, name: str, *, wait_s: float | None = DEFAULT_WAIT_S) -> None:
+        super().__init__(QueueSpec("lock", checked_name("a lock", name)), wait_s)
 
 
 class ReadWriteLock(Synchronous):
@@ -94,16 +83,11 @@ class ReadWriteLock(Synchronous):
     readers does not keep a writer away. A reader cannot become a writer without giving the lock back.
     """
 
-    def __init__(self, name: str, *, wait_s: float | None = DEFAULT_WAIT_S, per_tenant: bool = False) -> None:
+    def __init__(self, name: str, *, wait_s: float | None = DEFAULT_WAIT_S) -> None:
         self.name: str = checked_name("a read-write lock", name)
-        self.per_tenant: bool = per_tenant
-        self.read: Lockable = Lockable(
-            QueueSpec("rwlock", name, Mode.SHARED, mixed=True), wait_s, per_tenant=per_tenant
-        )
+        self.read: Lockable = Lockable(QueueSpec("rwlock", name, Mode.SHARED, mixed=True), wait_s)
         """`async with lock.read as lease:`, together with other readers."""
-        self.write: Lockable = Lockable(
-            QueueSpec("rwlock", name, Mode.EXCLUSIVE, mixed=True), wait_s, per_tenant=per_tenant
-        )
+        self.write: Lockable = Lockable(QueueSpec("rwlock", name, Mode.EXCLUSIVE, mixed=True), wait_s)
         """`async with lock.write as lease:`, alone."""
 
     def __repr__(self) -> str:
@@ -117,11 +101,9 @@ class Semaphore(Lockable):
     `fence=lease` is refused only once that lease itself is over.
     """
 
-    def __init__(
-        self, name: str, places: int, *, wait_s: float | None = DEFAULT_WAIT_S, per_tenant: bool = False
-    ) -> None:
+    def __init__(self, name: str, places: int, *, wait_s: float | None = DEFAULT_WAIT_S) -> None:
         if type(places) is not int or not 1 <= places <= _MAX_PLACES:
             raise InvalidArgument(f"a semaphore has 1 to {_MAX_PLACES} places, not {places!r}")
         self.places: int = places
         spec = QueueSpec("semaphore", checked_name("a semaphore", name), Mode.EXCLUSIVE, places, mixed=True)
-        super().__init__(spec, wait_s, per_tenant=per_tenant)
+        super().__init__(spec, wait_s)

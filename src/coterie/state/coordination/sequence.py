@@ -15,7 +15,7 @@ from ...kernel.synchronous import Synchronous
 from ...ports.codec import record_decoder
 from ...ports.store import Check, Commit, Put, version_of
 from .coordination import Coordination, bound
-from .names import checked_name, scoped
+from .names import checked_name
 
 __all__ = ["Sequence"]
 
@@ -45,15 +45,14 @@ class Sequence(Synchronous):
     one node rise, and those of several nodes rise together only roughly. With `block=1` each number is
     greater than all that were handed out before it was asked for. There are gaps: numbers that a node had
     left when it stopped, and those of a commit without an answer, are never used. Nor is the rest of the
-    least recently used block, once a node holds 10,000 blocks for its sequences and tenants.
+    least recently used block, once a node holds 10,000 blocks for its sequences.
     """
 
-    def __init__(self, name: str, *, block: int = 100, per_tenant: bool = False) -> None:
+    def __init__(self, name: str, *, block: int = 100) -> None:
         if type(block) is not int or not 1 <= block <= _MAX_NUMBERS:
             raise InvalidArgument(f"a sequence is taken in blocks of 1 to {_MAX_NUMBERS}, not {block!r}")
         self.name: str = checked_name("a sequence", name)
         self.block: int = block
-        self.per_tenant: bool = per_tenant
 
     def __repr__(self) -> str:
         return f"Sequence({self.name!r}, block={self.block})"
@@ -70,7 +69,7 @@ class Sequence(Synchronous):
         """Return `count` numbers in a row. Raises as `next` does."""
         if not 1 <= count <= _MAX_NUMBERS:
             raise InvalidArgument(f"a sequence reserves 1 to {_MAX_NUMBERS} numbers at once, not {count}")
-        kind, name = scoped("sequence", self.name, per_tenant=self.per_tenant)
+        kind, name = "sequence", self.name
         first = await recorded(f"reserve {name}", partial(self._reserve, kind, name, count), int, count)
         return range(first, first + count)
 

@@ -20,7 +20,6 @@ _UNSUPPORTED = {
     "consistency": "has no sessions, so it cannot be causal",
     "ttl_s": "cannot expire",
     "encrypt": "cannot be encrypted: the engine has to compare the elements of sets",
-    "per_tenant": "cannot be per_tenant: a tenant's keys could be neither counted nor erased",
 }
 
 
@@ -30,7 +29,7 @@ class LargeMap(MergedMap[M]):
     def __init__(self, name: str, tp: type[M], **options: Any) -> None:
         super().__init__(name, tp, **options)
         for option, reason in _UNSUPPORTED.items():
-            if options[option] not in (None, False, "eventual"):
+            if options[option] not in (None, "eventual"):
                 raise self._refusal(reason)
 
     def scan(self, *_: object, **__: object) -> NoReturn:

@@ -16,7 +16,6 @@ from ...kernel.membership import MembershipBlock, MemberState
 from ...kernel.questions import TIMEOUT_S
 from ...kernel.reading import pages
 from ...kernel.telemetry import Family
-from ...kernel.tenancy import tenant_prefix
 from ...ports.background import Background
 from ...ports.codec import EncryptionKeys
 from ...ports.codec.encryption import key_id
@@ -232,19 +231,6 @@ class ReplicationBlock(Block):
         }
         await asyncio.gather(*(ask(each) for name, each in named.items() if name not in nodes))
         return dict(sorted(found.items()))
-
-    async def stored_bytes(self, tenant: str) -> int:
-        """Return the size of one copy of a tenant's keys and values."""
-        access, total = Access(self.runtime, self.messenger, self._local, {}), 0
-        if self.storage is not None:
-            await self.storage.flush()
-        for name, each in self.maps.items():
-            if each.per_tenant:
-                async for key, entries in access.scan(
-                    each, f"{name}/{tenant_prefix(each, tenant)}", fresh=False
-                ):
-                    total += len(key) + len(entries.encode())
-        return total
 
     def status(self) -> Mapping[str, Any]:
         return {} if self._inspector is None else self._inspector.status()

@@ -27,7 +27,6 @@ from ...kernel.executions import (
     recording,
 )
 from ...kernel.synchronous import Synchronous
-from ...kernel.tenancy import Budgets, tenant_of, tenant_prefix
 from ...ports.background import backoff_s
 from ...ports.context import bound, current
 from ..crdt import EMPTY, Delta, Dot, Entries, Mergeable, is_absent
@@ -159,12 +158,6 @@ class MergedMap(MapSpec[M], Synchronous):
         def noted(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
             nonlocal changed
             delta, entries = self._edited(entries, edit, dot, access.clock)
-            if delta is not None and self.per_tenant and (budgets := call.bindings.get(Budgets)):
-                added = sum(
-                    len(path) + len(content) for path, _, content in delta.changes if content is not None
-                )
-                if added and edit is not None:
-                    budgets.charge(tenant_of(stored.partition("/")[2]), len(stored) + added)
             changed = delta is not None
             return delta, entries
 
@@ -232,11 +225,6 @@ class MergedMap(MapSpec[M], Synchronous):
                     raise
                 await asyncio.sleep(backoff_s(failures, first_s=0.1, longest_s=2))
 
-    def _bound(self) -> tuple[Access, str]:
-        """Return the running node's binding, and what the stored keys of the running code start with."""
-        access = bound(Access, self)
-        return access, f"{self.name}/{tenant_prefix(self) if self.per_tenant else ''}"
-
     def _locate(
         self, key: str, action: Literal["read", "write"], removed: Mapping[str, object], **flags: object
     ) -> tuple[Access, str]:
@@ -244,16 +232,16 @@ class MergedMap(MapSpec[M], Synchronous):
             raise InvalidArgument(f"a key of the map {self.name!r} must not be empty")
         refuse_removed(removed)
         _check_flags(**flags)
-        access, base = self._bound()
+        access = bound(Access, self)
         if access.operations.has_rules:
             access.operations.authorize(action, self.name, key)
-        return access, base + key
+        return access, f"{self.name}/{key}"
 
     def _locate_prefix(self, prefix: str) -> tuple[Access, str]:
         self._checked(prefix)
-        access, base = self._bound()
+        access = bound(Access, self)
         access.operations.authorize("read", self.name, "", lambda: {"prefix": prefix})
-        return access, base
+        return access, f"{self.name}/"
 
     def _checked(self, key: str) -> str:
         try:

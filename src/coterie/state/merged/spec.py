@@ -36,7 +36,6 @@ class MapSpec(Generic[M]):
         consistency: str = "eventual",
         ttl_s: float | None = None,
         encrypt: EncryptionKeys | None = None,
-        per_tenant: bool = False,
     ) -> None:
         if consistency not in {"eventual", "causal"}:
             raise InvalidConfiguration(
@@ -50,7 +49,6 @@ class MapSpec(Generic[M]):
         self.consistency: str = consistency
         self.ttl_s: float | None = ttl_s
         self.encrypt: EncryptionKeys | None = encrypt
-        self.per_tenant: bool = per_tenant
         self.log: str = CAUSAL if consistency == "causal" else name
 
     def visible(self, entries: Entries, now_s: float) -> Entries:

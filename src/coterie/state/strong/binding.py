@@ -14,7 +14,6 @@ from typing import Generic, Literal, TypeAlias, TypeVar
 from ...errors import Conflict, CoterieError, InvalidArgument, Outcome, TooLarge, Unsupported
 from ...kernel import Attempts, Operations
 from ...kernel.executions import PLAIN, Step, begin_step, is_outage, recorded, recording
-from ...kernel.tenancy import tenant_prefix
 from ...ports.context import bound
 from ...ports.entropy import Entropy
 from ...ports.store import ABSENT, Entry, Store, version_of
@@ -42,7 +41,7 @@ class MapBinding(Generic[V]):
 
     values: MapValues[V]
     store: Store
-    root: str
+    prefix: str
     """What all keys of the map begin with in the Store."""
     entropy: Entropy
     operations: Operations = field(default_factory=Operations)
@@ -52,11 +51,6 @@ class MapBinding(Generic[V]):
     lines: Lines | None = None
 
     # Finding keys
-
-    @property
-    def prefix(self) -> str:
-        """What the keys of the running code begin with in the Store: `root`, and perhaps its tenant."""
-        return self.root + tenant_prefix(self.values) if self.values.per_tenant else self.root
 
     def locate(self, key: str, action: Literal["read", "write"] = "read") -> str:
         """Return `key` as it is stored. Raises `PermissionDenied` if the map's rule forbids the `action`."""
@@ -78,7 +72,7 @@ class MapBinding(Generic[V]):
 
     def named(self, verb: str, stored: str) -> str:
         """Return what the journal of an execution calls an operation: `put stock/tea`."""
-        return f"{verb} {self.values.name}/{stored[len(self.root) :]}"
+        return f"{verb} {self.values.name}/{stored[len(self.prefix) :]}"
 
     # Reading
 
@@ -175,13 +169,13 @@ class MapBinding(Generic[V]):
         if chores:
             draft.defer(stored, *chores)
         if self.indexes:
-            draft.defer(self.root, self._update_indexes)
+            draft.defer(self.prefix, self._update_indexes)
 
     def draft_delete(self, draft: Draft, stored: str) -> None:
         """Add a deletion to `draft`."""
         draft.delete(stored)
         if self.indexes:
-            draft.defer(self.root, self._update_indexes)
+            draft.defer(self.prefix, self._update_indexes)
 
     async def _keep_unknown_fields(self, stored: str, value: V, draft: Draft) -> None:
         draft.puts[stored] = self.values.encode(value, await self.read(draft, stored), stored)
@@ -190,7 +184,7 @@ class MapBinding(Generic[V]):
         draft.puts[stored] = with_deadline(draft.puts[stored], deadline_of(await self.read(draft, stored)))
 
     async def _update_indexes(self, draft: Draft) -> None:
-        keys = [key for key in (*draft.puts, *sorted(draft.deletes)) if key.startswith(self.root)]
+        keys = [key for key in (*draft.puts, *sorted(draft.deletes)) if key.startswith(self.prefix)]
         await draft.read_all(keys)
         for index in self.indexes:
             await index.update(draft, keys)

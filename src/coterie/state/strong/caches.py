@@ -148,7 +148,7 @@ class _Watch:
 
     def __init__(self, catalog: Catalog, binding: MapBinding[Any]) -> None:
         self.caches: list[_Contents] = []
-        following = partial(follow, catalog.store, binding.root, self._apply)
+        following = partial(follow, catalog.store, binding.prefix, self._apply)
         catalog.upkeep.spawn(f"refreshing the cache of the map {binding.values.name!r}", following)
 
     def _apply(self, batch: Batch) -> None:

@@ -14,7 +14,6 @@ from ...errors import Conflict, InvalidArgument, LeaseLost
 from ...kernel import Retention, Step
 from ...kernel.executions import Ask, RecordedStep, RecordKind, digest_of
 from ...kernel.executions.pages import Send
-from ...kernel.executions.records import running_tenant
 from ...ports import Entropy
 from ...ports.codec.encryption import EncryptionKeys
 from ...ports.context import acting
@@ -83,7 +82,7 @@ class Draft:
 
     def ask(self, *what: object, keys: EncryptionKeys | None = None) -> None:
         """Note a write as the program has asked for it."""
-        self.asked.append((running_tenant(), what))
+        self.asked.append(what)
         self.keys = self.keys or keys
 
     async def read_all(self, keys: Iterable[str]) -> None:

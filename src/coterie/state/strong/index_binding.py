@@ -191,8 +191,7 @@ class IndexBinding:
     async def duplicates(self, limit: int) -> list[str]:
         """Return the keys of two entries that share a term, if the first `limit` records show any."""
         previous = Entry("", b"", ABSENT)
-        if not self._mapping.per_tenant:
-            await self._records.catch_up(self._records.entries)
+        await self._records.catch_up(self._records.entries)
         async for page in pages(self._store, self._records.area("terms/", self._records.entries)):
             for record in page:
                 if record.key.partition("|")[0] == previous.key.partition("|")[0]:

@@ -1,8 +1,8 @@
 """How an index is kept in the Store, below `{app}/derived/{map}/{index id}/`.
 
-* `terms/{tenant}{token}/|{key}` says that an entry has a term.
-* `pending/{tenant}{hash}` lists entries that a program without this index has written.
-* `unique/{tenant}{token}` is a guard: writers that want the same unique term conflict on it.
+* `terms/{token}/|{key}` says that an entry has a term.
+* `pending/{hash}` lists entries that a program without this index has written.
+* `unique/{token}` is a guard: writers that want the same unique term conflict on it.
 * `stale/{hash}` lists records that were left behind, or is empty if any record may be.
 
 Once the backfill is complete, every term of an entry has its record, or the entry is pending. Extra records
@@ -113,7 +113,7 @@ class Claim(NamedTuple):
 
 
 class IndexKeys:
-    """Where an index is stored. A `scope` is the prefix of the map's entries, including the tenant."""
+    """Where an index is stored. A `scope` is the prefix of the map's entries."""
 
     def __init__(self, app: str, mapping: MapValues[Any], id_: str) -> None:
         self.entries: str = entries_prefix(app, mapping.name)
@@ -122,9 +122,7 @@ class IndexKeys:
 
     def scope(self, stored: str) -> str:
         """Return the scope of an entry."""
-        if not self._mapping.per_tenant:
-            return self.entries
-        return stored[: stored.find("/", len(self.entries)) + 1] or self.entries
+        return self.entries
 
     def area(self, kind: str, scope: str) -> str:
         """Return the prefix of the records of one `kind`, such as `terms/`, for the entries in `scope`."""
@@ -141,7 +139,7 @@ class IndexKeys:
         return self.entries + target(record)
 
     def markers(self, keys: Iterable[str], *, combined: bool = False) -> list[Put]:
-        """Return the writes that mark entries as pending: one per entry, or if `combined`, one per tenant."""
+        """Return the writes that mark entries as pending: one per entry, or if `combined`, one for all."""
         groups: dict[str, list[str]] = {}
         for key in keys:
             groups.setdefault(self.scope(key) if combined else key, []).append(key[len(self.entries) :])

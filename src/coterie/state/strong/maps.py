@@ -59,9 +59,8 @@ class StrongMap(MapValues[V], Synchronous):
         *,
         durability: Durability = Durability.NONE,
         encrypt: EncryptionKeys | None = None,
-        per_tenant: bool = False,
     ) -> None:
-        super().__init__(name, tp, encrypt, per_tenant=per_tenant)
+        super().__init__(name, tp, encrypt)
         self.indexes: dict[str, Index[Any, V]] = {}
         self.consistency = Consistency.LINEARIZABLE
         self.durability = durability
@@ -190,14 +189,13 @@ class StrongMap(MapValues[V], Synchronous):
         start, skipped = binding.locate_prefix(prefix), len(binding.prefix)
         left, after = limit, ""
         observed = binding.operations.observed("scan")
-        owner = binding.prefix.removeprefix(binding.root)  # Observers see keys with their tenant.
-        with binding.operations.begin("scan", self.name, (owner + prefix, limit)) as operation:
+        with binding.operations.begin("scan", self.name, (prefix, limit)) as operation:
             while left is None or left > 0:
                 entries, after = await binding.page(start, after, _PAGE if left is None else min(_PAGE, left))
                 for entry, value in self.readable(entries):
                     item = Item(entry.key[skipped:], value, entry.version, expires_at(entry))
                     if observed:
-                        operation.progress(Item(owner + item.key, value, entry.version))
+                        operation.progress(Item(item.key, value, entry.version))
                     yield item
                     left = None if left is None else left - 1
                 if not after:

@@ -9,7 +9,6 @@ from typing import Generic, TypeVar
 import msgspec
 
 from ...errors import CorruptData, InvalidArgument
-from ...kernel.tenancy import Budgets, tenant_of
 from ...ports.codec import UNENCODABLE, UNREADABLE, Codec, UnknownFields, codec_for, type_name
 from ...ports.codec.encryption import ENCRYPTED, EncryptionKeys, MissingKey
 from ...ports.context import current
@@ -37,24 +36,19 @@ class Item(msgspec.Struct, Generic[V], frozen=True):
 class MapValues(Generic[V]):
     """The part of a `StrongMap` that encodes, encrypts and checks its values."""
 
-    def __init__(self, name: str, tp: type[V], encrypt: EncryptionKeys | None, *, per_tenant: bool) -> None:
+    def __init__(self, name: str, tp: type[V], encrypt: EncryptionKeys | None) -> None:
         self.name = name
         self.type = tp
         self.encrypt: EncryptionKeys | None = encrypt
-        self.per_tenant: bool = per_tenant
         self.codec: Codec[V] = codec_for(tp)
+        self._scope = f"map/{name}"
         self._unknown = UnknownFields(self.codec)
-
-    def _owner(self, stored: str) -> tuple[str, str]:
-        """Return the tenant of a key in the store, or nothing, and the scope of its encryption."""
-        tenant = tenant_of(stored.split("/", 3)[3]) if self.per_tenant else ""
-        return tenant, f"map/{self.name}/{tenant}"
 
     def encode(self, value: V, former: Entry | None = None, stored: str = "") -> bytes:
         """Return `value` as the store keeps it; raise `InvalidArgument` if it is not of the map's type.
 
         It keeps the fields of the `former` entry that only a later version of the program knows. An
-        encrypted or per-tenant map needs the key in the store, `stored`. The tenant's quota is charged.
+        encrypted map needs the key in the store, `stored`.
         """
         try:
             written = self.codec.encode_valid(value)
@@ -62,24 +56,20 @@ class MapValues(Generic[V]):
             raise InvalidArgument(f"a value cannot be kept in the map {self.name!r}: {error}") from error
         if former is not None:
             written = self._unknown.keep(self.opened(former), written)
-        written = self.sealed(stored, written)
-        if self.per_tenant and (budgets := current().bindings.get(Budgets)) is not None:
-            budgets.charge(self._owner(stored)[0], len(stored) + len(written))
-        return written
+        return self.sealed(stored, written)
 
     def sealed(self, stored: str, written: bytes) -> bytes:
         """Return an encoded value, encrypted for the key `stored` if the map is encrypted."""
         if self.encrypt is None:
             return written
-        tenant, scope = self._owner(stored)
-        return self.encrypt.encrypt(written, scope, stored, current().bindings[Entropy].secret, tenant)
+        return self.encrypt.encrypt(written, self._scope, stored, current().bindings[Entropy].secret)
 
     def opened(self, entry: Entry) -> bytes:
         """Undo `sealed`. Raises `CorruptData` if that is not possible."""
         value = without_deadline(entry.value)
         if self.encrypt is None:
             return value
-        return self.encrypt.decrypt(value, self._owner(entry.key)[1], entry.key)
+        return self.encrypt.decrypt(value, self._scope, entry.key)
 
     def has_unknown_fields(self, stored: str) -> bool:
         """Return whether an entry was read that has fields which only a later version knows."""

@@ -235,16 +235,16 @@ class Activation:
 
     async def _activate(self, turn: Turn, here: Call) -> None:
         resources, spec, unfinished = self._resources, self._resources.spec, None
-        if self.actor.partition.may_be_unfinished(self.actor.path):
+        if self.actor.partition.may_be_unfinished(self.actor.key):
             record = await self.actor.get(self.actor.unfinished_key)
             unfinished = None if self._ended else await find_unfinished(self.actor, record, turn.id)
-        entry = await self.actor.get(self.actor.key)
+        entry = await self.actor.get(self.actor.state_key)
         if self._ended:
             raise self._moved()
         instance = self._instance = spec.cls()
-        instance.key = spec.split(self.actor.path)[1]
+        instance.key = self.actor.key
         instance.state = spec.states.type() if entry is None else spec.states.decode(entry)
-        self._newer = entry if spec.states.has_unknown_fields(self.actor.key) else None
+        self._newer = entry if spec.states.has_unknown_fields(self.actor.state_key) else None
         self._state = spec.states.codec.encode(instance.state)
         self.actor.note_saved(version_of(entry), self._state)
         if "on_activate" in spec.hooks:
@@ -306,12 +306,12 @@ class Activation:
         writes = {} if effects is None else effects.writes
         deleted = effects is not None and effects.initial is not None
         if effects is not None and effects.initial == state:
-            writes[self.actor.key] = newer = None
+            writes[self.actor.state_key] = newer = None
         elif deleted or state != self._state:
             value = self._resources.spec.states.encode(
-                self._instance.state, None if deleted else newer, self.actor.key
+                self._instance.state, None if deleted else newer, self.actor.state_key
             )
-            writes[self.actor.key], newer = value, newer and Entry(self.actor.key, value, ABSENT)
+            writes[self.actor.state_key], newer = value, newer and Entry(self.actor.state_key, value, ABSENT)
         if (writes or (effects and effects.timers)) and (refusal := turn.refusal) is not None:
             raise refusal.refusal()
         # A retry records even a read. Otherwise a delayed first attempt could still end differently.
@@ -381,9 +381,8 @@ class Activation:
     # What the actor does by itself.
 
     def _own_call(self, deadline: float | None, seen: str = "", who: Principal | None = None) -> Call:
-        """Return a call without a caller. It runs as `who`, or else as the app for the actor's tenant."""
-        tenant, _ = self._resources.spec.split(self.actor.path)
-        metadata = Metadata(principal=who or Principal("node", "", tenant)) if who or tenant else None
+        """Return a call without a caller. It runs as `who`, or else as the app."""
+        metadata = Metadata(principal=who) if who else None
         root = self._resources.runtime.call
         session = root.session and root.bindings[Sessions].start(seen)
         return replace(root, deadline=deadline, metadata=metadata, acted=False, session=session)
@@ -438,7 +437,7 @@ class Activation:
         self._ended = True
         self._on_ended(self)
         self._resources.count(why)
-        if self.actor.path in self.actor.partition.unfinished:
+        if self.actor.key in self.actor.partition.unfinished:
             self.actor.partition.agenda.expect(self.actor.unfinished_key, 0.0)
         for timer in self._timers.values():
             timer.cancel()

@@ -185,20 +185,21 @@ class ActorBlock(Block):
         }
 
     def _activations(self, wanted: tuple[str, str, int]) -> list[ActiveActor]:
-        """Return the busiest activations, given a type, a path and a limit. An empty string matches all."""
-        name, path, limit = wanted
+        """Return the busiest activations, given a type, a key and a limit. An empty string matches all."""
+        name, key, limit = wanted
         found = []
         for host in self.hosts.values():
             if name in {"", host.spec.name}:
                 hot = set(host.hot)
-                matching = (each for each in host.active.values() if path in {"", each.actor.path})
+                matching = (each for each in host.active.values() if key in {"", each.actor.key})
                 for is_hot, rate, _, each in heapq.nlargest(
-                    limit, ((a in hot, a.rate, a.actor.path, a) for a in matching)
+                    limit, ((a in hot, a.rate, a.actor.key, a) for a in matching)
                 ):
-                    tenant, key = host.spec.split(each.actor.path)
                     where = self.runtime.name, each.actor.partition.owner.partition
                     found.append(
-                        ActiveActor(host.spec.name, key, tenant, *where, round(rate, 1), each.pending, is_hot)
+                        ActiveActor(
+                            host.spec.name, each.actor.key, *where, round(rate, 1), each.pending, is_hot
+                        )
                     )
         return found
 
@@ -218,7 +219,7 @@ class ActorBlock(Block):
         """Forget what is known of a state or a reminder that an operator has changed in the Store."""
         for host in self.hosts.values():
             activation = host.active.get(stored.removeprefix(host.spec.keys.states))
-            if activation is not None and activation.actor.key == stored:
+            if activation is not None and activation.actor.state_key == stored:
                 activation.reload()
             for number, partition in host.partitions.items():
                 if stored.startswith(host.spec.keys.reminders_in(number)):

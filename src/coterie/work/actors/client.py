@@ -38,7 +38,7 @@ class _Delivery(Pending, kw_only=True):
     """A message on its way."""
 
     here: Call
-    path: str
+    key: str
     refusal: Failure | None = None
     """Set if the owner's version of the program could not read the last attempt."""
     resends: int = 0
@@ -77,20 +77,20 @@ class ActorRemote(Remote):
         self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, deadline: float
     ) -> Any:
         """Send a message, whose first argument is the key, and return its result."""
-        path = self._spec.path(args[0] if args else kwargs[KEY])
+        key = self._spec.checked_key(args[0] if args else kwargs[KEY])
         sent = plan.method.encode_call(args, kwargs)
-        metadata = self._metadata(plan, path, here)
+        metadata = self._metadata(plan, key, here)
         plan.budget.fresh += 1
         until = min(deadline, self._time() + RETRY_WINDOW_S) - _LAST_ATTEMPT_S
         values = (*args, *kwargs.values())
         return await self.run(
-            _Delivery(plan, *sent, metadata, deadline, until, values=values, here=here, path=path)
+            _Delivery(plan, *sent, metadata, deadline, until, values=values, here=here, key=key)
         )
 
-    def _metadata(self, plan: MethodPlan, path: str, here: Call) -> Metadata:
+    def _metadata(self, plan: MethodPlan, key: str, here: Call) -> Metadata:
         """Return the metadata of a new message, with its id. Raises `CallCycle` if the chain is too long."""
         metadata = here.metadata or Metadata()
-        target = f"{plan.method.target}/{path}"
+        target = f"{plan.method.target}/{key}"
         if len(metadata.callers) >= _MAX_DEPTH:
             raise CallCycle(f"{target} is at the end of a chain of {_MAX_DEPTH} calls between actors")
         return replace(metadata, message=self._new_id(), idempotency_key=here.key, retry=0)
@@ -145,7 +145,7 @@ class ActorRemote(Remote):
     async def find(self, call: Pending) -> Peer:
         """Return the owner. If the last attempt missed the actor, first wait a little for another owner."""
         assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
-        placement, partition = self._placement, partition_of(call.path)
+        placement, partition = self._placement, partition_of(call.key)
         if call.refusal is not None:
             late = partial(too_late, call.plan.method, Outcome.NOT_APPLIED)
             if not await within(placement.relocate(partition, call.target, call.body), call.deadline, late):
@@ -159,7 +159,7 @@ class ActorRemote(Remote):
                 await wait_at_most(placement.changed, left_s + 0.001)
             if self._time() >= call.until:
                 raise Unavailable(
-                    f"{self._service}[{call.path}] cannot be reached: {call.unreachable}",
+                    f"{self._service}[{call.key}] cannot be reached: {call.unreachable}",
                     hint="an actor moves once its node is no member; see `coterie actors`",
                     outcome=Outcome.NOT_APPLIED,
                 )

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from ...calls.services.remote import stored_call
 from ...errors import InvalidArgument
-from ...kernel.tenancy import Budgets
 from ...ports.codec import UNREADABLE
 from ...ports.context import save_session
 from ...ports.store import Check, Entry
@@ -81,13 +80,8 @@ class Effects:
             raise method.spec.bad_argument(target, str(error)) from error
         key, due = self._key(method, name), self._boottime() + after_s
         id_ = derived_id(self._id, key)
-        reminder = Reminder(id_, actor.path, target, actor.seal(body), due, every_s, seen=save_session())
-        value = encode(reminder)
-        budgets = actor.resources.runtime.bindings.get(Budgets) if self._spec.per_tenant else None
-        # A reminder that renews itself takes no more room, and must not end when its tenant has none.
-        if budgets is not None and not (self.check and self.check.key == key):
-            budgets.charge(self._spec.split(actor.path)[0], len(key) + len(value))
-        self.writes[key], self._new[key] = value, reminder
+        reminder = Reminder(id_, actor.key, target, actor.seal(body), due, every_s, seen=save_session())
+        self.writes[key], self._new[key] = encode(reminder), reminder
 
     async def complete(self) -> None:
         """Do what `emit` and `remind` cannot wait for: make the writes of events, and time the reminders."""
@@ -127,7 +121,7 @@ class Effects:
         return state
 
     def _key(self, method: Method, name: str) -> str:
-        return self._spec.keys.reminder(self._actor.path, f"{method.name}:{name}".removesuffix(":"))
+        return self._spec.keys.reminder(self._actor.key, f"{method.name}:{name}".removesuffix(":"))
 
     def _method(self, name: str) -> Method:
         method = self._spec.method(name)

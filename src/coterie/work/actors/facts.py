@@ -25,7 +25,6 @@ class ActiveActor(msgspec.Struct, frozen=True):
 
     type: str
     key: str
-    tenant: str
     node: str
     partition: int
     messages_per_s: float

@@ -56,7 +56,7 @@ class Partition:
             activation.reload()
         until = time() + _LONG_TURN_S
         while time() < until and (running := [(a, turn) for a, turn in running if a.mailbox.holder is turn]):
-            self.leaving = {activation.actor.path for activation, _ in running}
+            self.leaving = {activation.actor.key for activation, _ in running}
             await asyncio.sleep(_POLL_S)
         busy, until = [each for each in self.active.values() if each.busy], time() + within_s
         self.close()
@@ -105,8 +105,7 @@ class Host:
             sent = here.metadata
             if sent is None or sent.message is None:
                 raise InvalidArgument(f"{spec.name} is an actor, and was called as a service")
-            path = spec.path(key) if spec.per_tenant else key
-            activation = self.activation_for_message(path)
+            activation = self.activation_for_message(key)
             turn = Turn(
                 activation.actor,
                 method,
@@ -118,7 +117,7 @@ class Host:
             )
             if sent.idempotency_key is not None:
                 who = sent.principal and sent.principal.identity
-                turn.id = derived_id(method.spec.target, path, who, sent.idempotency_key)
+                turn.id = derived_id(method.spec.target, key, who, sent.idempotency_key)
                 if sent.caller is not None and sent.caller.prefix:  # An execution has made this key.
                     turn.first, turn.replies = turn.first and not sent.caller.resent, True
                 else:
@@ -128,26 +127,26 @@ class Host:
 
         return receive
 
-    def activation_for_message(self, path: str) -> Activation:
+    def activation_for_message(self, key: str) -> Activation:
         """Count a message to an actor, and return its activation. Raises `Moved` on the wrong node."""
-        activation = self.active.get(path) or self._activate(path)
+        activation = self.active.get(key) or self._activate(key)
         activation.messages += 1
         return activation
 
-    def _activate(self, path: str) -> Activation:
+    def _activate(self, key: str) -> Activation:
         """Return a new activation. Its first turn loads the state."""
-        partition = self.partitions.get(partition_of(path))
-        if partition is None or not partition.owned.is_owned() or path in partition.leaving:
-            raise Moved(f"{self._node} does not own the partition of {self.spec.name}[{path}]")
+        partition = self.partitions.get(partition_of(key))
+        if partition is None or not partition.owned.is_owned() or key in partition.leaving:
+            raise Moved(f"{self._node} does not own the partition of {self.spec.name}[{key}]")
         if len(self.active) >= self.spec.max_active:
             self._evict()
-        actor = StoredActor(self.resources, partition.owned, path)
+        actor = StoredActor(self.resources, partition.owned, key)
         activation = Activation(actor, self._detector, functools.partial(self._remove, partition))
-        self.active[path] = partition.active[path] = activation
+        self.active[key] = partition.active[key] = activation
         return activation
 
     def _remove(self, partition: Partition, activation: Activation) -> None:
-        del self.active[activation.actor.path], partition.active[activation.actor.path]
+        del self.active[activation.actor.key], partition.active[activation.actor.key]
 
     def _evict(self) -> None:
         """Passivate the oldest activation that has nothing to do."""
@@ -156,7 +155,7 @@ class Host:
             if not oldest.busy:
                 oldest.passivate("evicted")
                 return
-            self.active.move_to_end(oldest.actor.path)
+            self.active.move_to_end(oldest.actor.key)
         self.resources.count("overloaded")
         raise Overloaded(
             f"{self._node} has {len(self.active)} busy actors of the type {self.spec.name}",
@@ -184,7 +183,7 @@ class Host:
         for each in idle:
             each.passivate("idle")
         for each in busy:
-            self.active.move_to_end(each.actor.path)
+            self.active.move_to_end(each.actor.key)
         self.rate = sum(each.rate for each in busy)
         threshold = max(_HOT_PER_S, _HOT_SHARE * self.rate)
         self.hot = [

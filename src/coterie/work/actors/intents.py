@@ -42,7 +42,7 @@ class Intent:
             if not self.sent:
                 actor, body = self._actor, self._actor.seal(encode(self._message))
                 target = self._message.target
-                await self._write(Reminder(id_, actor.path, target, body, now, seen=save_session()))
+                await self._write(Reminder(id_, actor.key, target, body, now, seen=save_session()))
             self._check_recorded()
 
     async def _write(self, record: Reminder) -> None:
@@ -54,10 +54,10 @@ class Intent:
                 hint="store the data elsewhere, and pass its key",
             )
         self.sent = True
-        actor.partition.unfinished.add(actor.path)
+        actor.partition.unfinished.add(actor.key)
         unanswered = Check(resources.spec.keys.replies + record.id, ABSENT)
-        no_old_journal = Check(resources.spec.keys.cleanup(actor.path, record.id), ABSENT)
-        checks = Check(actor.key, actor.version), unanswered, no_old_journal
+        no_old_journal = Check(resources.spec.keys.cleanup(actor.key, record.id), ABSENT)
+        checks = Check(actor.state_key, actor.version), unanswered, no_old_journal
         await commit_intent(actor, Commit((Put(actor.unfinished_key, value),), (), checks))
         self.recorded = True
 
@@ -74,7 +74,7 @@ class Intent:
 
     def _forget(self) -> None:
         self.finished = True
-        self._actor.partition.unfinished.discard(self._actor.path)
+        self._actor.partition.unfinished.discard(self._actor.key)
 
 
 async def commit_intent(actor: StoredActor, commit: Commit) -> None:

@@ -47,13 +47,16 @@ async def end(runtime: Runtime, spec: ActorSpec, entry: Entry) -> None:
     if not is_intent(entry):
         await store.commit(commit)
         return
-    message = read_message(spec.states.opened(Entry(spec.keys.states + record.path, record.body, ABSENT)))
+    message = read_message(
+        spec.states.opened(Entry(spec.keys.states + record.actor_key, record.body, ABSENT))
+    )
     if message.reminder:
         ending = await _skipped(runtime, record, message)
     else:
         ending = await _answered(runtime, spec, record, message)
     cleanup = Put(
-        spec.keys.cleanup(record.path, record.id), encode(Reminder.of_cleanup(record.path, record.id))
+        spec.keys.cleanup(record.actor_key, record.id),
+        encode(Reminder.of_cleanup(record.actor_key, record.id)),
     )
     version = await store.commit(
         joined(commit, ending, Commit((cleanup,), (), (Check(entry.key, entry.version),)))
@@ -81,7 +84,7 @@ async def _skipped(runtime: Runtime, record: Reminder, message: Message) -> Comm
 async def _answered(runtime: Runtime, spec: ActorSpec, record: Reminder, message: Message) -> Commit:
     """Return the commit that records an error as the reply, for a caller that sends the message again."""
     error = Cancelled.code, "an operator has ended the message; its effects so far stay", "", Outcome.UNKNOWN
-    reply = spec.states.sealed(spec.keys.states + record.path, encode(Reply(message.digest, b"", error)))
+    reply = spec.states.sealed(spec.keys.states + record.actor_key, encode(Reply(message.digest, b"", error)))
     lease = await Retention(runtime.ports.store, max(runtime.config.replies_s, 2 * RETRY_WINDOW_S)).lease()
     puts = [Put(spec.keys.replies + record.id, reply, lease)]
     if (caller := message.caller) is not None:

@@ -1,8 +1,8 @@
 """What the Store keeps of actors, and under which keys. No I/O.
 
-map/<type>/<path>                                the state; the path is the key, after its tenant if any
+map/<type>/<key>                                 the state
 actor/group/...                                  plans and owners of partitions, as for consumer groups
-actor/reminder/<type>/<partition>/<path>/<name>  a `Reminder`, or the record of an unfinished `Message`
+actor/reminder/<type>/<partition>/<key>/<name>   a `Reminder`, or the record of an unfinished `Message`
 actor/reminder/<type>/<partition>/<message id>   a `Reminder` to delete the pages of a message that has ended
 actor/reply/<message id>                         a `Reply`; it expires
 actor/step/<message id>/...                      the pages of a message's execution, until it has ended
@@ -101,7 +101,7 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """A future call. Times are in seconds since 1970."""
 
     id: str
-    path: str
+    actor_key: str
     target: str
     body: bytes
     due: float
@@ -118,9 +118,9 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """How many attempts in a row have met an outage."""
 
     @classmethod
-    def of_cleanup(cls, path: str, id_: str) -> Reminder:
+    def of_cleanup(cls, key: str, id_: str) -> Reminder:
         """Return the reminder to delete the journal of the message `id_`."""
-        return cls(id_, path, "", b"", 0.0)
+        return cls(id_, key, "", b"", 0.0)
 
     @property
     def is_cleanup(self) -> bool:
@@ -158,7 +158,7 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         """Return the next run of a periodic reminder. Periods that were missed are skipped."""
         assert self.every_s is not None  # noqa: S101 - the caller has looked
         due = self.due + max(1, 1 + (now - self.due) // self.every_s) * self.every_s
-        return Reminder(self.id, self.path, self.target, self.body, due, self.every_s, seen=self.seen)
+        return Reminder(self.id, self.actor_key, self.target, self.body, due, self.every_s, seen=self.seen)
 
 
 encode: Callable[[object], bytes] = msgspec.msgpack.Encoder().encode
@@ -172,9 +172,9 @@ def is_intent(entry: Entry) -> bool:
     return entry.key.endswith(f"/{UNFINISHED}")
 
 
-def partition_of(path: str) -> int:
+def partition_of(key: str) -> int:
     """Return the partition of an actor."""
-    return crc32(path.encode()) % PARTITIONS
+    return crc32(key.encode()) % PARTITIONS
 
 
 def derived_id(*parts: object) -> str:
@@ -203,18 +203,14 @@ class ActorKeys:
         """Return the prefix of a partition's reminders."""
         return f"{self.reminders}{partition:02}/"
 
-    def reminders_of(self, tenant: str) -> list[str]:
-        """Return the prefixes of a tenant's reminders."""
-        return [self.reminders_in(each) + quoted(f"{quoted(tenant)}/") for each in range(PARTITIONS)]
-
     def journal(self, id_: str) -> str:
         """Return the prefix of the pages of a message."""
         return f"{self.steps}{id_}/"
 
-    def cleanup(self, path: str, id_: str) -> str:
+    def cleanup(self, key: str, id_: str) -> str:
         """Return the key of the reminder to delete the journal of a message."""
-        return self.reminders_in(partition_of(path)) + id_
+        return self.reminders_in(partition_of(key)) + id_
 
-    def reminder(self, path: str, name: str = "") -> str:
+    def reminder(self, key: str, name: str = "") -> str:
         """Return the key of a reminder, or without `name` the prefix of an actor's reminders."""
-        return f"{self.reminders_in(partition_of(path))}{quoted(path)}/{quoted(name)}"
+        return f"{self.reminders_in(partition_of(key))}{quoted(key)}/{quoted(name)}"

@@ -81,12 +81,11 @@ async def _note_failure(turn: Turn, verdict: Again | Failed) -> None:
 async def find_unfinished(actor: StoredActor, entry: Entry | None, waiting: str) -> Unfinished | None:
     """Return the message in `entry`, if there is one. If it is parked, refuse the message `waiting`."""
     if entry is None:
-        actor.partition.unfinished.discard(actor.path)
+        actor.partition.unfinished.discard(actor.key)
         return None
     found = read_reminder(entry.value)
     if found.parked:
-        tenant, key = actor.resources.spec.split(actor.path)
-        words = (actor.resources.spec.name, key, UNFINISHED, *(("--tenant", tenant) if tenant else ()))
+        words = (actor.resources.spec.name, actor.key, UNFINISHED)
         raise Parked(
             f"{actor.name} is parked: its message {found.target.partition('(')[0]} has had effects, "
             f"and cannot be finished ({found.error.partition(':')[0]})",  # The rest is for operators.
@@ -95,7 +94,7 @@ async def find_unfinished(actor: StoredActor, entry: Entry | None, waiting: str)
             outcome=Outcome.UNKNOWN if waiting == found.id else Outcome.NOT_APPLIED,
         )
     message = read_message(actor.unseal(found.body))
-    method, arguments = await actor.resources.read_call(actor.path, message.target, message.body)
+    method, arguments = await actor.resources.read_call(actor.key, message.target, message.body)
     turn = Turn(actor, method, arguments, found.id, first=False, replies=not message.reminder, resumed=True)
     return Unfinished(turn, message, entry)
 

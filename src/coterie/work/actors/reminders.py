@@ -85,7 +85,7 @@ class Reminders:
                     reminder = self._read(entry)
                     self._expect(entry, reminder)
                     if is_intent(entry):
-                        self._partition.unfinished.add(reminder.path)
+                        self._partition.unfinished.add(reminder.actor_key)
                     elif (
                         first
                         and not (reminder.parked or reminder.is_cleanup)
@@ -131,34 +131,34 @@ class Reminders:
         elif is_intent(entry):
             await self._wake(reminder)
             self.failing.discard(entry.key)
-        elif reminder.path in self._partition.unfinished:
+        elif reminder.actor_key in self._partition.unfinished:
             await self._defer(entry, reminder)
         else:
             await self._remind(entry, reminder)
 
     async def _wake(self, reminder: Reminder) -> None:
         """Activate the actor, which then looks for its unfinished message."""
-        resources, activation = self._resources, self._activation_of(reminder.path)
+        resources, activation = self._resources, self._activation_of(reminder.actor_key)
         wake = replace(resources.spec.method("on_activate"), call=Actor.on_activate)
         await activation.run_own(Turn(activation.actor, wake, (), resources.new_id()), reminder.seen)
 
     async def _defer(self, entry: Entry, reminder: Reminder) -> None:
         """Let a reminder wait for the unfinished message of its actor."""
         resources = self._resources
-        record = await resources.store.get(resources.spec.keys.reminder(reminder.path, UNFINISHED))
+        record = await resources.store.get(resources.spec.keys.reminder(reminder.actor_key, UNFINISHED))
         if record is None:  # Its commit has failed, or a person has ended the message.
             await self._wake(reminder)
         is_parked = record is not None and read_reminder(record.value).parked
         self._agenda.expect(entry.key, resources.clock.time() + (_POLL_S if is_parked else _BLOCKED_S))
 
     async def _remind(self, entry: Entry, reminder: Reminder) -> None:
-        resources, activation = self._resources, self._activation_of(reminder.path)
+        resources, activation = self._resources, self._activation_of(reminder.actor_key)
         actor, is_inherited = activation.actor, entry.key in self._inherited
         turn = Turn(actor, resources.spec.method("on_activate"), (), reminder.turn_id, first=False)
 
         async def work() -> None:
             body = actor.unseal(reminder.body)
-            turn.method, turn.arguments = await resources.read_call(reminder.path, reminder.target, body)
+            turn.method, turn.arguments = await resources.read_call(reminder.actor_key, reminder.target, body)
             await activation.run_own(turn, reminder.seen)
 
         def has_moved_on(error: BaseException) -> bool:
@@ -184,7 +184,7 @@ class Reminders:
             raise Interrupted(f"the next activation of {actor.name} runs the reminder")
         if verdict.error is not None:
             resources.note_failure(
-                f"the reminder {reminder.target.partition('(')[0]} of {reminder.path!r}", verdict
+                f"the reminder {reminder.target.partition('(')[0]} of {reminder.actor_key!r}", verdict
             )
         if isinstance(verdict, Again) and len(self._after) < MAX_EXPECTED:
             self._after[turn.id] = verdict

@@ -62,12 +62,12 @@ class Resources:
         self._placement = placement
         self._events = events
 
-    async def read_call(self, path: str, target: str, body: bytes) -> tuple[Method, tuple[Any, ...]]:
+    async def read_call(self, key: str, target: str, body: bytes) -> tuple[Method, tuple[Any, ...]]:
         """Return the method and the arguments of a stored call. Raises `Moved` if it needs another node."""
         try:
             return self.spec.method_at(target), self.decoder(target)(body)
         except (*UNREADABLE, NotFound) as error:
-            if await self._placement.relocate(partition_of(path), target, body):
+            if await self._placement.relocate(partition_of(key), target, body):
                 raise Moved(f"{target} needs a node of another version") from error
             raise
 

@@ -62,7 +62,7 @@ class Saver:
         largest = size
         for key, value in writes.items():
             largest = max(largest, len(value or b""))
-            if key != actor.key:
+            if key != actor.state_key:
                 validate_key(key, limits.max_key_bytes)
                 size += len(value or b"")
         if largest > limits.max_value_bytes or keys + _OWN_KEYS > limits.max_commit_keys:
@@ -72,7 +72,7 @@ class Saver:
                 f"{limits.max_value_bytes:,} bytes",
                 hint="the state, each reminder and each event count; spread them over more actors",
             )
-        turn.changed = actor.key in writes
+        turn.changed = actor.state_key in writes
         keys -= turn.changed
         last = batches[-1] if batches else None
         if last is None:
@@ -133,7 +133,7 @@ class Saver:
         writes = {key: value for each in batch.writes for key, value in each.items()}
         puts = [Put(key, value) for key, value in writes.items() if value is not None]
         deletes = [key for key, value in writes.items() if value is None]
-        checks = [Check(actor.key, actor.version), *(each.check for each in effects if each.check)]
+        checks = [Check(actor.state_key, actor.version), *(each.check for each in effects if each.check)]
         for turn, reply in batch.turns:
             if reply is not None:
                 key = resources.spec.keys.replies + turn.id
@@ -152,8 +152,8 @@ class Saver:
             for each in effects:
                 for key, due in each.due.items():
                     actor.partition.agenda.expect(key, due)
-        if actor.key in writes:
-            actor.note_saved(ABSENT if writes[actor.key] is None else revision, batch.state)
+        if actor.state_key in writes:
+            actor.note_saved(ABSENT if writes[actor.state_key] is None else revision, batch.state)
         for turn, _ in batch.turns:
             turn.wrote = revision if turn.changed else 0
         for each in effects:

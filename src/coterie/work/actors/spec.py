@@ -20,7 +20,6 @@ from ...kernel import checked_name
 from ...kernel.executions import RetryPolicy
 from ...kernel.rules import Who
 from ...kernel.synchronous import Synchronous, is_plain
-from ...kernel.tenancy import tenant_of, tenant_prefix
 from ...ports import Durability
 from ...ports.annotations import signature_of
 from ...ports.codec import EncryptionKeys
@@ -64,8 +63,6 @@ class ActorOptions(TypedDict, total=False):
     """As for a map."""
     encrypt: EncryptionKeys
     """Encrypts the state, the replies and the arguments of reminders."""
-    per_tenant: bool
-    """Gives each tenant its own actors."""
 
 
 class ActorClass(NamedTuple):
@@ -115,7 +112,6 @@ class ActorSpec:
         self.retry: RetryPolicy = RetryPolicy(attempts=options.get("recovery_attempts", 10))
         self.repeatable: bool = options.get("repeatable", False)
         self.encrypt: EncryptionKeys | None = options.get("encrypt")
-        self.per_tenant: bool = options.get("per_tenant", False)
         self.hooks: frozenset[str] = actor.hooks
         self._methods: dict[str, Method] = {}
         stubs = {name: self._stub(self.method(name)) for name in actor.methods}
@@ -127,7 +123,6 @@ class ActorSpec:
             actor.state_type,
             durability=options.get("durability", Durability.NONE),
             encrypt=options.get("encrypt"),
-            per_tenant=self.per_tenant,
         )
         self._presence = app.presence
         self._client = self._reference(app.client(facade))
@@ -203,18 +198,14 @@ class ActorSpec:
         methods = {name: with_key(client, name) for name in self.service.methods}
         return type(self.name, (_Reference,), {"__slots__": (), "presence": self._presence, **methods})(None)
 
-    def path(self, key: object) -> str:
-        """Return what identifies an actor among all tenants; raise `InvalidArgument` for a bad key."""
+    def checked_key(self, key: object) -> str:
+        """Return `key`, or raise `InvalidArgument` if it cannot be the key of an actor."""
         if not isinstance(key, str) or not key.isprintable() or not 0 < len(key.encode()) <= _MAX_KEY_BYTES:
             raise InvalidArgument(
                 f"the key of {self} must be 1 to {_MAX_KEY_BYTES} bytes of printable text, not {key!r:.60}",
                 hint=f"call it as app.client({self.cls.__name__}).for_key(key)" if key is None else None,
             )
-        return tenant_prefix(self) + key if self.per_tenant else key
-
-    def split(self, path: str) -> tuple[str, str]:
-        """Return the tenant, which may be empty, and the key of a path."""
-        return (tenant_of(path), path.partition("/")[2]) if self.per_tenant else ("", path)
+        return key
 
 
 class _Reference(Synchronous):

@@ -22,7 +22,7 @@ class OwnedPartition:
         self.owner: Ownership = owner
         self.agenda: Agenda = Agenda()
         self.unfinished: set[str] = set()
-        """The paths of the actors that are known to have an unfinished message, or a commit of one."""
+        """The keys of the actors that are known to have an unfinished message, or a commit of one."""
         self.closed: bool = False
         self._scanned = False
         self._membership = runtime.block(MembershipBlock).membership
@@ -55,21 +55,21 @@ class OwnedPartition:
         """Note that `unfinished` is complete."""
         self._scanned = True
 
-    def may_be_unfinished(self, path: str) -> bool:
+    def may_be_unfinished(self, key: str) -> bool:
         """Return whether the Store may have an unfinished message of an actor."""
-        return path in self.unfinished or not self._scanned
+        return key in self.unfinished or not self._scanned
 
 
 class StoredActor:
     """The entries of one actor, and the version of its state that this node has last read or written."""
 
-    __slots__ = ("key", "partition", "path", "resources", "saved", "version")
+    __slots__ = ("key", "partition", "resources", "saved", "state_key", "version")
 
-    def __init__(self, resources: Resources, partition: OwnedPartition, path: str) -> None:
+    def __init__(self, resources: Resources, partition: OwnedPartition, key: str) -> None:
         self.resources: Resources = resources
         self.partition: OwnedPartition = partition
-        self.path: str = path
-        self.key: str = resources.spec.keys.states + path
+        self.key: str = key
+        self.state_key: str = resources.spec.keys.states + key
         """The key of its state in the Store."""
         self.version: int = ABSENT
         self.saved: bytes = b""
@@ -78,12 +78,12 @@ class StoredActor:
     @property
     def name(self) -> str:
         """Such as `Cart[ann]`."""
-        return f"{self.resources.spec.name}[{self.path}]"
+        return f"{self.resources.spec.name}[{self.key}]"
 
     @property
     def unfinished_key(self) -> str:
         """The key of the record of its unfinished message."""
-        return self.resources.spec.keys.reminder(self.path, UNFINISHED)
+        return self.resources.spec.keys.reminder(self.key, UNFINISHED)
 
     def note_saved(self, version: int, state: bytes) -> None:
         """Note that the Store has `state` at `version`."""
@@ -101,8 +101,8 @@ class StoredActor:
 
     def seal(self, value: bytes) -> bytes:
         """Encrypt `value` if the actor's state is encrypted."""
-        return self.resources.spec.states.sealed(self.key, value)
+        return self.resources.spec.states.sealed(self.state_key, value)
 
     def unseal(self, value: bytes) -> bytes:
         """Undo `seal`."""
-        return self.resources.spec.states.opened(Entry(self.key, value, ABSENT))
+        return self.resources.spec.states.opened(Entry(self.state_key, value, ABSENT))

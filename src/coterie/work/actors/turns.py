@@ -121,11 +121,11 @@ class Turn(msgspec.Struct, eq=False):
             if len(keys) <= room and not self.execution.in_doubt:
                 effects.writes.update(dict.fromkeys(keys))
             else:
-                effects.set_reminder(self._cleanup_key, Reminder.of_cleanup(actor.path, self.id))
+                effects.set_reminder(self._cleanup_key, Reminder.of_cleanup(actor.key, self.id))
 
     @property
     def _cleanup_key(self) -> str:
-        return self.actor.resources.spec.keys.cleanup(self.actor.path, self.id)
+        return self.actor.resources.spec.keys.cleanup(self.actor.key, self.id)
 
     def open_effects(self) -> Effects:
         """Return its effects. Most turns have none, so they are made at the first use."""

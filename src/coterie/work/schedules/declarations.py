@@ -56,7 +56,7 @@ class ScheduleDeclarations(Declarations):
             await reports.add("ada", "ada@example.org", cron="0 8 * * mon", tz="Europe/London")
 
         All versions of a workflow share their schedules. Declare them for the one that new runs should have.
-        There may be `limit` of them, and as many for each tenant: each takes some kilobytes on every node.
+        There may be `limit` of them: each takes some kilobytes on every node.
         """
         if not isinstance(workflow, Workflow):
             raise InvalidConfiguration(

@@ -36,7 +36,6 @@ from ...kernel.reading import pages
 from ...kernel.rules import acting_as
 from ...kernel.synchronous import Presence, Synchronous
 from ...kernel.table import Table
-from ...kernel.tenancy import Budgets, tenant_of
 from ...ports.background import Background
 from ...ports.codec import ENCODER, record_decoder
 from ...ports.codec.encryption import key_id
@@ -82,16 +81,15 @@ _read_definition = record_decoder(_Definition, "a stored schedule")
 class StoredSchedule(Schedule):
     """A `Schedule` that code has added. It is called `WORKFLOW:ID`."""
 
-    def __init__(self, workflow: Workflow[..., Any], path: str, definition: bytes) -> None:
+    def __init__(self, workflow: Workflow[..., Any], id_: str, definition: bytes) -> None:
         stored = _read_definition(definition)
         schedule = Cron(*stored.when) if isinstance(stored.when, tuple) else Every(stored.when)
-        super().__init__(f"{workflow.base}:{path}", workflow, schedule, stored.policy, start=self._start_at)
-        self.id: str = path.partition("/")[2] if workflow.per_tenant else path
+        super().__init__(f"{workflow.base}:{id_}", workflow, schedule, stored.policy, start=self._start_at)
+        self.id: str = id_
         self.owner: Principal | None = stored.owner
         """Who has added it, and whom its runs act for. None for the app itself."""
         self.presence: Presence = workflow.presence
         self._workflow = workflow
-        self._path = path
         self._arguments = stored.arguments
 
     @property
@@ -114,7 +112,7 @@ class StoredSchedule(Schedule):
             return await super().run(tick)
 
     def prefix(self, here: Coordination) -> str:
-        return f"{_prefix_of(self._workflow, here.app)}{quoted(self._path)}/"
+        return f"{_prefix_of(self._workflow, here.app)}{quoted(self.id)}/"
 
     def first_record(self, now: float) -> ScheduleRecord:
         raise NotFound(f"the schedule {self.name!r} was removed")
@@ -129,7 +127,6 @@ class Schedules(Synchronous, Generic[*Ts]):
     """The stored schedules of one workflow, declared with `app.schedules(workflow)`.
 
     The workflow's rules apply: `allow` says who may add one, and `manage` who else may see or remove it.
-    With `per_tenant`, each tenant has its own ids.
     """
 
     def __init__(self, workflow: Workflow[..., Any], limit: int) -> None:
@@ -153,9 +150,10 @@ class Schedules(Synchronous, Generic[*Ts]):
 
         `id` has 1 to 100 bytes. The runs have the ids `ID@TIME`, and act for the caller. Adding the same
         schedule again does nothing. Raises `AlreadyExists` if the id has another one, `InvalidArgument`, and
-        `TooLarge` for arguments of more than 4 KiB, or if the caller's tenant has its `limit` of schedules.
+        `TooLarge` for arguments of more than 4 KiB, or if the workflow has its `limit` of schedules.
         """
-        workflow, path, timing = self.workflow, self._path(id), _timing(cron, tz, every_s)
+        _check_id(id)
+        workflow, timing = self.workflow, _timing(cron, tz, every_s)
         start = workflow.to_start(args, {}, Options(id=id), None, id)
         if len(start.arguments) > _MAX_ARGUMENT_BYTES:
             raise TooLarge(
@@ -167,45 +165,43 @@ class Schedules(Synchronous, Generic[*Ts]):
         when = timing.seconds if isinstance(timing, Every) else (timing.expression, timing.zone)
         policy, arguments = policy or default_policy(timing), sealed(start.arguments, workflow.encrypt)
         definition = ENCODER.encode(_Definition(when, policy, arguments, current().principal))
-        schedule = StoredSchedule(workflow, path, definition)
+        schedule = StoredSchedule(workflow, id, definition)
         async with begin_step(
             f"add {schedule.name}", when, policy, start.digest, keys=workflow.encrypt
         ) as step:
             if step.record is None:
                 now = await current().bindings[ClusterClock].after(0)
-                await self._insert(schedule, path, ScheduleRecord(tick=now, definition=definition), step)
+                await self._insert(schedule, ScheduleRecord(tick=now, definition=definition), step)
         return schedule
 
     async def get(self, id: str) -> StoredSchedule:  # noqa: A002
         """Return a schedule, to pause it or to see its history. Raises `NotFound` if there is none."""
-        path = self._path(id)
-        definition = await recorded(f"get {self.name}:{path}", partial(self.definition_of, path), bytes)
-        if not definition or not self._may_access(
-            schedule := StoredSchedule(self.workflow, path, definition)
-        ):
+        _check_id(id)
+        definition = await recorded(f"get {self.name}:{id}", partial(self.definition_of, id), bytes)
+        if not definition or not self._may_access(schedule := StoredSchedule(self.workflow, id, definition)):
             raise NotFound(f"the workflow {self.name} has no schedule {id!r}")
         return schedule
 
     async def list(self) -> Sequence[StoredSchedule]:
         """Return all schedules that the caller may see."""
-        prefix = self.workflow.id_prefix()
 
         async def read() -> dict[str, bytes]:
-            return {path: record.definition async for path, record in self.records(prefix)}
+            return {id_: record.definition async for id_, record in self.records()}
 
-        found = await recorded(f"list {self.name}:{prefix}", read, dict[str, bytes])
+        found = await recorded(f"list {self.name}", read, dict[str, bytes])
         return [*filter(self._may_access, (StoredSchedule(self.workflow, *each) for each in found.items()))]
 
     async def remove(self, id: str) -> None:  # noqa: A002
         """Remove a schedule, if there is one. The runs that it has started continue."""
-        path, table = self._path(id), self._table()
-        async with begin_step(f"remove {self.name}:{path}") as step:
+        _check_id(id)
+        table = self._table()
+        async with begin_step(f"remove {self.name}:{id}") as step:
             if step.record is not None:
                 return
             async for _ in Attempts(bound().entropy):
-                row = await table.get(_record_key(path))
+                row = await table.get(_record_key(id))
                 if row is None or not self._may_access(
-                    schedule := StoredSchedule(self.workflow, path, row.value.definition)
+                    schedule := StoredSchedule(self.workflow, id, row.value.definition)
                 ):
                     await step.saw(b"")
                     return
@@ -217,50 +213,50 @@ class Schedules(Synchronous, Generic[*Ts]):
                     return
             raise Conflict(f"the schedule {id!r} changed during each attempt to remove it", hint="try again")
 
-    # For operators. A path is an id, with the prefix of its tenant.
+    # For operators.
 
-    async def definition_of(self, path: str) -> bytes:
+    async def definition_of(self, id_: str) -> bytes:
         """Return what a `StoredSchedule` is made of; empty if there is no such schedule."""
-        row = await self._table().get(_record_key(path))
+        row = await self._table().get(_record_key(id_))
         return b"" if row is None else row.value.definition
 
-    async def records(self, prefix: str = "") -> AsyncGenerator[tuple[str, ScheduleRecord], None]:
-        """Yield path and record of each schedule whose path begins with `prefix`, whoever owns it."""
+    async def records(self) -> AsyncGenerator[tuple[str, ScheduleRecord], None]:
+        """Yield the id and record of each schedule, whoever owns it."""
         table = self._table()
-        async for page in pages(bound().store, table.prefix + quoted(prefix)):
+        async for page in pages(bound().store, table.prefix):
             for row in (table.row(entry) for entry in page if entry.key.endswith("/record")):
                 yield unquoted(row.key.removesuffix("/record")), row.value
 
     async def failing(self, limit: int) -> Sequence[StoredSchedule]:
         """Return up to `limit` schedules: those with a parked tick, then those whose last run has failed."""
-        found = [(path, record) async for path, record in self.records() if record.parked or record.failed]
+        found = [(id_, record) async for id_, record in self.records() if record.parked or record.failed]
         found.sort(key=lambda each: not each[1].parked)
-        return [StoredSchedule(self.workflow, path, record.definition) for path, record in found[:limit]]
+        return [StoredSchedule(self.workflow, id_, record.definition) for id_, record in found[:limit]]
 
     async def key_ids(self) -> dict[str, bytes]:
-        """Return, by path, the id of the key that has encrypted the arguments; empty if none has."""
+        """Return, by schedule id, the id of the key that has encrypted the arguments; empty if none has."""
         return {
-            path: key_id(_read_definition(each.definition).arguments) async for path, each in self.records()
+            id_: key_id(_read_definition(each.definition).arguments) async for id_, each in self.records()
         }
 
-    async def rekey(self, path: str) -> None:
+    async def rekey(self, id_: str) -> None:
         """Encrypt the arguments with the current key. Raises `NotFound`, `CorruptData` and `Conflict`."""
 
         def change(record: ScheduleRecord | None) -> ScheduleRecord:
             if record is None:
-                raise NotFound(f"the schedule {path!r} was removed")
+                raise NotFound(f"the schedule {id_!r} was removed")
             plain = _opened(self.workflow, record.definition)
             definition = replace(plain, arguments=sealed(plain.arguments, self.workflow.encrypt))
             return replace(record, definition=ENCODER.encode(definition))
 
-        await self._table().update(_record_key(path), change, bound().entropy)
+        await self._table().update(_record_key(id_), change, bound().entropy)
 
-    async def _insert(self, schedule: StoredSchedule, path: str, record: ScheduleRecord, step: Step) -> None:
-        put = self._table().put(_record_key(path), record, expect=ABSENT)
+    async def _insert(self, schedule: StoredSchedule, record: ScheduleRecord, step: Step) -> None:
+        put = self._table().put(_record_key(schedule.id), record, expect=ABSENT)
         async for _ in Attempts(bound().entropy):
-            is_full = sum((await self._counts(schedule).all()).values()) >= self._limit
-            if definition := await self.definition_of(path):
-                if _essence(StoredSchedule(self.workflow, path, definition)) != _essence(schedule):
+            is_full = sum((await self._counts().all()).values()) >= self._limit
+            if definition := await self.definition_of(schedule.id):
+                if _essence(StoredSchedule(self.workflow, schedule.id, definition)) != _essence(schedule):
                     raise AlreadyExists(
                         f"the workflow {self.name} has another schedule {schedule.id!r}",
                         hint="remove that one first",
@@ -273,8 +269,6 @@ class Schedules(Synchronous, Generic[*Ts]):
                     hint="remove some, or let one schedule serve many. Or raise app.schedules(..., limit=): "
                     "each takes some kilobytes of memory on every node",
                 )
-            if self.workflow.per_tenant and (budgets := current().bindings.get(Budgets)) is not None:
-                budgets.charge(tenant_of(path), len(put.puts[0].key) + len(put.puts[0].value))
             with suppress(Conflict):
                 await send_with(step, joined(put, await self._count(schedule, 1)))
                 return
@@ -284,31 +278,19 @@ class Schedules(Synchronous, Generic[*Ts]):
 
     async def _count(self, schedule: StoredSchedule, change: int) -> Commit:
         """Return the commit that changes the number of schedules."""
-        counts, key = self._counts(schedule), str(crc32(schedule.id.encode()) % _COUNTS)
+        counts, key = self._counts(), str(crc32(schedule.id.encode()) % _COUNTS)
         _, count, version = await counts.get(key) or (key, 0, ABSENT)
         if count + change > 0:
             return counts.put(key, count + change, expect=version)
         return counts.delete(key, expect=version)
 
-    def _counts(self, schedule: StoredSchedule) -> Table[int]:
-        """Return the numbers of schedules of the tenant that has added `schedule`."""
-        tenant = "" if schedule.owner is None else schedule.owner.tenant
-        prefix = f"{bound().app}/schedule-counts/{quoted(self.name)}/{quoted(tenant)}/"
+    def _counts(self) -> Table[int]:
+        """Return the counters whose sum is the number of schedules."""
+        prefix = f"{bound().app}/schedule-counts/{quoted(self.name)}/"
         return Table(bound().store, prefix, int, "a number of schedules")
 
     def _may_access(self, schedule: StoredSchedule) -> bool:
         return self.workflow.runs().may_access(self.workflow.name, schedule.id, schedule.owner)
-
-    def _path(self, id_: str) -> str:
-        if type(id_) is not str or not id_.isprintable() or not 0 < len(id_.encode()) <= _MAX_ID:
-            raise InvalidArgument(
-                f"the id of a schedule has 1 to {_MAX_ID} printable bytes, unlike {id_!r:.60}"
-            )
-        return self.workflow.id_prefix() + id_
-
-    def prefix_for(self, app: str, tenant: str) -> str:
-        """Return where the Store keeps a tenant's schedules of a workflow that is per tenant."""
-        return _prefix_of(self.workflow, app) + quoted(f"{quoted(tenant)}/")
 
     def _table(self) -> Table[ScheduleRecord]:
         return Table(bound().store, _prefix_of(self.workflow, bound().app), ScheduleRecord, "a schedule")
@@ -344,20 +326,20 @@ class StoredRunners:
             await self._background.stop()
 
     def _apply(self, batch: Batch) -> None:
-        by_path: dict[str, list[Change]] = {path: [] for path in self._running} if batch.snapshot else {}
+        by_id: dict[str, list[Change]] = {id_: [] for id_ in self._running} if batch.snapshot else {}
         for change in batch.changes:
-            path = unquoted(change.key[len(self._prefix) :].partition("/")[0])
-            by_path.setdefault(path, []).append(change)
-        for path, changes in by_path.items():
+            id_ = unquoted(change.key[len(self._prefix) :].partition("/")[0])
+            by_id.setdefault(id_, []).append(change)
+        for id_, changes in by_id.items():
             records = [change.value for change in changes if change.key.endswith("/record")]
             if records or batch.snapshot:
-                self._define(path, records[-1] if records else None)
-            if (running := self._running.get(path)) is not None:
+                self._define(id_, records[-1] if records else None)
+            if (running := self._running.get(id_)) is not None:
                 running.runner.apply(Batch(batch.revision, tuple(changes), batch.snapshot))
 
-    def _define(self, path: str, record: bytes | None) -> None:
+    def _define(self, id_: str, record: bytes | None) -> None:
         """Start, replace or stop the runner of a schedule."""
-        running = self._running.pop(path, None)
+        running = self._running.pop(id_, None)
         try:
             definition = b"" if record is None else read_record(record).definition
             if (
@@ -365,15 +347,15 @@ class StoredRunners:
                 and running is not None
                 and running.definition == _opened(self._workflow, definition)
             ):
-                self._running[path], running = running, None
+                self._running[id_], running = running, None
             elif definition:
-                schedule = StoredSchedule(self._workflow, path, definition)
+                schedule = StoredSchedule(self._workflow, id_, definition)
                 schedule.arguments  # noqa: B018 - it raises if they are for another version of the program
                 runner = self._runner(schedule)
                 task = self._background.run(f"the schedule of {schedule.name!r}", runner.compete)
-                self._running[path] = _Running(_opened(self._workflow, definition), runner, task)
+                self._running[id_] = _Running(_opened(self._workflow, definition), runner, task)
         except CoterieError as error:
-            _log.error("this node cannot run the schedule %r of %s: %s", path, self._workflow.base, error)
+            _log.error("this node cannot run the schedule %r of %s: %s", id_, self._workflow.base, error)
         if running is not None:
             running.task.cancel()
 
@@ -402,5 +384,10 @@ def _prefix_of(workflow: Workflow[..., Any], app: str) -> str:
     return f"{app}/schedules/{quoted(workflow.base)}/"
 
 
-def _record_key(path: str) -> str:
-    return f"{quoted(path)}/record"
+def _check_id(id_: str) -> None:
+    if type(id_) is not str or not id_.isprintable() or not 0 < len(id_.encode()) <= _MAX_ID:
+        raise InvalidArgument(f"the id of a schedule has 1 to {_MAX_ID} printable bytes, unlike {id_!r:.60}")
+
+
+def _record_key(id_: str) -> str:
+    return f"{quoted(id_)}/record"

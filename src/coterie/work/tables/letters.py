@@ -134,8 +134,7 @@ def _row(target: Workflow[..., Any] | Topic[Any], content: object, ordered_by: s
         given.traceparent, principal=given.principal, tracestate=given.tracestate, baggage=given.baggage
     )
     if target.encrypt is not None:
-        tenant = given.principal.tenant if given.principal and target.per_tenant else ""
-        encoded = target.encrypt.encrypt(encoded, _SCOPE, token, entropy.secret, tenant)
+        encoded = target.encrypt.encrypt(encoded, _SCOPE, token, entropy.secret)
     letter = _Letter(isinstance(target, Topic), target.name, encoded, metadata, save_session())
     return Row(token, lane_of(ordered_by or token), subject, _encode(letter))
 

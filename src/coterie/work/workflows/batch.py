@@ -96,10 +96,10 @@ class Batch(Synchronous, Generic[R]):
 
     @property
     def _path(self) -> str:
-        return path_of(self._task.name, self._task.id_prefix() + self.id)
+        return path_of(self._task.name, self.id)
 
     def _chunk_id(self, number: int) -> str:
-        return f"{self._task.id_prefix()}{self.id}~{number}"
+        return f"{self.id}~{number}"
 
     async def _record(self) -> BatchRecord:
         runs = self._task.runs()
@@ -214,12 +214,11 @@ class Batch(Synchronous, Generic[R]):
         stored = None
         if (entry := await runs.store.get(self._key(runs))) is not None:
             if not runs.may_access(task.name, self.id, (stored := read_batch(entry.value)).principal):
-                hint = "put the user into the id, or use per_tenant=True"
+                hint = "put the user into the id"
                 raise KeyReused(f"the id of the batch {self._path} is taken", hint=hint)
             size = stored.size
         mine = BatchRecord(created=await runs.clock.now(), size=size, principal=current().principal)
         options = task.options(key=self.id if task.queue and task.queue.per_key else "").chosen
-        options = replace(options, key=options.key and task.id_prefix() + options.key)
         for arguments in _cut(inputs, codec, size):
             given = _checked(chunks, arguments, mine.inputs)
             for value in given if asks_of_each else ():

@@ -43,7 +43,6 @@ class TaskOptions(TypedDict, total=False):
     repeatable: bool
     """As for `step`."""
     encrypt: EncryptionKeys | None
-    per_tenant: bool
 
 
 class TaskDecorator(Protocol):
@@ -78,7 +77,6 @@ class WorkflowDeclarations(ServiceDeclarations):
         version: int = 1,
         patches: tuple[str, ...] = (),
         encrypt: EncryptionKeys | None = None,
-        per_tenant: bool = False,
         queue: Queue | None = None,
         allow: Who | None = None,
         manage: Who | None = None,
@@ -91,7 +89,6 @@ class WorkflowDeclarations(ServiceDeclarations):
         version: int = 1,
         patches: tuple[str, ...] = (),
         encrypt: EncryptionKeys | None = None,
-        per_tenant: bool = False,
         queue: Queue | None = None,
         allow: Who | None = None,
         manage: Who | None = None,
@@ -105,7 +102,7 @@ class WorkflowDeclarations(ServiceDeclarations):
         So declare a new version next to the old one. For small changes, use `patches`: see `patched`.
 
         With `encrypt`, arguments, results, signals and answers to queries are stored encrypted. `queue` is
-        the default queue of its runs. With `per_tenant`, each tenant has its own run ids and queue keys.
+        the default queue of its runs.
 
         `allow` says who may start a run. The run belongs to that principal, and its steps act for it.
         `manage` says who else may see, signal or cancel it.
@@ -113,9 +110,7 @@ class WorkflowDeclarations(ServiceDeclarations):
 
         def declare(function: Any) -> Workflow[..., Any]:
             called = name or getattr(function, "__name__", "")
-            workflow = Workflow(
-                called, function, version, patches, encrypt=encrypt, per_tenant=per_tenant, queue=queue
-            )
+            workflow = Workflow(called, function, version, patches, encrypt=encrypt, queue=queue)
             return self._declare_workflow(workflow, function, allow, manage)
 
         return declare if function is None else declare(function)
@@ -182,11 +177,6 @@ class WorkflowDeclarations(ServiceDeclarations):
                 f"the app {self.name!r} declares the {workflow.kind} {workflow.name!r} twice: "
                 f"in {first.__module__} and in {workflow.__module__}",
                 hint="give one of them another name, with name=... in its decorator",
-            )
-        versions = (each for each in self.workflows.values() if each.base == workflow.base)
-        if any(each.per_tenant != workflow.per_tenant for each in versions):
-            raise InvalidConfiguration(
-                f"all versions of the workflow {workflow.base} need the same per_tenant"
             )
         self.restrict("start", workflow.name, getattr(function, "__coterie_allow__", allow))
         self.restrict("manage", workflow.name, manage)

@@ -48,7 +48,6 @@ class WorkflowDefinition(Generic[P, R]):
         patches: tuple[str, ...] = (),
         *,
         encrypt: EncryptionKeys | None = None,
-        per_tenant: bool = False,
         queue: Queue | None = None,
     ) -> None:
         Range(1, 1_000_000).whole(f"the version of the workflow {name}", version)
@@ -62,7 +61,6 @@ class WorkflowDefinition(Generic[P, R]):
         self.base: str = checked_name(f"a {self.kind}", name)
         """The name that all versions share."""
         self.encrypt: EncryptionKeys | None = encrypt
-        self.per_tenant: bool = per_tenant
         self.queue: Queue | None = queue
         """The default queue of its runs."""
         self.name: str = self.base + (f"@{version}" if version > 1 else "")

@@ -103,7 +103,6 @@ class Start(msgspec.Struct, frozen=True):
 
     workflow: WorkflowDefinition[..., Any]
     id: str
-    """With the prefix of its tenant."""
     arguments: bytes
     digest: bytes
     """Of the arguments."""
@@ -295,10 +294,7 @@ class Runs:
     def _check_same(self, head: Head, start: Start) -> None:
         """Raise `KeyReused` unless `start` repeats the start of this run."""
         if (who := _caller()) is not None and not _same(head.principal, who):
-            raise KeyReused(
-                f"the id of the run {head.path} is taken",
-                hint="put the user into the id, or use per_tenant=True",
-            )
+            raise KeyReused(f"the id of the run {head.path} is taken", hint="put the user into the id")
         if not self.payloads(head.path).is_mark(head.digest, start.digest):
             raise KeyReused(
                 f"the run {head.path} was started with other arguments",
@@ -375,13 +371,10 @@ class Runs:
                 raise _no_run(path)
 
     def may_access(self, workflow: str, id_: str, owner: Principal | None) -> bool:
-        """Return whether the caller owns a run, or may manage it. `id_` is without the prefix of a tenant."""
+        """Return whether the caller owns a run, or may manage it."""
         if (who := _caller()) is None or _same(owner, who):
             return True
-        tenant = "" if owner is None else owner.tenant
-        if who.kind == "node" and tenant in {"", who.tenant}:  # The app itself, at work for a tenant.
-            return True
-        if ("manage", workflow) in self.runtime.app.rules and tenant == who.tenant:
+        if ("manage", workflow) in self.runtime.app.rules:
             with suppress(PermissionDenied):
                 self.operations.authorize("manage", workflow, id_)
                 return True

@@ -31,10 +31,10 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
     """How many signals of each kind it had not taken when it ended."""
 
     @classmethod
-    def of(cls, head: Head, id_: str) -> RunStatus:
-        """Return the status of a run that the caller knows as `id_`."""
+    def of(cls, head: Head) -> RunStatus:
+        """Return the status of a run."""
         return cls(
-            id=id_,
+            id=head.id,
             version=head.version,
             status=head.status,
             started=datetime.fromtimestamp(head.created, UTC),

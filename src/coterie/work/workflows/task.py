@@ -59,10 +59,9 @@ class Task(Workflow[P, R]):
         process: bool = False,
         memory_mb: int | None = None,
         encrypt: EncryptionKeys | None = None,
-        per_tenant: bool = False,
         queue: Queue | None = None,
     ) -> None:
-        super().__init__(name, function, version, encrypt=encrypt, per_tenant=per_tenant, queue=queue)
+        super().__init__(name, function, version, encrypt=encrypt, queue=queue)
         self.expires = expires
         if not isinstance(retry, Retry | None):
             raise InvalidConfiguration(f"retry= takes a Retry, not {retry!r}", hint="write Retry(attempts=5)")

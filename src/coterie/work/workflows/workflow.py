@@ -11,7 +11,6 @@ from itertools import islice
 from operator import attrgetter
 from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, cast
 
-import msgspec
 from msgspec.structs import asdict, replace
 
 from ...errors import (
@@ -34,7 +33,6 @@ from ...kernel.executions import (
     recording,
 )
 from ...kernel.synchronous import Presence, Synchronous, counts_as_async
-from ...kernel.tenancy import tenant_prefix
 from ...ports import Entropy
 from ...ports.context import CURRENT, acting, current, load_session
 from ...state.strong.draft import Chore, Draft
@@ -74,16 +72,11 @@ class Handle(Synchronous, Generic[R]):
         self.id: str = id_
         self.workflow = workflow
         self.presence: Presence = workflow.presence
-        self._path = path_of(workflow.name, id_)
-
-    @property
-    def path(self) -> str:
+        self.path: str = path_of(workflow.name, id_)
         """The run's name on the command line: `checkout/order-7`."""
-        prefix = self.workflow.id_prefix()
-        return path_of(self.workflow.name, prefix + self.id) if prefix else self._path
 
     def __repr__(self) -> str:
-        return f"<run {self._path}>"
+        return f"<run {self.path}>"
 
     async def _runs(self) -> Runs:
         runs = self.workflow.runs()
@@ -121,8 +114,8 @@ class Handle(Synchronous, Generic[R]):
                 due = Head(
                     workflow=name, id=self.id, status=Status.DUE, arguments=b"", digest=b"", created=now
                 )
-                return RunStatus.of(due, self.id)
-            return RunStatus.of(await (await self._runs()).read(self.path), self.id)
+                return RunStatus.of(due)
+            return RunStatus.of(await (await self._runs()).read(self.path))
 
         return await recorded(f"status of {self.path}", read, RunStatus)
 
@@ -231,7 +224,7 @@ class Handle(Synchronous, Generic[R]):
         async def copy(key: str, resent: bool) -> None:
             new = Handle(self.workflow, id or key)
             if not resent or await runs.store.get(runs.keys.head(new.path)) is None:
-                await fork(runs, self.path, step, self.workflow.id_prefix() + new.id)
+                await fork(runs, self.path, step, new.id)
 
         key = await in_several_commits(f"fork {self.path} at {step} as {id!r}", copy)
         return Handle(self.workflow, id or key)
@@ -284,14 +277,14 @@ class Starter(Synchronous, Generic[P, R]):
                 id_ = step.answer.decode()
             else:
                 id_ = await acting(workflow.runs().start(start, step))
-        return Handle(workflow, id_.removeprefix(workflow.id_prefix()))
+        return Handle(workflow, id_)
 
     def _identity(self, start: Start) -> tuple[object, ...]:
         """Return what tells a start from others, for an execution that makes it again."""
         queue, message = self.chosen.queue, self.message
         signal = message and (message.name, message.digest, message.id)
         options = asdict(self.chosen) | {"queue": queue and queue.name}
-        return self.workflow.id_prefix(), options, start.digest, signal
+        return options, start.digest, signal
 
     async def run(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Start a run, or find the one with this id, and wait for its result."""
@@ -307,7 +300,7 @@ class Starter(Synchronous, Generic[P, R]):
         draft.ask("start", workflow.name, self._identity(start), keys=workflow.encrypt)
         self.check_staged(start.arguments)
         _defer(draft, partial(workflow.runs().draft_start, start=start))
-        return Handle(workflow, start.id.removeprefix(workflow.id_prefix()))
+        return Handle(workflow, start.id)
 
     def check_staged(self, arguments: bytes) -> None:
         """Raise unless a transaction can start a run with these encoded arguments."""
@@ -441,20 +434,19 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         if type(limit) is not int or not 1 <= limit <= _MAX_FOUND:
             raise InvalidArgument(f"limit must be between 1 and {_MAX_FOUND:,}, not {limit!r}")
         check_attributes(attributes)
-        runs, prefix = self.runs(), self.id_prefix()
+        runs = self.runs()
 
         def may(head: Head) -> bool:
-            id_ = head.id[len(prefix) :]
-            return head.id.startswith(prefix) and runs.may_access(self.name, id_, head.principal)
+            return runs.may_access(self.name, head.id, head.principal)
 
         chosen = tuple(map(Status, statuses or Status))
         wanted = Filter(statuses=chosen, workflow=self.base, attributes=attributes)
 
         async def read() -> list[RunStatus]:
             heads = await find_runs(runs, wanted, limit=limit, may=may)
-            return [RunStatus.of(head, head.id[len(prefix) :]) for head in heads]
+            return [RunStatus.of(head) for head in heads]
 
-        return await recorded(f"find {self.base}", read, list[RunStatus], prefix, wanted, limit)
+        return await recorded(f"find {self.base}", read, list[RunStatus], wanted, limit)
 
     def to_start(
         self,
@@ -471,10 +463,7 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         given = self.authorize_start(options.id, args, kwargs)
         changed = {name: value for name, value in given.items() if value != self._defaults[name]}
         arguments, recognized = self._encode(given), digest(f"the workflow {self.name}", changed)
-        if (prefix := self.id_prefix()) and options.key:
-            options = msgspec.structs.replace(options, key=prefix + options.key)
-        id_ = prefix + (id_ or runs.entropy.identifier())
-        return Start(self, id_, arguments, recognized, options, message)
+        return Start(self, id_ or runs.entropy.identifier(), arguments, recognized, options, message)
 
     def authorize_start(self, id_: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         """Raise unless the caller may start a run with these arguments; return them by name."""
@@ -494,21 +483,12 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
             raise self.runs().error_of(head.cause)
         raise Parked(f"the run {head.path} is parked: {head.error}", hint="fix the cause, then resume it")
 
-    def id_prefix(self) -> str:
-        """Return what the stored ids of the caller's runs begin with. Empty without `per_tenant`."""
-        return tenant_prefix(self) if self.per_tenant else ""
-
     def on_schedule(self, name: str) -> Callable[[float], Coro[Handle[R]]]:
         """Return what starts the run of the schedule `name` for a tick, in seconds since 1970.
 
         There is one run for each tick. It has no arguments, or gets the time of the tick. Raises
         `InvalidConfiguration` if the workflow takes something else.
         """
-        if self.per_tenant:
-            raise InvalidConfiguration(
-                f"the workflow {self.name} is kept per tenant, and a schedule has no tenant",
-                hint="schedule a function that starts it within as_tenant(NAME)",
-            )
         takes_time = bool(self._defaults)
 
         def arguments(tick: float) -> tuple[datetime, ...]:
@@ -562,7 +542,7 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
 
 
 def _defer(draft: Draft, chore: Chore) -> None:
-    """Let `draft` do a chore before its commit, for the principal and the tenant of the calling code."""
+    """Let `draft` do a chore before its commit, for the principal of the calling code."""
     here = current()
 
     async def as_caller(draft: Draft) -> None:

@@ -49,7 +49,7 @@ class ActorJudge(MemoryWatch, Observer):
     def began(self, operation: Operation) -> None:
         actor, method = operation.subject.actor, operation.subject.method
         noted = self._notebook.begin(actor.resources.runtime.name, method.name, actor.name)
-        self._running[operation] = noted, *self._newest.get(actor.key, (0, noted))
+        self._running[operation] = noted, *self._newest.get(actor.state_key, (0, noted))
 
     def ended(self, operation: Operation) -> None:
         turn, (noted, oldest, earlier) = operation.subject, self._running.pop(operation)
@@ -57,7 +57,7 @@ class ActorJudge(MemoryWatch, Observer):
             return  # It was refused, or answered from its record.
         self.answers += 1
         self._notebook.ok(noted, f"version {turn.wrote or turn.read}")
-        key = turn.actor.key
+        key = turn.actor.state_key
         versions, place = self._versions[key], self._places.get((key, turn.wrote))
         if turn.read not in versions[oldest:]:
             self._break(f"answered from an older state than {earlier.host} had answered from", earlier, noted)

@@ -187,7 +187,7 @@ class Notebook:
     def under(self, method: str, key: str, who: Principal | None = None) -> Keyed:
         """Return what happened under an idempotency key. Each principal has its own keys."""
         if who is not None:
-            key = f"{key} of {who} {who.tenant}".strip()
+            key = f"{key} of {who}"
         return self.keyed.setdefault((method, key), Keyed())
 
     def note_over(self, schedule: str, due: float, revision: int) -> None:

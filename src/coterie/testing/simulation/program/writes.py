@@ -168,7 +168,7 @@ class _Updates(Observer):
     def ended(self, operation: Operation) -> None:
         host, subject = self._world.loop.environment.hostname, operation.subject
         is_message = operation.kind == "message"
-        key = self._notebook.name(subject.actor.key) if is_message else f"{operation.name}/{subject}"
+        key = self._notebook.name(subject.actor.state_key) if is_message else f"{operation.name}/{subject}"
         self._writes.read(host, key)
         if operation.kind == "update" and operation.outcome != "not_applied":
             self._writes.add(host, frozenset({key}), f"update {key}", own_place())
