@@ -155,12 +155,12 @@ class CentreRoute(CentreOnly):
         self, target: str, body: bytes, *, timeout_s: float, metadata: Metadata | None
     ) -> bytes:
         sent, outcome = metadata or Metadata(), Outcome.NOT_APPLIED
-        if (who := sent.principal) is not None and who.kind != "node":
+        if (who := sent.principal) is not None:
             raise Unsupported(
                 f"an edge node cannot call the centre for {who}: the call would have the edge's own rights",
                 hint="if that is what you want, call within `with acting_as(None):`",
             )
-        told = Metadata(sent.trace, sent.idempotency_key, principal=who)
+        told = Metadata(sent.trace, sent.idempotency_key)
         time = asyncio.get_running_loop().time
         try:
             async with asyncio.timeout_at(until := time() + timeout_s), self._room:

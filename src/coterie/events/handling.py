@@ -19,7 +19,7 @@ from ..kernel.telemetry import Counter, Meter
 from ..kernel.telemetry.logs import unexpected
 from ..kernel.telemetry.tracing import Span, is_tracing
 from ..ports.codec import UNREADABLE
-from ..ports.context import CURRENT, Call, Metadata, Principal
+from ..ports.context import CURRENT, Call, Metadata
 from ..ports.log import Stored
 from ..ports.store import Put
 from .checkpoints import EventExecution
@@ -120,9 +120,8 @@ class Handler:
             saved = () if topic.at else (header(each.record, SEEN) for each in events)
             with runtime.operations.begin("inherit", self.subscription.name, events):
                 CURRENT.get().session = self._sessions.start(*saved)
-        if topic.per_tenant or span.carrier:
-            owner = Principal("node", "", topic.tenant_of(events[0].record.key)) if topic.per_tenant else None
-            CURRENT.get().metadata = Metadata(span.carrier, principal=owner)
+        if span.carrier:
+            CURRENT.get().metadata = Metadata(span.carrier)
         try:
             if gives == "batch":
                 return [topic.decode(each.record) for each in execution.batch or events]

@@ -241,12 +241,7 @@ class Gateway:
             await exchange.answer_other_method(allowed)
             return
         exchange.span = start_span(exchange, self._backend.entropy, mounted=self._mounted)
-        if (quota := self._access.quota(exchange)) is None:
-            with exchange.span.current():
-                await self._call(exchange, callee, method, guard, receive)
-            return
-        async with quota:  # Before the body: a tenant that withholds its bodies would take all places.
-            exchange.metadata = msgspec.structs.replace(exchange.metadata or Metadata(), counted=True)
+        with exchange.span.current():
             await self._call(exchange, callee, method, guard, receive)
 
     async def _callee(self, exchange: Exchange, method: MethodSpec) -> Backend | Dispatcher:

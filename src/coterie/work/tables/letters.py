@@ -133,8 +133,7 @@ def _row(target: Workflow[..., Any] | Topic[Any], content: object, ordered_by: s
     given = (here and here.metadata) or Metadata()
     metadata = Metadata(current_carrier(), principal=given.principal, request_id=given.request_id)
     if target.encrypt is not None:
-        tenant = given.principal.tenant if given.principal and target.per_tenant else ""
-        encoded = target.encrypt.encrypt(encoded, _SCOPE, token, entropy.secret, tenant)
+        encoded = target.encrypt.encrypt(encoded, _SCOPE, token, entropy.secret)
     letter = _Letter(isinstance(target, Topic), target.name, encoded, metadata, save_session())
     return Row(token, lane_of(ordered_by or token), subject, _encode(letter))
 
