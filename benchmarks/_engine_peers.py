@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Protocol
 
-__all__ = ["Etcd", "Nats", "Peer", "Postgres", "Redis"]
+__all__ = ["Etcd", "Peer", "Postgres", "Redis"]
 
 
 class Peer(Protocol):
@@ -160,50 +160,3 @@ class Redis:
 
     async def close(self) -> None:
         await self._client.aclose()
-
-
-class Nats:
-    """nats-py: a key-value bucket, publishes that wait for the acknowledgement, consumers that read on."""
-
-    _client: Any
-
-    async def open(self, url: str, in_flight: int) -> None:
-        import nats
-
-        self._client = await nats.connect(url)
-        self._js = self._client.jetstream()
-        self._kv = await self._js.create_key_value(bucket="raw")
-        await self._js.add_stream(name="raw-log", subjects=["raw-log"])
-        self._idle: list[tuple[Any, int]] = []
-
-    async def get(self, key: str) -> object:
-        return await self._kv.get(key)
-
-    async def swap(self, key: str, value: bytes, version: int) -> int:
-        if version == 0:
-            return int(await self._kv.put(key, value))
-        return int(await self._kv.update(key, value, last=version))
-
-    async def append(self, value: bytes) -> object:
-        return (await self._js.publish("raw-log", value)).seq
-
-    async def read(self, offset: int, limit: int) -> int:
-        # A consumer knows where it is, so that one reads on; a new one takes ten times as long.
-        consumer, left = self._idle.pop() if self._idle else (await self._consumer(), 1500)
-        found = len(await consumer.fetch(limit))
-        if left > limit:
-            self._idle.append((consumer, left - limit))
-        else:
-            name = (await consumer.consumer_info()).name
-            await consumer.unsubscribe()
-            await self._js.delete_consumer("raw-log", name)
-        return found
-
-    async def _consumer(self) -> Any:
-        from nats.js.api import AckPolicy, ConsumerConfig
-
-        config = ConsumerConfig(ack_policy=AckPolicy.NONE, mem_storage=True)
-        return await self._js.pull_subscribe("raw-log", config=config)
-
-    async def close(self) -> None:
-        await self._client.close()

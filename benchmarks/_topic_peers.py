@@ -44,25 +44,6 @@ async def _faststream(load: Load, broker: Any, *names: str, **options: Any) -> N
     await broker.start()
 
 
-async def _nats_py(load: Load) -> Publish:
-    """A push consumer, which is faster than `fetch`. It does not wait for its acknowledgements."""
-    import nats
-
-    async def handle(message: Any) -> None:
-        load.handled(decode(message.data))
-
-    jetstream = (await nats.connect(load.url)).jetstream(timeout=60)
-    await jetstream.add_stream(name="plain", subjects=["plain"])
-    await jetstream.subscribe("plain", durable="bench", cb=handle)
-    return lambda event: jetstream.publish("plain", encode(event))
-
-
-async def _faststream_nats(load: Load) -> Publish:
-    broker = import_module("faststream.nats").NatsBroker(load.url, logger=None)
-    await _faststream(load, broker, "fast", stream="fast", queue="bench")
-    return lambda event: broker.publish(event, "fast", stream="fast", timeout=60)
-
-
 def _kafka_topic(url: str, name: str) -> str:
     """Create a topic that is replicated and synced like those of Coterie; return the brokers' addresses."""
     from confluent_kafka.admin import AdminClient, NewTopic
@@ -296,7 +277,6 @@ PEERS: Mapping[str, Mapping[str, Callable[[Load], Awaitable[Publish]]]] = {
     "sqlite": {"raw": _raw_sqlite, "huey": _huey},
     "postgres": {"SQL by hand": _skip_locked},
     "redis": {"redis-py": _redis_py, "FastStream": _faststream_redis, "taskiq": _taskiq, "Celery": _celery},
-    "nats": {"nats-py": _nats_py, "FastStream": _faststream_nats},
     "kafka": {"confluent-kafka": _confluent_kafka, "FastStream": _faststream_kafka},
 }
 """By engine. The first of each is the plain client."""

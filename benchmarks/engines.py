@@ -24,7 +24,7 @@ from coterie.ports.store import Check, Commit, Put
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import lab
 
-from ._engine_peers import Etcd, Nats, Peer, Postgres, Redis
+from ._engine_peers import Etcd, Peer, Postgres, Redis
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns
 
 __all__ = ["TITLE", "run"]
@@ -49,7 +49,6 @@ class Kind:
 
 
 KINDS: Mapping[str, Kind] = {
-    "nats": Kind(lab="nats", peer=Nats, settings={}),
     "postgres": Kind(lab="postgres", peer=Postgres, settings={}),
     "etcd": Kind(lab="etcd", peer=Etcd, settings={}),
     "redis": Kind(lab="valkey", peer=Redis, settings={}),

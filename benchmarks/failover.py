@@ -1,4 +1,4 @@
-"""How long nobody can write after the leader of an engine was killed: our adapter beside the plain client.
+"""How long nobody can write after the leader of etcd was killed: our adapter beside the plain client.
 
     python -m benchmarks.failover [--quick] [--json]
 
@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import sys
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
+
+import grpc.aio
 
 from coterie.errors import CoterieError
 from coterie.node.engines import open_engine
@@ -24,7 +25,7 @@ from coterie.ports.store import Commit, Put
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import lab
 
-from ._failover_peers import ENGINES, RAW_STREAM, errors_of, nats_step_down, raw_writer
+from ._failover_peers import raw_writer
 from ._harness import Goal, Row, Sample, compare, loop_factory, main
 
 __all__ = ["TITLE", "run"]
@@ -32,8 +33,6 @@ __all__ = ["TITLE", "run"]
 TITLE = "From the death of the leader to the next write, three members, seconds"
 GOAL = 1.2
 WARM_S = 1.0
-OUR_STREAM = "coterie-store"
-"""NATS has a leader for each stream; here one member leads both, that of the adapter and that beside it."""
 
 Write = Callable[[], Awaitable[object]]
 """Writes once; raises when that failed or may have."""
@@ -81,21 +80,19 @@ class Client:
                 self.back.set_result(time.perf_counter() - self.killed_at)
 
 
-async def once(cluster: lab.Cluster, name: str) -> dict[str, Sample]:
+async def once(cluster: lab.Cluster) -> dict[str, Sample]:
     """Kill the leader once, and return how long each client could not write."""
     await cluster.wait_ready()
-    leader = await cluster.leader(of=OUR_STREAM if name == "nats" else None)
+    leader = await cluster.leader()
     members = [cluster.addresses[leader], *(a for i, a in enumerate(cluster.addresses) if i != leader)]
     addresses = [str(address) for address in members]
     ways: dict[str, AbstractAsyncContextManager[Write]] = {
-        "raw": raw_writer(name, addresses),
-        "coterie": our_writer(f"{name}://{','.join(addresses)}"),
+        "raw": raw_writer(addresses),
+        "coterie": our_writer(f"etcd://{','.join(addresses)}"),
     }
     async with ways["raw"] as raw, ways["coterie"] as ours:
-        while name == "nats" and await cluster.leader(of=RAW_STREAM) != leader:
-            await nats_step_down(addresses)
         clients = {
-            "raw": Client(raw, (*errors_of(name), OSError, TimeoutError)),
+            "raw": Client(raw, (grpc.aio.AioRpcError, OSError, TimeoutError)),
             "coterie": Client(ours, (CoterieError,)),
         }
         running = [asyncio.create_task(client.run()) for client in clients.values()]
@@ -111,29 +108,22 @@ async def once(cluster: lab.Cluster, name: str) -> dict[str, Sample]:
     return {who: Sample(client.back.result()) for who, client in clients.items()}
 
 
-async def measure(name: str, rounds: int) -> list[Row]:
-    """Measure one engine."""
+async def measure(rounds: int) -> list[Row]:
+    """Kill the leader so many times."""
     samples: dict[str, list[Sample]] = {"raw": [], "coterie": []}
-    async with lab.start(name, members=3) as cluster:
-        async with our_writer(cluster.url) as write:
-            await write()  # With NATS there is a stream now, and so a leader of it.
+    async with lab.start("etcd", members=3) as cluster:
         for _ in range(rounds):
-            for who, sample in (await once(cluster, name)).items():
+            for who, sample in (await once(cluster)).items():
                 samples[who].append(sample)
     goals = [Goal("coterie", of="raw", at_most=GOAL)]
-    return compare(f"{name}, leader killed", samples, unit="s", goals=goals)
+    return compare("etcd, leader killed", samples, unit="s", goals=goals)
 
 
 def run(quick: bool = False) -> list[Row]:
-    """Measure every engine that elects a leader, or those that COTERIE_BENCH_ENGINES names."""
-    chosen = [name for name in os.environ.get("COTERIE_BENCH_ENGINES", "").split(",") if name]
+    """Measure etcd."""
     logging.getLogger("coterie").setLevel(logging.ERROR)  # That members die is no news here.
-    rows: list[Row] = []
     with asyncio.Runner(loop_factory=loop_factory) as runner:
-        for name in ENGINES:
-            if not chosen or name in chosen:
-                rows += runner.run(measure(name, 2 if quick else 5))
-    return rows
+        return runner.run(measure(2 if quick else 5))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""How engines scale: with the nodes that write, and with the keys that there are.
+"""How an engine scales with the number of nodes that write.
 
     python -m benchmarks.nodes [--quick] [--json]
 
@@ -7,33 +7,27 @@ engine of its own; `raw` has as many plain connections, each with one statement 
 each node writes a key that no other one writes. `two own keys`: it reads two and writes both, if they are as
 they were. `beside a hot key`: as `own keys`, while each node also writes a key that all write, compared
 with one that writes a second key of its own instead.
-
-NATS: the time until a new client has read one key, and how much memory that takes, with 1,000 keys and with
-200,000.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
-import psutil  # type: ignore[import-untyped]
-
 from coterie.node.engines import open_engine
 from coterie.ports.store import Check, Commit, Put, Store, version_of
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import lab
 
-from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
+from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns
 
 __all__ = ["TITLE", "run"]
 
-TITLE = "Engines with more nodes and more keys: PostgreSQL with commits of 5 ms, and NATS"
+TITLE = "More nodes on one engine: PostgreSQL with commits of 5 ms"
 SLOW = {"commit_delay": "5000", "commit_siblings": "0", "max_connections": "400"}
 TABLE = "CREATE TABLE plain (key text PRIMARY KEY, value bytea, version bigint NOT NULL DEFAULT 1)"
 UPSERT = (
@@ -155,78 +149,11 @@ def postgres(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
     return rows
 
 
-async def first_read(url: str) -> tuple[float, float]:
-    """Open an engine and read a key; return the seconds, and the megabytes that the process has grown by."""
-    process = psutil.Process()
-    before, began = process.memory_info().rss, time.perf_counter()
-    engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
-    assert engine.store is not None
-    assert await engine.store.get("key/0") is not None
-    took_s = time.perf_counter() - began
-    grown = (process.memory_info().rss - before) / 2**20
-    await engine.close()
-    return took_s, grown
-
-
-async def fill(url: str, first: int, end: int) -> None:
-    """Write the keys from one number to another, 100 a commit."""
-    engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
-    assert engine.store is not None
-    gate = asyncio.Semaphore(32)
-
-    async def write(start: int, store: Store) -> None:
-        async with gate:
-            await store.commit(Commit(tuple(Put(f"key/{n}", VALUE) for n in range(start, start + 100))))
-
-    await asyncio.gather(*(write(start, engine.store) for start in range(first, end, 100)))
-    await engine.close()
-
-
-def nats(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
-    """Measure new clients of a small store and of a large one, each in a process of its own."""
-    few, many = (1_000, 20_000) if quick else (1_000, 200_000)
-    seconds: dict[str, list[Sample]] = {}
-    grown: dict[str, list[Sample]] = {}
-    cluster = lab.start("nats")
-    runner.run(cluster.__aenter__())
-    try:
-        written = 0
-        for keys in (few, many):
-            runner.run(fill(cluster.url, written, keys))
-            written, name = keys, f"{keys:,} keys"
-            for _ in range(3 if quick else 5):
-                with worker("nodes", "--first-read", cluster.url) as (_, line):
-                    took_s, megabytes = map(float, line.split())
-                seconds.setdefault(name, []).append(Sample(took_s * 1000))
-                grown.setdefault(name, []).append(Sample(megabytes))
-    finally:
-        runner.run(cluster.__aexit__(None, None, None))
-    goals = [Goal(f"{many:,} keys", of=f"{few:,} keys", at_most=1.25)]
-    return [
-        *compare("nats: open and read a key", seconds, unit="ms", goals=goals),
-        *compare("nats: memory for that", grown, unit="MB", goals=goals),
-    ]
-
-
 def run(quick: bool = False) -> list[Row]:
-    """Measure both engines, or the one that COTERIE_BENCH_ENGINES names."""
-    chosen = os.environ.get("COTERIE_BENCH_ENGINES", "")
-    rows = []
+    """Measure PostgreSQL."""
     with asyncio.Runner(loop_factory=loop_factory) as runner:
-        for measure in (postgres, nats):
-            if not chosen or measure.__name__ in chosen.split(","):
-                rows += measure(runner, quick=quick)
-    return rows
-
-
-def _main() -> None:
-    match sys.argv[1:]:
-        case ["--first-read", url]:
-            with asyncio.Runner(loop_factory=loop_factory) as runner:
-                sys.stdout.write("{:.4f} {:.2f}\n".format(*runner.run(first_read(url))))
-        case arguments:
-            main(TITLE, run, arguments)
+        return postgres(runner, quick=quick)
 
 
 if __name__ == "__main__":
-    _main()
+    main(TITLE, run, sys.argv[1:])

@@ -2,7 +2,7 @@
 
     python -m benchmarks.topics [--quick] [--json]
 
-COTERIE_BENCH_TOPICS chooses parts, separated by commas: sqlite, postgres, redis, nats, kafka, memory,
+COTERIE_BENCH_TOPICS chooses parts, separated by commas: sqlite, postgres, redis, kafka, memory,
 rebalance. COTERIE_BENCH_PEERS=plain leaves out the frameworks, which are otherwise installed on first use.
 
 Each candidate publishes and consumes in one process. It publishes one event per call, and waits until that

@@ -2,13 +2,13 @@
 
     make run                    all of it; exits with 0 only if each order was sold and shipped once
     make run ARGS=--serve       the same; then the shop reopens with steady traffic, to watch in the console
-    make run ENGINE=etcd        on three members of etcd, whose leader is killed as well; or ENGINE=nats
-    make run ENGINE=etcd+nats   state on etcd, events on NATS; or postgres+kafka, zookeeper+nats, consul+nats
+    make run ENGINE=etcd        on three members of etcd, whose leader is killed as well; or zookeeper, consul
+    make run ENGINE=etcd+redis  state on etcd, events on Redis; or postgres+kafka, zookeeper+postgres
     make run ENGINE=postgres    on a PostgreSQL server that is killed and started again; or ENGINE=redis
 
 Real processes, real HTTP, a real SIGKILL. Buyers repeat an order, with the same id and at another
 node, until they have an answer. In the end their receipts are held against the shop's own books.
-etcd keeps no events, so with ENGINE=etcd the nodes keep them in an SQLite file.
+etcd, ZooKeeper, Consul and Spanner keep no events. Without a second engine, an SQLite file keeps them.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class ShopNode:
 
 
 class Engines:
-    """The engines that the job starts: for a name like `etcd`, or `etcd+nats` for state and events apart."""
+    """The engines that the job starts: for a name like `etcd`, or `etcd+redis` for state and events apart."""
 
     def __init__(self, names: str) -> None:
         self.clusters = [
@@ -499,8 +499,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument(
         "--engine",
         default="",
-        help="an engine to start: nats, etcd, postgres, redis, valkey; or two, such as etcd+nats and "
-        "postgres+kafka; or the URL of one (default: SQLite in a new folder)",
+        help="an engine to start: etcd, zookeeper, consul, spanner, postgres, redis, valkey; or two, "
+        "such as etcd+redis and postgres+kafka; or the URL of one (default: SQLite in a new folder)",
     )
     parser.add_argument("--shop", default=str(SHOP), help="the program (default: shop.py beside this file)")
     parser.add_argument("--serve", action="store_true", help="keep the shop open afterwards")

@@ -223,15 +223,6 @@ ENTROPIES: Mapping[str, EntropyFactory] = {"system": system_entropy}
 NOT_PROMISED: Mapping[str, frozenset[str]] = {
     # A check of engines whose commits write one key only.
     **{f"{engine}-store": frozenset({"several_keys_are_refused"}) for engine in STORES},
-    "nats-store": frozenset(
-        {
-            "several_keys_are_refused",
-            "a_range_is_checked_against_new_entries",
-            "the_first_of_a_queue_is_taken_once",
-            "one_client_fills_an_empty_range",
-            "a_range_sees_puts_that_check_nothing",
-        }
-    ),
     "spanner-store": frozenset(  # The emulator keeps nothing on disk.
         {
             "several_keys_are_refused",

@@ -19,7 +19,6 @@ pytestmark = pytest.mark.servers
 
 TASKS = {
     "sqlite-follower": {"the search for the writer of the SQLite file"},
-    "nats": {"a follower of NATS", "the end of leases on NATS", "the purge of deleted keys on NATS"},
     "etcd": {"a watch of etcd", "the compaction of etcd"},
     "postgres": {"the poller of PostgreSQL"},
     "redis": {

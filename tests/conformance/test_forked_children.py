@@ -30,7 +30,7 @@ def shut_down_connections(ports: set[int]) -> None:
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize(
     ("server", "connections"),
-    [("redis", "redis_reconnects"), ("postgres", "connections_made"), ("nats", "nats_reconnects")],
+    [("redis", "redis_reconnects"), ("postgres", "connections_made")],
 )
 async def test_a_child_cannot_harm_connections(server: str, connections: str) -> None:
     engine = await open_engine(server_url(server), clock=SystemClock(), entropy=SystemEntropy())

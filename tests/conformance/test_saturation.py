@@ -15,7 +15,7 @@ from .engines import server_url
 pytestmark = pytest.mark.servers
 
 
-@pytest.mark.parametrize("server", ["redis", "postgres", "nats", "etcd"])
+@pytest.mark.parametrize("server", ["redis", "postgres", "etcd"])
 async def test_requests_that_wait_are_reported(server: str) -> None:
     engine = await open_engine(server_url(server), clock=SystemClock(), entropy=SystemEntropy())
     try:

@@ -107,7 +107,7 @@ def test_the_shop_stays_open_for_a_person_to_play_with(tmp_path: Path) -> None:
 def test_an_engine_that_there_is_not_is_told(tmp_path: Path) -> None:
     done = main_job("--engine", "mongo", cwd=tmp_path)
     assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr.startswith("error: no such engine: 'mongo' (there are nats, etcd, postgres")
+    assert done.stderr.startswith("error: no such engine: 'mongo' (there are etcd, postgres")
     assert len(done.stderr.splitlines()) == 1
 
 
@@ -115,8 +115,8 @@ def test_an_engine_that_there_is_not_is_told(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "engine",
     [
-        *("etcd", "nats", "etcd+nats", "postgres", "postgres+kafka", "redis"),
-        *(pytest.param(name, marks=pytest.mark.exhaustive) for name in ("zookeeper+nats", "consul")),
+        *("etcd", "etcd+redis", "postgres", "postgres+kafka", "redis"),
+        *(pytest.param(name, marks=pytest.mark.exhaustive) for name in ("zookeeper+postgres", "consul")),
     ],
 )
 def test_the_books_balance_on_an_engine_that_is_hurt_as_well(tmp_path: Path, engine: str) -> None:
@@ -132,11 +132,11 @@ def test_the_books_balance_on_an_engine_that_is_hurt_as_well(tmp_path: Path, eng
 
 
 @pytest.mark.exhaustive
-@pytest.mark.servers("spanner", "nats")
+@pytest.mark.servers("spanner", "redis")
 def test_the_books_balance_on_the_emulator_of_spanner(tmp_path: Path) -> None:
-    done = main_job("--engine", "spanner+nats", cwd=tmp_path)
+    done = main_job("--engine", "spanner+redis", cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
-    for words in ("killed shop-1", "spared spanner-0", "killed nats-", "The books balance."):
+    for words in ("killed shop-1", "spared spanner-0", "killed redis-", "The books balance."):
         assert words in done.stdout
 
 

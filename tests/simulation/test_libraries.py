@@ -19,7 +19,6 @@ FILE = Path(__file__).parent / "library_scenarios.py"
         ("redis", "redis"),
         ("postgres", "asyncpg"),
         ("postgres_over_tls", "asyncpg"),
-        ("nats", "nats"),
     ],
 )
 def test_libraries(scenario: str, library: str) -> None:

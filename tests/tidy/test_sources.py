@@ -26,7 +26,7 @@ TEXTS = {path.relative_to(PACKAGE).as_posix(): path.read_text() for path in sort
 MAX_FUNCTION_LINES = 65
 MAY_ASK_THE_MACHINE = ("ports/system/", "engines/", "cli/", "testing/")
 MAY_ASK_THE_MACHINE += ("kernel/telemetry/log_output.py",)  # Its thread serves the process, and no node.
-EXTRAS = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "grpc", "nats", "redis", "sqlite3"]
+EXTRAS = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "grpc", "redis", "sqlite3"]
 EXTRAS += ["aiohttp", "click", "cryptography", "httpx", "opentelemetry", "pydantic", "rich", "uvloop"]
 EXTRAS += [
     "boto3",

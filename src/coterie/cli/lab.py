@@ -45,14 +45,14 @@ def up(
         --network: What lies between members and clients; namespaces need root.
         --user: The user that clients log in as.
         --password: The user's password.
-        --token: The token that clients show (nats, consul).
+        --token: The token that clients show (consul).
         --tls: Demand TLS, with certificates made for this cluster.
         --set NAME=VALUE: A setting of the engine's own.
         --folder: Where to keep data and logs; by default they are deleted at the end.
 
     Examples:
-        coterie lab up nats --members 3                  # then: kill -9, kill -STOP a member's process id
-        coterie lab up etcd --members 3 --user ann --password secret
+        coterie lab up etcd --members 3                  # then: kill -9, kill -STOP a member's process id
+        coterie lab up etcd --user ann --password secret
         coterie lab up postgres --set synchronous_commit=off --folder ./data
         coterie lab up valkey --json | head -1 | jq -r .url
     """

@@ -76,7 +76,7 @@ def command(
         coterie up examples/shop.py --nodes 3                     # http://127.0.0.1:8000, :8001, :8002
         coterie up shop.py --nodes 1 --reload                     # while you work on it
         coterie up shop:app --nodes 2 --http 127.0.0.1:0          # any free ports
-        coterie up examples/shop.py --engine nats                 # starts three members of NATS as well
+        coterie up examples/shop.py --engine etcd                 # starts three members of etcd as well
         coterie up examples/shop.py --engine postgres             # or another of: coterie lab list
         coterie up examples/shop.py --chaos --zones a,b,c         # kill and partition them in the console
         coterie up shop:app --json | jq -c 'select(.event == "ready")'

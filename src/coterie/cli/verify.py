@@ -82,7 +82,7 @@ def command(
         coterie verify sqlite --time 20s
         coterie verify etcd --faults kill,pause,partition --report etcd.html
         coterie verify redis --faults failover --workload set      # loses what it had acknowledged
-        coterie verify nats://127.0.0.1:4222 --workload log
+        coterie verify redis://127.0.0.1:6379 --workload log
         coterie verify postgres --workload workflows
         coterie verify postgres+kafka --workload topics             # state on one, events on the other
         coterie verify postgresql://me@host/test --conformance

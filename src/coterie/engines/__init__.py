@@ -32,7 +32,6 @@ __all__ = [
 _BUILT_IN = (
     "sqlite",
     "memory",
-    "nats",
     "etcd",
     "postgres",
     "redis",

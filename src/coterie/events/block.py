@@ -94,7 +94,7 @@ class TopicBlock(Block):
         if runtime.ports.log is None:
             raise Unsupported(
                 f"the app {runtime.app.name!r} declares topics, and the engine keeps no events",
-                hint="add one that does: etcd+nats, for instance",
+                hint="add one that does: etcd+postgres, for instance",
             )
         logs, sending = _external(runtime, topics)
         topics = [*sending.values(), *topics]

@@ -84,7 +84,7 @@ async def owed_keys(publisher: Publisher, unit: str, partition: int) -> set[str]
     parent, end = split
     while True:  # Another node may have the parent.
         cursor = (await publisher.backlog(unit, parent)).cursor
-        if not await publisher.count(parent, cursor.position, end):
+        if cursor.position >= end:
             break
         await asyncio.sleep(PARENT_POLL_S)
     keys = {key for key, rest in cursor.parked.items() if rest.offset < end}

@@ -64,7 +64,7 @@ class TopicDeclarations(Declarations):
         With `wait_for_groups`, an event is kept for longer if a group has yet to handle it.
 
         With `at`, the topic belongs to programs that know nothing of Coterie: `kafka://host:9092/clicks`, or
-        `nats://host:4222/shop.clicks`. Then its owner decides on partitions and retention, and events are
+        `amqp://host:5672/clicks`. Then its owner decides on partitions and retention, and events are
         JSON unless `format` says otherwise.
 
         `publish` says who may publish. `subscribe` says who may `read` it, or follow it over HTTP.

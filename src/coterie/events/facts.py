@@ -20,6 +20,7 @@ from ..ports.log import Bounds
 from .consumer import Consumer
 from .keys import Keys
 from .native import NativeConsumer
+from .positions import count_events
 from .progress import Progress
 from .publishing import Publisher
 from .topic import Subscription, Topic
@@ -95,7 +96,7 @@ async def facts_of(runtime: Runtime, topic: Topic[Any]) -> TopicFacts:
         oldest_s = max((each.oldest_s for each in found if each.oldest_s is not None), default=None)
         lag = sum(each.lag for each in found)
         groups.append(GroupFacts(group=group, lag=lag, oldest_s=oldest_s, partitions=found))
-    events = sum([await publisher.count(at, each.first, each.next) for at, each in enumerate(bounds)])
+    events = sum(count_events(each.first, each.next) for each in bounds)
     return TopicFacts(topic=topic.name, events=events, partitions=bounds, groups=groups)
 
 
@@ -125,18 +126,16 @@ async def _partition(runtime: Runtime, topic: Topic[Any], group: str, partition:
     )
 
 
-async def with_rates(
-    publisher: Publisher, before: TopicFacts, after: TopicFacts, seconds: float
-) -> TopicFacts:
+def with_rates(before: TopicFacts, after: TopicFacts, seconds: float) -> TopicFacts:
     """Return `after` with the rates since `before`, which is `seconds` older."""
     earlier, groups = {each.group: each for each in before.groups}, []
     for group in after.groups:
         handled = 0
         for old, new in zip(earlier.get(group.group, group).partitions, group.partitions, strict=False):
-            handled += await publisher.count(new.partition, old.position, new.position) + old.open - new.open
+            handled += count_events(old.position, new.position) + old.open - new.open
         groups.append(msgspec.structs.replace(group, handled_per_s=round(max(0, handled) / seconds, 1)))
-    ends = enumerate(zip(before.partitions, after.partitions, strict=False))
-    published = sum([await publisher.count(at, old.next, new.next) for at, (old, new) in ends])
+    ends = zip(before.partitions, after.partitions, strict=False)
+    published = sum(count_events(old.next, new.next) for old, new in ends)
     return msgspec.structs.replace(after, published_per_s=round(published / seconds, 1), groups=groups)
 
 

@@ -89,7 +89,7 @@ class Fetcher:
             self._advance(segment)
             if len(segment.records) < limit:
                 self._safe_until = began + _MIN_RETENTION_S
-                await self._wait()
+                await self._log.wait(*self._where, progress.position)
             else:
                 self._safe_until = 0.0
                 await asyncio.sleep(0)  # An embedded engine reads without giving other tasks a turn.
@@ -124,12 +124,6 @@ class Fetcher:
             await self._check(self._progress.marks[-1:])
         self._read_at = self._time()
         return segment
-
-    async def _wait(self) -> None:
-        """Take the events that the engine pushes. Return when there are others, which have to be read."""
-        progress = self._progress
-        while (pushed := await self._log.wait(*self._where, progress.position)) and self._has_room(1):
-            self._advance(await self._checked(pushed))
 
     async def resume(self) -> NoReturn:
         """Read the events of parked keys again when they are no longer stuck, until cancelled."""

@@ -152,7 +152,7 @@ class CloudEvents(Json):
     """CloudEvents 1.0 with JSON data. Writes the binary content mode, and reads the structured mode too.
 
     `source` and `type` are the attributes of published events, such as `/shop` and `order.placed`. Each event
-    gets an `id`. Source: the Kafka, NATS and AMQP bindings at https://github.com/cloudevents/spec.
+    gets an `id`. Source: the Kafka, AMQP and HTTP bindings at https://github.com/cloudevents/spec.
     """
 
     def __init__(self, source: str, type: str) -> None:  # noqa: A002

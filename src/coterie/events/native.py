@@ -41,7 +41,7 @@ class NativeGroup:
         if not isinstance(external, HasGroups):
             raise Unsupported(
                 f"{subscription!r} has native=True, which needs a topic with at='kafka://...'",
-                hint=f"to share a durable consumer on NATS, add ?consumer={subscription.group} to the URL",
+                hint="remove native=True",
             )
         self.member: GroupMember = external.member(subscription.group)
         self.held: frozenset[int] = frozenset()

@@ -31,7 +31,6 @@ Start: TypeAlias = Literal["earliest", "latest"] | datetime | int | Mapping[int,
 """Where reading begins: at the oldest event, after the latest, at a time, at the same offset in every
 partition, or at an offset for each partition. A partition that is not named begins at its oldest event."""
 
-_SAMPLE = 2000
 _SAME_TIME_S = 0.0005
 
 
@@ -107,17 +106,9 @@ async def replaced_from(log: Log, topic: str, partition: int, marks: Iterable[Ma
     return None
 
 
-async def count_events(log: Log, topic: str, partition: int, start: int, end: int) -> int:
-    """Return how many events lie between two offsets. With sparse offsets, a large count is an estimate."""
-    if start >= end or not log.guarantees.sparse_offsets:
-        return max(0, end - start)
-    segment = await log.read(topic, partition, start, limit=_SAMPLE)
-    offsets = [each.offset for each in segment.records if each.offset < end]
-    if not offsets or segment.next_offset >= end:
-        return len(offsets)
-    following = (await log.read(topic, partition, segment.next_offset, limit=1)).records
-    covered = min(end, following[0].offset if following else end) - offsets[0]
-    return round(len(offsets) * (end - offsets[0]) / covered)
+def count_events(start: int, end: int) -> int:
+    """Return about how many events lie between two offsets. Offsets may have gaps."""
+    return max(0, end - start)
 
 
 async def find_time(log: Log, topic: str, partition: int, time: float) -> int:

@@ -307,10 +307,6 @@ class Publisher:
             await asyncio.sleep(_POLL_S)
         return parent, min(offset, (await self.log.bounds(self.name, parent)).next)  # It may be replaced.
 
-    async def count(self, partition: int, start: int, end: int) -> int:
-        """Return about how many events lie between two offsets."""
-        return await count_events(self.log, self.name, partition, start, end)
-
     async def backlog(self, unit: str, partition: int, start: Start = "earliest") -> Backlog:
         """Return what a group has yet to do in a partition. If it has never run, it will begin at `start`."""
         if (entry := await self._store.get(self._keys.cursor(unit, partition))) is not None:
@@ -318,7 +314,7 @@ class Publisher:
         else:
             cursor = Cursor(await start_of(self.log, self.name, partition, start))
         bounds = await self.log.bounds(self.name, partition)
-        unread = await self.count(partition, max(cursor.position, bounds.first), bounds.next)
+        unread = count_events(max(cursor.position, bounds.first), bounds.next)
         return Backlog(cursor, bounds, cursor.unfinished + unread)
 
     async def lag(self, unit: str, start: Start) -> int:

@@ -12,7 +12,7 @@ from ..ports.log import Bounds
 from .dead_letters import expendable_below
 from .keys import INBOX, RELAY
 from .log_clock import LogClock
-from .positions import find_time
+from .positions import count_events, find_time
 from .publishing import Publisher
 from .topic import Subscription, Topic
 from .views import is_group_of_view
@@ -48,7 +48,7 @@ async def trim(runtime: Runtime, topic: Topic[Any], partition: int, log_clock: L
     awaited = (each for each in needs if all_wait or is_group_of_view(each) or each.startswith(f"{LEDGER}/"))
     end = min([end, *(needs[group] for group in awaited)])
     for group, offset in needs.items():
-        if lost := await publisher.count(partition, offset, end):
+        if lost := count_events(offset, end):
             _log.error(
                 "%s has yet to handle about %d events of partition %d that retention deletes now. Raise "
                 "retention_s, or declare the topic with wait_for_groups=True",

@@ -17,7 +17,7 @@ from ..ports.store import Check, Commit, Put
 from .checkpoints import fix_start
 from .events import encode, number_of
 from .keys import Keys
-from .positions import Start, start_of
+from .positions import Start, count_events, start_of
 from .progress import read_cursor
 from .publishing import Publisher
 from .topic import Subscription
@@ -47,7 +47,7 @@ async def plan_rewind(subscription: Subscription[Any], partition: int, start: St
     publisher = subscription.topic.binding()
     bounds = await publisher.log.bounds(publisher.name, partition)
     offset = max(bounds.first, await start_of(publisher.log, publisher.name, partition, start))
-    return Rewind(partition, offset, await publisher.count(partition, offset, bounds.next))
+    return Rewind(partition, offset, count_events(offset, bounds.next))
 
 
 async def rewind(runtime: Runtime, subscription: Subscription[Any], to: Rewind) -> None:

@@ -188,8 +188,8 @@ class GrownLog:
     async def read(self, topic: str, partition: int, offset: int, *, limit: int = 1000) -> Segment:
         return await self._inner.read(*self._place(topic, partition), offset, limit=limit)
 
-    async def wait(self, topic: str, partition: int, offset: int) -> Segment | None:
-        return await self._inner.wait(*self._place(topic, partition), offset)
+    async def wait(self, topic: str, partition: int, offset: int) -> None:
+        await self._inner.wait(*self._place(topic, partition), offset)
 
     async def bounds(self, topic: str, partition: int) -> Bounds:
         return await self._inner.bounds(*self._place(topic, partition))

@@ -21,8 +21,6 @@ class Requirement(msgspec.Struct, frozen=True, kw_only=True):
     """What its writes must outlive."""
     several_keys: bool = False
     """Whether it commits several keys at once."""
-    range_checks: bool = False
-    """Whether its commits check that a range of keys has no new entries."""
 
     def check(self, given: StoreGuarantees) -> None:
         """Raise `Unsupported`, which says what is missing, if an engine guarantees less."""
@@ -38,8 +36,6 @@ class Requirement(msgspec.Struct, frozen=True, kw_only=True):
             )
         elif self.several_keys and not given.multi_key_commit:
             missing = f"commits of several keys, which the engine {given.engine!r} does not offer"
-        elif self.range_checks and not given.range_checks:
-            missing = f"`txn.scan`, which the engine {given.engine!r} does not offer"
         else:
             return
         raise Unsupported(f"{self.what} needs {missing}", hint="docs/engines.md says which engines give it")

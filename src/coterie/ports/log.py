@@ -76,8 +76,6 @@ class LogGuarantees(msgspec.Struct, frozen=True, kw_only=True):
     engine: str
     durability: Durability
     scope: Scope
-    sparse_offsets: bool = False
-    """Whether many offsets are unused, so that the distance between two is not a count of records."""
     max_record_bytes: int = 1024 * 1024
     """The limit for the value, key and headers of one record together."""
     max_append_records: int = 1000
@@ -117,11 +115,8 @@ class Log(Protocol):
         """
         ...
 
-    async def wait(self, topic: str, partition: int, offset: int) -> Segment | None:
-        """Return when there is a record at `offset` or after it. There is no timeout.
-
-        If the server has pushed the records from `offset` on, this may return them, which saves a `read`.
-        """
+    async def wait(self, topic: str, partition: int, offset: int) -> None:
+        """Return when there is a record at `offset` or after it. There is no timeout."""
         ...
 
     async def bounds(self, topic: str, partition: int) -> Bounds:

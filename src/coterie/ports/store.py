@@ -175,10 +175,6 @@ class StoreGuarantees(msgspec.Struct, frozen=True, kw_only=True):
     scope: Scope
     multi_key_commit: bool = True
     """Commits of several keys are atomic; otherwise a commit with more than one key is refused."""
-    range_checks: bool = True
-    """Commits can check a `Range`; otherwise transactions cannot scan."""
-    shared_checks: bool = True
-    """Many commits can check the same key at little cost, without waiting for each other."""
     max_key_bytes: int = 1024
     max_value_bytes: int = 1024 * 1024
     max_commit_keys: int = 128
@@ -313,8 +309,6 @@ def validate_commit(commit: Commit, guarantees: StoreGuarantees) -> None:
     for read in ranges:
         validate_prefix(read.prefix)
         validate_prefix(read.last)
-    if ranges and not guarantees.range_checks:
-        raise InvalidArgument(f"{guarantees.engine} cannot check a range of keys in a commit")
     if written > 1 and len(set(keys[:written])) != written:
         raise InvalidArgument("a commit names a key twice among its puts and deletes")
     if written > 1 and not guarantees.multi_key_commit:

@@ -16,7 +16,6 @@ from .merged.maps import MergedMap
 from .merged.spec import refuse_removed
 from .strong.counters import StrongCounter
 from .strong.maps import StrongMap
-from .strong.scanning import Scanning, scans
 from .strong.transactions import Transaction, Transactional
 from .strong.two_phase import Database
 
@@ -160,7 +159,4 @@ class StateDeclarations(Declarations):
     ) -> Transactional[P, R]:
         """Make a function of `(txn, ...)` a transaction over strong maps, called without the `txn`."""
         checked_function("a transaction", function, "txn")
-        name = getattr(function, "__qualname__", "")
-        if scans(function) and name not in self.declared(Scanning):
-            self.declare("transaction", Scanning(name))
         return self.adopt(Transactional(function))

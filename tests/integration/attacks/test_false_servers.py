@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import ssl
 import subprocess
 from collections.abc import AsyncIterator
@@ -36,21 +35,17 @@ def certify(folder: Path, flaw: str) -> ssl.SSLContext:
 
 
 @asynccontextmanager
-async def posing(tls: ssl.SSLContext | None, **greeting: object) -> AsyncIterator[tuple[str, list[bytes]]]:
-    """Yield the address of a server, and what clients tell it. With a `greeting`, it begins as NATS does."""
+async def posing(tls: ssl.SSLContext) -> AsyncIterator[tuple[str, list[bytes]]]:
+    """Yield the address of a server, and what clients tell it."""
     heard: list[bytes] = []
 
     async def listen(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError):
-            if greeting:
-                writer.write(f"INFO {json.dumps(greeting)}\r\n".encode())
-                if tls:
-                    await writer.start_tls(tls)
             heard.append(await reader.read(4096))
             writer.write(b"-ERR go away\r\n")
         writer.transport.abort()
 
-    async with await asyncio.start_server(listen, "127.0.0.1", ssl=None if greeting else tls) as server:
+    async with await asyncio.start_server(listen, "127.0.0.1", ssl=tls) as server:
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}", heard
 
 
@@ -65,31 +60,11 @@ async def connect(scheme: str, address: str, folder: Path) -> None:
 
 
 @pytest.mark.parametrize("flaw", ["", "another authority", "another name", "no key usage"])
-@pytest.mark.parametrize("scheme", ["natss", "rediss", "https"])
+@pytest.mark.parametrize("scheme", ["rediss", "https"])
 async def test_only_a_server_with_a_proper_certificate_is_told_anything(
     scheme: str, flaw: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt"))
-    greeting = {"tls_required": True, "auth_required": True} if scheme == "natss" else {}
-    async with posing(certify(tmp_path, flaw), **greeting) as (address, heard):
+    async with posing(certify(tmp_path, flaw)) as (address, heard):
         await connect(scheme, address, tmp_path)
     assert any(heard) == (not flaw)
-
-
-@pytest.mark.slow
-async def test_the_greeting_of_nats_cannot_switch_tls_off(tmp_path: Path) -> None:
-    certify(tmp_path, "")
-    async with posing(None, auth_required=True) as (address, heard):
-        await connect("natss", address, tmp_path)
-    assert heard
-    assert PASSWORD.encode() not in b"".join(heard)
-
-
-async def test_the_greeting_of_nats_cannot_name_another_server(tmp_path: Path) -> None:
-    tls = certify(tmp_path, "")
-    async with (
-        posing(tls, tls_required=True, auth_required=True) as (other, heard),
-        posing(tls, tls_required=True, connect_urls=[other]) as (address, _),
-    ):
-        await connect("natss", address, tmp_path)
-    assert not heard

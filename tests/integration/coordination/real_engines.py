@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from servers import postgres_url
 
@@ -13,9 +12,7 @@ from coterie.testing import lab
 
 __all__ = ["ENGINES", "engine_url"]
 
-ENGINES = ["sqlite", "valkey", "postgres", "etcd", "nats"]
-
-_MEMORY = Path("/dev/shm")
+ENGINES = ["sqlite", "valkey", "postgres", "etcd"]
 
 
 @asynccontextmanager
@@ -27,8 +24,5 @@ async def engine_url(name: str, folder: Path) -> AsyncIterator[str]:
     if name == "postgres":
         yield postgres_url()
         return
-    # NATS syncs several times for a commit. On a busy disk that outlasts the leases of these tests.
-    in_memory = name == "nats" and _MEMORY.is_dir()
-    with TemporaryDirectory(dir=_MEMORY) if in_memory else nullcontext() as data:
-        async with lab.start(name, folder=Path(data) if data else None) as cluster:
-            yield cluster.url.replace("redis://", "valkey://") if name == "valkey" else cluster.url
+    async with lab.start(name) as cluster:
+        yield cluster.url.replace("redis://", "valkey://") if name == "valkey" else cluster.url

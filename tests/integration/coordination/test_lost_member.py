@@ -7,23 +7,19 @@ from workers import check_increments, worker
 
 from coterie.testing import lab
 
-pytestmark = pytest.mark.servers
-
-STORES = {"etcd": None, "nats": "coterie-store"}
-"""What is led where the program's state is: with NATS each stream has a leader of its own."""
+pytestmark = pytest.mark.servers("etcd")
 
 
-@pytest.mark.parametrize("name", STORES)
 @pytest.mark.parametrize("what", ["lock", "lead"])
-async def test_no_increment_is_lost_with_the_leader_of_the_engine(what: str, name: str) -> None:
+async def test_no_increment_is_lost_with_the_leader_of_the_engine(what: str) -> None:
     async with (
-        lab.start(name, members=3) as cluster,
+        lab.start("etcd", members=3) as cluster,
         worker(cluster.url, what) as first,
         worker(cluster.url, what) as second,
     ):
         await first.more("wrote")
         await second.more("wrote")
-        leader = await cluster.leader(of=STORES[name])
+        leader = await cluster.leader()
         await cluster.kill(leader)
         for each in (first, second):
             await each.more("wrote")

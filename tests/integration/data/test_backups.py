@@ -16,7 +16,6 @@ from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import httpx
-import nats
 import pytest
 from redis.asyncio import Redis
 from requirements import not_tested
@@ -105,32 +104,6 @@ async def test_redis(tmp_path: Path) -> None:
         await new.restart(0)
         async with Redis.from_url(new.url) as client:
             await client.config_set("appendonly", "yes")
-        async with transferring(new.url) as after:
-            assert after > before
-
-
-@pytest.mark.servers("nats")
-async def test_nats() -> None:
-    """`nats stream backup` and `restore` use these two requests."""
-    chunks = []
-    async with (
-        lab.start("nats") as old,
-        transferring(old.url) as before,
-        await nats.connect(old.url) as client,
-    ):
-        inbox = await client.subscribe("backup")
-        reply = await client.request(
-            "$JS.API.STREAM.SNAPSHOT.coterie-store", b'{"deliver_subject": "backup"}', 60
-        )
-        while (chunk := await inbox.next_msg(60)).data:
-            chunks.append(chunk.data)
-            if chunk.reply:
-                await chunk.respond(b"")
-    stream = json.dumps({part: json.loads(reply.data)[part] for part in ("config", "state")})
-    async with lab.start("nats") as new, await nats.connect(new.url) as client:
-        reply = await client.request("$JS.API.STREAM.RESTORE.coterie-store", stream.encode(), 60)
-        for data in (*chunks, b""):
-            await client.request(json.loads(reply.data)["deliver_subject"], data, 60)
         async with transferring(new.url) as after:
             assert after > before
 

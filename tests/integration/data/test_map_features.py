@@ -25,7 +25,7 @@ old_seats = old_app.map("seats", int)
 cache = seats.cache(max_staleness_s=3600)
 
 
-@pytest.mark.parametrize("engine", ["sqlite", "valkey", "postgres", "etcd", "nats"])
+@pytest.mark.parametrize("engine", ["sqlite", "valkey", "postgres", "etcd"])
 async def test_the_features_work_after_a_move(engine: str, tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         before, url = f"sqlite:///{tmp_path}/before.db", f"sqlite:///{tmp_path}/after.db"

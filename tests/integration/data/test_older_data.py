@@ -16,8 +16,6 @@ from redis.asyncio import Redis
 from virtual import until
 
 from coterie import Actor, App
-from coterie.engines.nats.config import NatsConfig
-from coterie.engines.nats.jetstream import JetStream
 from coterie.errors import CoterieError, Fenced, LeaseLost, Unavailable
 from coterie.kernel.membership import MembershipBlock
 from coterie.node import Node, NodeConfig, open_engine
@@ -58,18 +56,7 @@ async def drop_schema(cluster: lab.Cluster, _: Path) -> None:
     await connection.close()
 
 
-async def delete_streams(cluster: lab.Cluster, _: Path) -> None:
-    jetstream = JetStream(NatsConfig.from_url(cluster.url), SystemEntropy())
-    await jetstream.open()
-    for name in (await jetstream.api("STREAM.NAMES"))["streams"]:
-        await jetstream.api(f"STREAM.DELETE.{name}")
-    await jetstream.close()
-
-
 CASES: dict[str, tuple[str, Fault]] = {
-    "nats-restored": ("nats", put_back),
-    "nats-wiped": ("nats", wipe),
-    "nats-emptied": ("nats", delete_streams),
     "etcd-restored": ("etcd", put_back),
     "etcd-wiped": ("etcd", wipe),
     "postgres-restored": ("postgres", put_back),
@@ -220,7 +207,7 @@ class Limits(msgspec.Struct):
 
 @pytest.mark.parametrize(
     "server",
-    [pytest.param(each, marks=pytest.mark.servers(each)) for each in ("postgres", "redis", "etcd", "nats")],
+    [pytest.param(each, marks=pytest.mark.servers(each)) for each in ("postgres", "redis", "etcd")],
 )
 async def test_watches_configurations_and_schedules_go_back_with_the_server(
     server: str, tmp_path: Path

@@ -124,6 +124,26 @@ async def test_keys_headers_and_tombstones_survive_both_ways(cluster: lab.Cluste
     assert all(each.headers()[-4:] == headers for each in found)
 
 
+async def test_copied_and_forged_headers_make_no_group_skip_an_event(cluster: lab.Cluster) -> None:
+    owner, app, seen = await Owner(cluster).create(1), App("reader"), list[int]()
+    numbers = app.topic("numbers", int, at=owner.url)
+
+    @numbers.subscribe(group="audit", concurrency=1)
+    async def note(number: int) -> None:
+        seen.append(number)
+
+    async with Cluster(app, nodes=1, lease_s=60):
+        await numbers.publish(0, id="ours")
+        (ours,) = await owner.read(1)
+        ((name, text),) = (each for each in ours.headers() if each[0].endswith("number"))
+        await owner.write({"value": b"0", "headers": {name: text}})  # As a second relay would.
+        forged = [{name: text}, {name.replace("number", "only"): b"others"}, {name: b"9" + text}]
+        await owner.write(*({"value": b"%d" % n, "headers": each} for n, each in enumerate(forged, 1)))
+        await numbers.publish(4, id="last")
+        await until(lambda: 4 in seen)
+    assert seen == [0, 1, 2, 3, 4]
+
+
 async def test_bad_events_become_dead_letters_and_aborted_ones_are_skipped(cluster: lab.Cluster) -> None:
     owner, app = await Owner(cluster).create(1), App("site")
     clicks = app.topic("clicks", Click, at=owner.url)

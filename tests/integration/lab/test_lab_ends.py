@@ -20,7 +20,7 @@ import pytest
 from coterie.testing import lab
 from coterie.testing.lab import LabError
 
-pytestmark = pytest.mark.servers("nats")
+pytestmark = pytest.mark.servers("valkey", "postgres")
 
 # A program that starts a cluster, tells of it, and then does nothing.
 PROGRAM = """
@@ -64,7 +64,7 @@ async def gone(processes: list[psutil.Process]) -> None:
             await asyncio.sleep(0.05)
 
 
-@pytest.mark.parametrize(("engine", "members"), [("nats", 3), ("postgres", 1)])
+@pytest.mark.parametrize(("engine", "members"), [("valkey", 3), ("postgres", 1)])
 async def test_after_a_kill_of_the_program(engine: str, members: int) -> None:
     async with program(engine, members) as (process, facts):
         processes = all_of(facts)
@@ -86,7 +86,7 @@ async def test_after_a_kill_of_the_keeper() -> None:
 
 async def test_after_an_error_and_after_a_cancellation() -> None:
     async def body(started: asyncio.Future[list[psutil.Process]], fail: bool) -> None:
-        async with lab.start("nats") as cluster:
+        async with lab.start("valkey") as cluster:
             started.set_result([psutil.Process(cluster.members[0].pid)])
             if fail:
                 raise LookupError("the test's own")
@@ -109,19 +109,19 @@ async def test_after_an_error_and_after_a_cancellation() -> None:
 async def test_after_a_member_that_cannot_start() -> None:
     before = psutil.Process().children()
     with pytest.raises(
-        LabError, match=r"(?s)nats-0 ended with 1.*the end of .*/nats-0/log.*is string, not int64"
+        LabError, match=r"(?s)valkey-0 ended with 1.*the end of .*/valkey-0/log.*parsed into an integer"
     ):
-        async with lab.start("nats", settings={"max_payload": "many"}):
+        async with lab.start("valkey", settings={"maxclients": "many"}):
             raise AssertionError("it started")
     assert psutil.Process().children() == before
 
 
 async def test_a_given_folder_stays_with_its_logs(tmp_path: Path) -> None:
-    async with lab.start("nats", folder=tmp_path / "kept"):
+    async with lab.start("valkey", folder=tmp_path / "kept"):
         pass
-    assert "Server is ready" in (tmp_path / "kept" / "nats-0" / "log").read_text()
+    assert "Ready to accept connections" in (tmp_path / "kept" / "valkey-0" / "log").read_text()
     with pytest.raises(LabError, match="is not empty"):
-        async with lab.start("nats", folder=tmp_path / "kept"):
+        async with lab.start("valkey", folder=tmp_path / "kept"):
             pass
 
 

@@ -14,7 +14,7 @@ from coterie.testing.lab import Cluster, LabError, NetworkKind
 from coterie.testing.lab.admin import redis_command
 from coterie.testing.lab.registry import PROGRAMS, find
 
-pytestmark = pytest.mark.servers("nats")
+pytestmark = pytest.mark.servers("valkey", "etcd")
 
 
 class Line:
@@ -150,12 +150,12 @@ async def test_two_laboratories_do_not_take_each_others_ports() -> None:
 
 
 async def test_what_cannot_be_done_is_said() -> None:
-    with pytest.raises(LabError, match="there are nats, etcd"):
+    with pytest.raises(LabError, match="there are etcd, postgres"):
         lab.start("mongodb")
     with pytest.raises(LabError, match="members is 1 or 3, not 2"):
-        lab.start("nats", members=2)
+        lab.start("etcd", members=2)
     with pytest.raises(LabError, match="user and password belong together"):
-        lab.start("nats", user="ann")
+        lab.start("etcd", user="ann")
     async with lab.start("valkey") as cluster:
         with pytest.raises(LabError, match="start it with network='proxy'"):
             await cluster.cut("client", 0)
@@ -164,8 +164,8 @@ async def test_what_cannot_be_done_is_said() -> None:
         await cluster.kill(0)
         with pytest.raises(LabError, match="valkey-0 is stopped"):
             await cluster.pause(0)
-    async with lab.start("nats", network="proxy") as cluster:
-        with pytest.raises(LabError, match="nats elects its leaders by itself"):
+    async with lab.start("etcd", network="proxy") as cluster:
+        with pytest.raises(LabError, match="etcd elects its leaders by itself"):
             await cluster.promote(0)
         with pytest.raises(LabError, match="index of a member or 'client', not 'x'"):
             await cluster.cut("x", 0)
@@ -182,9 +182,9 @@ def test_a_program_that_is_missing_is_named_with_the_command_that_installs_it(
     monkeypatch.setenv("COTERIE_LAB_HOME", str(tmp_path))
     with pytest.raises(LabError, match=r"etcd is not installed \(.*coterie lab install etcd, or"):
         find("etcd")
-    monkeypatch.setenv("COTERIE_LAB_NATS", str(tmp_path / "nats-server"))
-    with pytest.raises(LabError, match=r"COTERIE_LAB_NATS=.* is not an executable program"):
-        find("nats")
+    monkeypatch.setenv("COTERIE_LAB_VALKEY", str(tmp_path / "valkey-server"))
+    with pytest.raises(LabError, match=r"COTERIE_LAB_VALKEY=.* is not an executable program"):
+        find("valkey")
 
 
 @pytest.mark.servers

@@ -42,9 +42,6 @@ async def running(app: App, config: NodeConfig) -> AsyncIterator[Node]:
         pytest.param(
             "etcd", {"quota-backend-bytes": "8000000"}, "no disk", marks=pytest.mark.servers("etcd")
         ),
-        pytest.param(
-            "nats", {"jetstream.max_file_store": "8000000"}, "no disk", marks=pytest.mark.servers("nats")
-        ),
     ],
 )
 async def test_a_full_engine_is_found_although_it_answers_reads(

@@ -135,4 +135,4 @@ def test_an_app_that_asks_for_more_than_the_engine_keeps_is_refused_once(tmp_pat
     assert told.returncode == 2
     assert told.stderr.count("the map 'ledger' of the app 'bank' needs writes that outlive machine loss") == 1
     assert "those of the engine 'redis' outlive only power loss" in told.stderr
-    assert "nats with three replicas that sync always, etcd with three members" in told.stderr
+    assert "etcd with three members or more, postgres with a majority" in told.stderr

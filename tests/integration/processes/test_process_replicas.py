@@ -41,7 +41,7 @@ class Shop:
 
 @pytest.mark.servers
 @pytest.mark.slow
-@pytest.mark.parametrize("engine", ["postgres", "etcd+nats", "redis", "nats"])
+@pytest.mark.parametrize("engine", ["postgres", "etcd+redis", "redis"])
 async def test_nodes_restart_and_converge_while_the_engine_is_down(
     engine: str, start: Callable[..., Coterie], tmp_path: Path
 ) -> None:
@@ -163,4 +163,4 @@ async def test_an_engine_without_a_log_is_refused(tmp_path: Path) -> None:
         words = ("run", "shop.py", "--engine", servers.url, "--http=off")
         environment = {"COTERIE_CLUSTER_KEY": "k" * 32}
         done = await asyncio.to_thread(command, *words, folder=tmp_path, environment=environment)
-    assert (done.returncode, "etcd+nats" in done.stderr) == (2, True), done.stderr
+    assert (done.returncode, "etcd+postgres" in done.stderr) == (2, True), done.stderr

@@ -319,3 +319,15 @@ async def test_each_message_counts_once_while_nodes_and_the_broker_are_killed(
             await cluster.add()
         await app.topics["jobs"].publish(Job(900), id="last")
         assert sorted(await up_to(900)) == list(range(901))
+
+
+async def test_a_huge_id_of_a_queued_message_is_hashed(owner: Owner) -> None:
+    app, seen = App("reader"), asyncio.Queue[int]()
+    numbers = app.topic("numbers", int, at=owner.url, format=CloudEvents("/a", "b"), partitions=1)
+    numbers.subscribe(group="audit")(seen.put)
+    await owner.send(b'{"specversion": "1.0", "data": 7}', headers={"id": "x" * 30_000})
+    async with Cluster(app, nodes=1, lease_s=60):
+        assert await seen.get() == 7
+        async for event in numbers.read(start="earliest"):
+            assert len(event.id) == 64
+            break

@@ -141,12 +141,12 @@ async def test_the_password_of_an_engine(engine: str) -> None:
 
 def _change_in_files(folder: Path) -> None:
     """Give a server the second password from its next start on."""
-    [file] = (*folder.glob("*.conf"), *folder.glob("*.properties"))
+    [file] = folder.glob("*.properties")
     file.write_text(file.read_text().replace('"first"', '"second"'))
 
 
 @pytest.mark.servers
-@pytest.mark.parametrize("engine", ["nats", "kafka"])
+@pytest.mark.parametrize("engine", ["kafka"])
 async def test_the_password_of_a_broker(engine: str) -> None:
     async with lab.start(engine, user="ann", password="first") as server:
         config = from_file("events", "url", server.url)

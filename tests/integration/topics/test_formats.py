@@ -268,7 +268,7 @@ async def test_protobuf_registers_a_file_with_its_imports(
     ("scheme", "name", "source"),
     [
         ("kafkas", "ce_source", "/café"),
-        ("nats", "ce-source", "/caf%C3%A9"),
+        ("redis", "ce-source", "/caf%C3%A9"),  # An engine that names no prefix gets that of HTTP.
         ("amqp", "cloudEvents_source", "/café"),
     ],
 )

@@ -29,7 +29,6 @@ async def run(engine: str, folder: Path, *faults: str, **options: object) -> Rep
         ("redis", 1, ("kill", "pause"), set()),
         ("postgres", 1, ("kill", "pause"), set()),
         ("etcd", 3, ("kill", "pause", "partition"), {"log"}),
-        ("nats", 3, ("pause", "partition"), set()),
         exhaustive("kafka", 3, ("kill", "pause", "partition"), {"register", "set", "lock", "bank", "append"}),
         *(
             pytest.param(name, 3, ("kill", "pause", "partition"), {"log"}, marks=pytest.mark.exhaustive)

@@ -22,7 +22,7 @@ def config(engine: str, time_s: float = 12) -> VerifyConfig:
 
 
 @pytest.mark.servers
-@pytest.mark.parametrize("engine", ["nats", exhaustive("postgres+kafka")])
+@pytest.mark.parametrize("engine", ["redis", exhaustive("postgres+kafka")])
 async def test_each_event_takes_effect_once_whatever_is_killed(engine: str) -> None:
     node = len(engine.split("+"))
     plan = [
@@ -37,7 +37,7 @@ async def test_each_event_takes_effect_once_whatever_is_killed(engine: str) -> N
         assert judgement.standing is Standing.KEPT, str(judgement.verdict)
 
 
-@pytest.mark.parametrize("engines", ["kafka+postgres", "postgres+etcd", "etcd+nats+kafka"])
+@pytest.mark.parametrize("engines", ["kafka+postgres", "postgres+etcd", "etcd+redis+kafka"])
 async def test_a_pair_is_a_store_and_a_log(engines: str) -> None:
     with pytest.raises(InvalidArgument, match="an engine for state followed by one for events"):
         await verify(config(engines))

@@ -383,7 +383,7 @@ def publishing(tp: Any = int, group: Any = None, **options: Any) -> App:
         ({"tp": str}, "breaks", "the new version cannot read"),
         ({"partitions": 2}, "compatible", "16 partitions"),
         ({"format": Json()}, "breaks", "MessagePack"),
-        ({"at": "nats://events.example/orders"}, "breaks", "it has moved"),
+        ({"at": "amqp://events.example/orders"}, "breaks", "it has moved"),
         ({"key": str}, "compatible", "any order"),
         ({"retention_s": 60}, "compatible", "older than 60 s"),
         ({"group": {"group": "email"}}, "compatible", "renamed"),

@@ -66,7 +66,7 @@ def test_each_command_has_help_with_examples(run: Run, command: str) -> None:
 def test_a_node_loads_nothing_of_testing_and_no_help_needs_an_extra() -> None:
     code = """
 import sys
-sys.modules.update(dict.fromkeys(["asyncpg", "cryptography", "jwt", "nats", "redis"]))
+sys.modules.update(dict.fromkeys(["asyncpg", "cryptography", "jwt", "redis"]))
 from coterie.cli import main
 main(["run", "--help"])
 assert "coterie.testing" not in sys.modules

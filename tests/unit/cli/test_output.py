@@ -120,11 +120,11 @@ def test_each_node_of_up_has_a_name_and_addresses_of_its_own() -> None:
 @pytest.mark.parametrize(
     ("url", "shown"),
     [
-        ("nats://user:secret@a:4222,b", "nats://user:(secret)@a:4222,b"),
+        ("other://user:secret@a:4222,b", "other://user:(secret)@a:4222,b"),
         ("postgres://:pw@h/db", "postgres://:(secret)@h/db"),
-        ("nats://token@h", "nats://(secret)@h"),
+        ("other://token@h", "other://(secret)@h"),
         ("redis://ann:p@s/s@host:1/0", "redis://ann:(secret)@host:1/0"),
-        ("nats://a:pw@h:1,nats://b:pw@g:2", "nats://a:(secret)@h:1,nats://b:(secret)@g:2"),
+        ("other://a:pw@h:1,other://b:pw@g:2", "other://a:(secret)@h:1,other://b:(secret)@g:2"),
         ("postgres://h/db?user=a&password=pw&x=1", "postgres://h/db?user=a&password=(secret)&x=1"),
         ("etcd://h?authToken=pw", "etcd://h?authToken=(secret)"),
         ("redis://ann:p?s#s s@host:1/0", "redis://ann:(secret)@host:1/0"),
@@ -147,7 +147,7 @@ def test_secrets_are_never_shown(tmp_path: Path) -> None:
     environment = {**os.environ, "COTERIE_HTTP_TOKEN": "token-in-environment"}
     for extra in ((), ("--json",)):
         done = subprocess.run(
-            (*COTERIE, "config", "sample.py", "--engine", "nats://me:hidden@h", *extra),
+            (*COTERIE, "config", "sample.py", "--engine", "etcd://me:hidden@h", *extra),
             capture_output=True, text=True, check=True, cwd=tmp_path, env=environment,
         )  # fmt: skip
         assert done.stdout.count("(secret)") == 3

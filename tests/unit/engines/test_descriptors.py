@@ -82,7 +82,7 @@ def test_the_command_line_lists_an_engine_that_another_package_adds(site: Path) 
     command = [sys.executable, "-m", "coterie", "lab", "list", "--json"]
     ran = subprocess.run(command, env={**os.environ, "PYTHONPATH": path}, stdout=subprocess.PIPE, check=True)
     rows = {row["engine"]: row for row in json.loads(ran.stdout)}
-    assert {"nats", "toy"} < rows.keys()
+    assert {"etcd", "toy"} < rows.keys()
     assert rows["toy"]["origin"] == "toy-server is not installed"
 
 
@@ -98,12 +98,12 @@ def test_client_libraries_are_needed_only_where_they_are_used() -> None:
     program = """
 import sys
 # As if they were not installed.
-clients = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "google", "grpc", "nats", "redis"]
+clients = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "google", "grpc", "redis"]
 sys.modules.update(dict.fromkeys(clients))
 from coterie.engines import all_engines, engines_that_outlive, load
 from coterie.ports import Durability
 
-assert len(engines_that_outlive(Durability.PROCESS_CRASH)) == 8
+assert len(engines_that_outlive(Durability.PROCESS_CRASH)) == 7
 for engine in all_engines():
     try:
         load(engine, engine.open or engine.open_topic or engine.open_rows)
@@ -114,5 +114,5 @@ for engine in all_engines():
     hints = [line.partition("pip install ")[2].rstrip(")") for line in ran.stdout.splitlines()]
     assert hints == [
         f"'coterie[{name}]'"
-        for name in ("nats", "etcd", "postgres", "redis", "kafka", "rabbitmq", "cassandra", "spanner")
+        for name in ("etcd", "postgres", "redis", "kafka", "rabbitmq", "cassandra", "spanner")
     ]

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coterie import App, Transaction
+from coterie import App
 from coterie.engines import engines_that_outlive
 from coterie.engines.memory.store import MemoryStore
 from coterie.errors import InvalidConfiguration, Unsupported
@@ -37,7 +37,7 @@ async def test_an_app_is_not_started_on_an_engine_that_cannot_keep_its_promises(
     app = App("a")
     app.map("ledger", int, durability=Durability.POWER_LOSS)
     store = MemoryStore(clock=SystemClock())
-    with pytest.raises(Unsupported, match=r"'ledger'.*outlive power loss.*'memory'.*give it: sqlite, nats"):
+    with pytest.raises(Unsupported, match=r"'ledger'.*outlive power loss.*'memory'.*give it: sqlite, etcd"):
         check_guarantees(app, store)
     await store.close()
 
@@ -46,7 +46,6 @@ def test_the_engines_that_keep_a_promise_are_named_with_the_configuration_that_i
     synced = "redis with `appendfsync always`"
     assert engines_that_outlive(Durability.POWER_LOSS) == [
         "sqlite",
-        "nats with one server that syncs always",
         "etcd",
         "postgres",
         synced,
@@ -55,7 +54,6 @@ def test_the_engines_that_keep_a_promise_are_named_with_the_configuration_that_i
         "spanner",
     ]
     assert engines_that_outlive(Durability.MACHINE_LOSS) == [
-        "nats with three replicas that sync always",
         "etcd with three members or more",
         "postgres with a majority of synchronous standbys",
         "zookeeper with three members or more",
@@ -73,25 +71,3 @@ async def test_a_strong_map_needs_a_linearizable_store() -> None:
     weak: Any = Weak()
     with pytest.raises(Unsupported, match=r"'stock'.*needs linearizable reads.*only eventual"):
         check_guarantees(app, weak)
-
-
-async def test_a_transaction_that_scans_needs_an_engine_that_checks_ranges() -> None:
-    class Unchecked:
-        guarantees = replace(MemoryStore(clock=SystemClock()).guarantees, range_checks=False)
-
-    app, store = App("a"), Unchecked()
-    waiting = app.map("waiting", int)
-
-    @app.transactional
-    async def count(txn: Transaction) -> int:
-        return len([item async for item in waiting.scan()]) + await txn.get(waiting, "scan", 0)
-
-    check_guarantees(app, store)  # type: ignore[arg-type]  # a scan of a map alone is no part of it
-
-    @app.transactional
-    async def first(txn: Transaction) -> str:
-        return (await txn.scan(waiting, limit=1))[0].key
-
-    with pytest.raises(Unsupported, match=r"'.*first' of the app 'a' needs `txn.scan`.*'memory'"):
-        check_guarantees(app, store)  # type: ignore[arg-type]
-    check_guarantees(app, MemoryStore(clock=SystemClock()))

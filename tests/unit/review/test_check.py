@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 import asyncpg
-import nats
 import pytest
 
 from coterie.cli import main
@@ -177,15 +176,6 @@ async def test_postgres_says_how_many_nodes_it_carries_and_gets_no_tables(check:
     said = answers(printed)
     assert said["carry"][0].endswith("busy ones, or 20 idle ones")
     assert said["failure"][0] == "the engine"
-
-
-@pytest.mark.servers("nats")
-async def test_nats_gets_no_streams(check: Check) -> None:
-    async with lab.start("nats") as server:
-        _, printed = await to_thread(check, PROGRAMS / "answered.py", "--engine", server.url, "--json")
-        async with await nats.connect(server.url) as client:
-            assert not await client.jetstream().streams_info()
-    assert answers(printed)["failure"][0] == "the engine"
 
 
 @pytest.mark.servers("redis")

@@ -115,7 +115,7 @@ def test_settings_from_files_and_commands(tmp_path: Path) -> None:
 
 
 def test_credentials_on_a_command_line_get_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
-    given = {"engine": f"redis://:{WORD}@db", "events": "nats://db", "http_token": WORD}
+    given = {"engine": f"redis://:{WORD}@db", "events": "kafka://db", "http_token": WORD}
     note_exposed(resolve(given, {"COTERIE_CLUSTER_KEY": WORD})[1])
     said = capsys.readouterr().err
     assert [line.split()[-1] for line in said.splitlines()] == [

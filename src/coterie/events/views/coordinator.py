@@ -33,6 +33,7 @@ from ...state.strong.batches import in_batches
 from ..events import ONLY, encode
 from ..keys import RELAY, Keys
 from ..letters import CALL, letter_of
+from ..positions import count_events
 from ..progress import read_cursor
 from ..topic import Subscription
 from .operators import Call
@@ -169,7 +170,7 @@ class Coordinator:
         subscription, partition = self._partitions[name]
         entry = await self._store.get(self._keys.cursor(subscription.name, partition))
         start = 0 if entry is None else read_cursor(entry.value).committed
-        return await subscription.topic.binding().count(partition, start, end)
+        return count_events(start, end)
 
     # Versions.
 

@@ -106,7 +106,7 @@ async def _measure(runtime: Runtime, topic: Topic[Any], interval_s: float) -> To
     if interval_s:
         await asyncio.sleep(interval_s)
         later = await facts_of(runtime, topic)
-        facts = await with_rates(topic.binding(), facts, later, clock.monotonic() - began)
+        facts = with_rates(facts, later, clock.monotonic() - began)
     return TopicSummary(**msgspec.structs.asdict(facts), dead_letters=dead)
 
 

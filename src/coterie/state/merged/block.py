@@ -93,7 +93,7 @@ class ReplicationBlock(Block):
         if log is None:
             raise Unsupported(
                 f"the map {min(self.maps)!r} keeps its changes in the engine's Log, and this engine has none",
-                hint="add one that does: etcd+nats, for instance",
+                hint="add one that does: etcd+postgres, for instance",
             )
         storage = self.storage = await open_storage(runtime, keys_by_log(self.maps.values()))
         for name, replica in storage.logs.items():

@@ -12,7 +12,6 @@ from ...ports.usage import Usage, queues_of
 from .catalog import Catalog
 from .layout import declarations_prefix, other_consistency
 from .maps import StrongMap
-from .scanning import Scanning
 from .transactions import TransactionBinding
 from .two_phase import Coordinator, Database
 
@@ -40,8 +39,6 @@ class StateBlock(Block):
                 durability=Durability.PROCESS_CRASH,
                 several_keys=True,
             )
-        for name in app.declared(Scanning):
-            yield Requirement(what=f"the transaction {name!r} of the app {app.name!r}", range_checks=True)
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)

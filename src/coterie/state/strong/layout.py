@@ -4,9 +4,8 @@ One key, `{app}/layout`, holds the tags of all maps. A process may trust its cop
 (Gray and Cheriton, "Leases", 1989). Whoever adds a tag waits that long before relying on it.
 
 * A commit checks the version of that key, which also renews the lease.
-* Writes of a single key skip the check, because engines have a fast path for them. So do all
-  commits on an engine without `shared_checks`. If such a write ends after the lease, the process reads the
-  layout again before it reports the result.
+* Writes of a single key skip the check, because engines have a fast path for them. If such a write ends
+  after the lease, the process reads the layout again before it reports the result.
 """
 
 from __future__ import annotations
@@ -124,7 +123,7 @@ class Layout:
         """By map, as this process last read them."""
         self.unchanged: Check = Check(f"{app}/layout", ABSENT)
         limits = store.guarantees
-        self._room = limits.max_commit_keys if limits.shared_checks else 0
+        self._room = limits.max_commit_keys
         """Commits with fewer keys than this can check the layout."""
         self.guarantees: StoreGuarantees = replace(limits, max_commit_keys=limits.max_commit_keys - 1)
         self.grant: Callable[[float], Coroutine[Any, Any, int]] = self._store.grant

@@ -2,7 +2,7 @@
 
 from coterie.testing import lab
 
-async with lab.start("nats", members=3, network="proxy") as cluster:
+async with lab.start("etcd", members=3, network="proxy") as cluster:
     ...  # use cluster.url
     await cluster.kill(await cluster.leader())
     await cluster.leader()  # another one

@@ -167,7 +167,7 @@ class Cassandra(Driver):
                     return
         raise LabError("the user cannot be added: Cassandra refuses its own superuser")
 
-    async def find_leader(self, candidates: Sequence[Member], of: str | None = None) -> Member:
+    async def find_leader(self, candidates: Sequence[Member]) -> Member:
         raise LabError("Cassandra has no leader")
 
     def engine_url(self, members: Sequence[Member]) -> str:

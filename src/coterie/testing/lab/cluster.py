@@ -269,17 +269,13 @@ class Cluster:
 
     # Leaders
 
-    async def leader(self, *, of: str | None = None, within_s: float | None = None) -> int:
-        """Return the member that leads now. Waits for one that runs and is not cut off from the majority.
-
-        `of` names what is led, for engines with several leaders: a stream of NATS (default: JetStream's meta
-        group).
-        """
+    async def leader(self, *, within_s: float | None = None) -> int:
+        """Return the member that leads now. Waits for one that runs and is not cut off from the majority."""
 
         async def ask() -> int:
-            return (await self.driver.find_leader(self._candidates(), of)).index
+            return (await self.driver.find_leader(self._candidates())).index
 
-        return await self._until(ask, f"a leader of {of or 'the cluster'}", self._members, within_s)
+        return await self._until(ask, "a leader of the cluster", self._members, within_s)
 
     async def wait_ready(self, *members: int) -> None:
         """Wait until members, by default all that run, serve clients."""

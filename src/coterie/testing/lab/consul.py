@@ -88,7 +88,7 @@ class Consul(Driver):
         if not await self._ask(member, "catalog/nodes?consistent"):
             raise NotYet("the leader is still taking over")
 
-    async def find_leader(self, candidates: Sequence[Member], of: str | None = None) -> Member:
+    async def find_leader(self, candidates: Sequence[Member]) -> Member:
         async def ask(member: Member) -> tuple[int, bool]:
             try:
                 raft = (await self._ask(member, "agent/self"))["Stats"]["raft"]

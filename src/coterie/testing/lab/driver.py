@@ -26,7 +26,7 @@ __all__ = ["Driver", "Member", "Options", "Site", "newest_leader"]
 class Options:
     """How a cluster is set up.
 
-    Clients log in with `user` and `password`, or with a `token` (NATS, Consul). With `tls`, clients and
+    Clients log in with `user` and `password`, or with a `token` (Consul). With `tls`, clients and
     members use TLS, with certificates made for the cluster. `settings` are the engine's, by its own names.
     They override those of the laboratory, which keep every acknowledged write.
     """
@@ -130,11 +130,8 @@ class Driver(abc.ABC):
         """Return if a member serves clients. Raises `NotYet` if it does not yet."""
 
     @abc.abstractmethod
-    async def find_leader(self, candidates: Sequence[Member], of: str | None = None) -> Member:
-        """Return which of the candidates, all of them running, leads. Raises `NotYet` if none does.
-
-        `of` names what is led, for engines with more than one leader.
-        """
+    async def find_leader(self, candidates: Sequence[Member]) -> Member:
+        """Return which of the candidates, all of them running, leads. Raises `NotYet` if none does."""
 
     async def finish(self) -> None:  # noqa: B027 - most have nothing to do
         """Finish the first start, when all members serve: add users, for instance."""
@@ -166,7 +163,7 @@ class Driver(abc.ABC):
 
 
 async def newest_leader(
-    candidates: Sequence[Member], ask: Callable[[Member], Awaitable[tuple[int, bool]]], of: str = ""
+    candidates: Sequence[Member], ask: Callable[[Member], Awaitable[tuple[int, bool]]]
 ) -> Member:
     """Return the member that leads in the newest term. Raises `NotYet` if none does.
 
@@ -178,4 +175,4 @@ async def newest_leader(
     for member, (term, leads) in zip(candidates, answers, strict=True):
         if leads and term == newest:
             return member
-    raise NotYet(f"no member says that it leads{of and f' {of}'}")
+    raise NotYet("no member says that it leads")

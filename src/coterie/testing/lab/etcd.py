@@ -70,7 +70,7 @@ class Etcd(Driver):
         if status.get("errors"):
             raise NotYet(f"errors: {status['errors']}")
 
-    async def find_leader(self, candidates: Sequence[Member], of: str | None = None) -> Member:
+    async def find_leader(self, candidates: Sequence[Member]) -> Member:
         async def ask(member: Member) -> tuple[int, bool]:
             try:
                 status = await self._ask(member, "/v3/maintenance/status", {})

@@ -121,7 +121,7 @@ class Kafka(Driver):
         if missing:
             raise NotYet(f"{member.name} does not know the brokers {sorted(missing)} yet")
 
-    async def find_leader(self, candidates: Sequence[Member], of: str | None = None) -> Member:
+    async def find_leader(self, candidates: Sequence[Member]) -> Member:
         async def ask(member: Member) -> tuple[int, bool]:
             try:  # Each member notes its last vote.
                 state = json.loads((member.data / "__cluster_metadata-0" / "quorum-state").read_text())

@@ -189,7 +189,7 @@ class Postgres(Driver):
         if streams != "1":
             raise NotYet(f"{member.name} does not stream from {self.primary.name}")
 
-    async def find_leader(self, candidates: Sequence[Member], of: str | None = None) -> Member:
+    async def find_leader(self, candidates: Sequence[Member]) -> Member:
         timeline = "left(pg_walfile_name(pg_current_wal_lsn()), 8)"
 
         async def ask(member: Member) -> str:

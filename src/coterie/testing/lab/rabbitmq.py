@@ -162,7 +162,7 @@ class RabbitMQ(Driver):
         if said.rfind(_STARTED) <= said.rfind(b"Stopping RabbitMQ"):  # A member in a minority stops serving.
             raise NotYet(f"{member.name} has not finished starting")
 
-    async def find_leader(self, candidates: Sequence[Member], of: str | None = None) -> Member:
+    async def find_leader(self, candidates: Sequence[Member]) -> Member:
         """Return the first of the candidates: any member serves all queues, whichever leads them."""
         if not candidates:
             raise NotYet("no member reaches a majority")

@@ -86,7 +86,7 @@ class Redis(Driver):
         if state["role"] == "slave" and state.get("master_link_status") != "up":
             raise NotYet(f"{member.name} has no link to its primary: {state.get('master_link_status')}")
 
-    async def find_leader(self, candidates: Sequence[Member], of: str | None = None) -> Member:
+    async def find_leader(self, candidates: Sequence[Member]) -> Member:
         async def leads(member: Member) -> bool:
             try:
                 return (await self._replication(member))["role"] == "master"

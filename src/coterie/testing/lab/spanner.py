@@ -59,7 +59,7 @@ class Spanner(Driver):
         create_database = load(ENGINE, "coterie.testing.lab.spanner_admin:create_database")
         await create_database(await self.site.network.admin(member.name, "client"), _DATABASE)
 
-    async def find_leader(self, candidates: Sequence[Member], of: str | None = None) -> Member:
+    async def find_leader(self, candidates: Sequence[Member]) -> Member:
         return self.site.members[0]
 
     def path(self, members: Sequence[Member]) -> str:

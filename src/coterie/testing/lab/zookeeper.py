@@ -111,7 +111,7 @@ class ZooKeeper(Driver):
     async def check_ready(self, member: Member) -> None:
         await self._state(member)
 
-    async def find_leader(self, candidates: Sequence[Member], of: str | None = None) -> Member:
+    async def find_leader(self, candidates: Sequence[Member]) -> Member:
         async def ask(member: Member) -> tuple[int, bool]:
             try:
                 return await self._state(member)

@@ -32,7 +32,7 @@ def test_certificates_that_cannot_be_used_are_refused() -> None:
         ClientConfig(tls=True, ca_file="/nowhere/ca.pem").tls_context()
 
 
-@pytest.mark.parametrize("scheme", ["postgresql", "nats", "redis", "etcd", "kafka", "sqlite"])
+@pytest.mark.parametrize("scheme", ["postgresql", "redis", "etcd", "kafka", "sqlite"])
 @pytest.mark.parametrize("mark", "/?#[]")
 async def test_a_password_that_was_not_escaped_is_refused_and_not_shown(scheme: str, mark: str) -> None:
     with pytest.raises(InvalidConfiguration) as refused:
@@ -42,12 +42,12 @@ async def test_a_password_that_was_not_escaped_is_refused_and_not_shown(scheme: 
 
 
 def test_the_parts_of_a_url() -> None:
-    assert split_url("nats://ann:p%2Fw@a:1,b:2?user=a@b").netloc == "ann:p%2Fw@a:1,b:2"
+    assert split_url("etcd://ann:p%2Fw@a:1,b:2?user=a@b").netloc == "ann:p%2Fw@a:1,b:2"
     with pytest.raises(InvalidConfiguration, match="port"):
         split_url("postgresql://a:5432,b:99999/db")
 
 
-@pytest.mark.parametrize("scheme", ["postgresql", "nats", "redis", "etcd"])
+@pytest.mark.parametrize("scheme", ["postgresql", "redis", "etcd"])
 @pytest.mark.parametrize("typo", [":/", ":///", "//", ":"])
 async def test_a_mistyped_url_does_not_show_its_password(scheme: str, typo: str) -> None:
     url = f"{scheme}{typo}ann:hunter2@host/0"

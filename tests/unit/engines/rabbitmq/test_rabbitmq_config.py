@@ -58,5 +58,5 @@ def test_it_is_no_log_and_the_error_says_what_is(
         main([*words.split(), "--json"])
     assert ended.value.code == 2
     hint = json.loads(capsys.readouterr().out)["error"]["hint"]
-    assert "nats, postgres, redis, kafka" in hint
+    assert "postgres, redis, kafka" in hint
     assert "at=URL" in hint

@@ -8,7 +8,7 @@ from contextlib import suppress
 from ....errors import Conflict, Fenced, InvalidArgument, Outcome, TooLarge
 from ....ports.store import ABSENT, Check, Commit, Entry, Fence, Page, Put, Range, Store
 from ..suite import check, expect, expect_equal, raises
-from .fixture import StoreFixture, checks_ranges, contents, multi_key, put, single_key, versions
+from .fixture import StoreFixture, contents, multi_key, put, single_key, versions
 
 _REFUSED = Outcome.NOT_APPLIED
 
@@ -135,7 +135,7 @@ async def versions_rise_over_a_deletion(fixture: StoreFixture) -> None:
     expect(old < deleted < new, f"the versions are {old}, {deleted} and {new}")
 
 
-@check(when=checks_ranges)
+@check
 async def a_range_is_checked_against_new_entries(fixture: StoreFixture) -> None:
     """A commit that names what it read in a range fails when the range has got another entry since."""
     store = fixture.store
@@ -169,7 +169,7 @@ async def a_range_is_checked_against_new_entries(fixture: StoreFixture) -> None:
         await store.commit(Commit((Put("nothing/2", b""),), ranges=(nothing,)))
 
 
-@check(when=checks_ranges)
+@check
 async def the_first_of_a_queue_is_taken_once(fixture: StoreFixture) -> None:
     """Clients that take the first entry of a range, while others add entries, take each once and in order."""
     clients = [fixture.store, await fixture.connect()]

@@ -12,7 +12,6 @@ from ..suite import eventually
 __all__ = [
     "Replay",
     "StoreFixture",
-    "checks_ranges",
     "contents",
     "durable",
     "lease_ttl_s",
@@ -55,11 +54,6 @@ def multi_key(fixture: StoreFixture) -> bool:
 def single_key(fixture: StoreFixture) -> bool:
     """Whether commits of several keys are refused."""
     return not fixture.store.guarantees.multi_key_commit
-
-
-def checks_ranges(fixture: StoreFixture) -> bool:
-    """Whether commits can check a range of keys."""
-    return fixture.store.guarantees.range_checks
 
 
 def durable(fixture: StoreFixture) -> bool:

@@ -13,7 +13,7 @@ from itertools import product
 from ....errors import Conflict, CoterieError, Fenced, LeaseLost
 from ....ports.store import ABSENT, Check, Commit, Fence, Put, Range, Store
 from ..suite import check, expect, expect_equal, raises
-from .fixture import StoreFixture, checks_ranges, contents, lease_ttl_s, multi_key, put
+from .fixture import StoreFixture, contents, lease_ttl_s, multi_key, put
 
 _LEADS = (0, 1, -1, 2, -2, 0, 3, -3, 5, -5)
 _PREFIXES = ("", "app/map/seats/")
@@ -80,7 +80,7 @@ async def an_absent_key_stays_so_until_the_write(fixture: StoreFixture) -> None:
         expect_equal(sum(created), 1, "the number of commits that found the other key absent")
 
 
-@check(when=checks_ranges)
+@check
 async def one_client_fills_an_empty_range(fixture: StoreFixture) -> None:
     """Of clients that find a range empty and each add a key to it, exactly one succeeds."""
     store = fixture.store
@@ -96,11 +96,7 @@ async def one_client_fills_an_empty_range(fixture: StoreFixture) -> None:
         expect_equal(len(await contents(store, prefix)), 1, "the number of keys in the range")
 
 
-def _ranges_and_several_keys(fixture: StoreFixture) -> bool:
-    return checks_ranges(fixture) and multi_key(fixture)
-
-
-@check(when=_ranges_and_several_keys)
+@check(when=multi_key)
 async def a_range_sees_puts_that_check_nothing(fixture: StoreFixture) -> None:
     """A commit that needs an empty range never follows a put into it, also of a key that was there before."""
     store, other = fixture.store, await fixture.connect()

@@ -32,9 +32,9 @@ class Weakness(enum.StrEnum):
     """An anomaly of real engines; see the table of guarantees in the documentation."""
 
     STALE_READS = "stale-reads"
-    """Reads are served by a replica that lags behind: NATS KV with Direct Get, PostgreSQL's standbys."""
+    """Reads are served by a replica that lags behind: PostgreSQL's standbys, for instance."""
     LOST_WRITES = "lost-writes"
-    """The newest acknowledged writes are lost with the leader: Redis with Sentinel, JetStream's default."""
+    """The newest acknowledged writes are lost with the leader: Redis with Sentinel, for instance."""
     REPEATED_WRITES = "repeated-writes"
     """The client repeats a write whose answer was lost, so it is applied twice: clients of etcd."""
 

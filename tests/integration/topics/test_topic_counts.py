@@ -1,20 +1,16 @@
-"""On NATS an append takes 1,024 offsets. Lag, rates and readers must count events, not offsets."""
+"""Lag, rates, readers and rewinding agree on the number of events."""
 
 from __future__ import annotations
 
 import asyncio
 
-import pytest
-
 from coterie import App
 from coterie.events.facts import facts_of, with_rates
 from coterie.events.rewinding import plan_rewind, rewind
-from coterie.testing import Cluster, lab
-
-pytestmark = pytest.mark.servers("nats")
+from coterie.testing import Cluster
 
 
-async def test_counts_and_readers_on_nats() -> None:
+async def test_counts_and_readers_agree() -> None:
     app, working, seen = App("shop"), asyncio.Event(), list[int]()
     numbers = app.topic("numbers", int, key=lambda _: "k", partitions=1)
 
@@ -23,7 +19,7 @@ async def test_counts_and_readers_on_nats() -> None:
         await working.wait()
         seen.append(number)
 
-    async with lab.start("nats") as server, Cluster(app, nodes=1, engine=server.url, lease_s=60) as cluster:
+    async with Cluster(app, nodes=1, lease_s=60) as cluster:
         runtime, publisher = cluster.nodes[0].runtime, numbers.binding()
         before = await facts_of(runtime, numbers)
         for batch in ([0], [1, 2, 3], [4]):
@@ -33,7 +29,7 @@ async def test_counts_and_readers_on_nats() -> None:
         working.set()
         while await audit.lag():
             await asyncio.sleep(0.05)
-        facts = await with_rates(publisher, before, await facts_of(runtime, numbers), 1)
+        facts = with_rates(before, await facts_of(runtime, numbers), 1)
         assert facts.published_per_s == facts.groups[0].handled_per_s == 5
         assert facts.groups[0].partitions[0].offset == facts.partitions[0].next
 
@@ -43,8 +39,8 @@ async def test_counts_and_readers_on_nats() -> None:
         async with publisher.tail.reader(reader.positions) as reader:
             assert (await reader.next()).value == 1  # No gap: only what it has read is gone.
 
-        async with publisher.tail.reader(facts.partitions[0].next - 1) as between:
-            assert await between.next(wait=False) is None
+        async with publisher.tail.reader(facts.partitions[0].next) as at_end:
+            assert await at_end.next(wait=False) is None
 
         planned = await plan_rewind(audit, 0, reader.positions[0].offset)
         await rewind(runtime, audit, planned)
@@ -54,4 +50,4 @@ async def test_counts_and_readers_on_nats() -> None:
 
         for _ in range(50):
             await numbers.publish_many(range(100))
-        assert (await facts_of(runtime, numbers)).events == pytest.approx(5004, rel=0.1)
+        assert (await facts_of(runtime, numbers)).events == 5004
