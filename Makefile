@@ -17,7 +17,7 @@ PYTHONS := $(shell sed -n 's/.*Python :: \(3\.[0-9]*\)".*/python-\1/p' pyproject
 FOR_SLOW := console-tools system-packages promtool tls-servers $(firstword $(PYTHONS)) $(lastword $(PYTHONS)) \
   $(addprefix server-,etcd kafka pgbouncer rabbitmq redis valkey)
 FOR_ALL := $(FOR_SLOW) $(PYTHONS) anvil client-generators integrations ledger-verifiers varnish \
-  $(addprefix server-,cassandra consul etcdutl hadoop lambda ray spark zookeeper)
+  $(addprefix server-,cassandra consul etcdutl hadoop lambda spark zookeeper)
 FOR_RUN := run $(addprefix server-,$(if $(findstring :,$(ENGINE)),,$(subst +, ,$(ENGINE))))
 
 .PHONY: help run check test test-slow test-all universe bench docs dist format clean

@@ -1,16 +1,15 @@
 """Count the words in a folder, on two nodes. One of them is killed halfway, and the result is the same.
 
     python examples/word_count.py docs
-    python examples/word_count.py s3://bucket/texts --pool dask://scheduler:8786
+    python examples/word_count.py s3://bucket/texts
 
-The folder is anything that fsspec can list. A pool needs this file on its `PYTHONPATH`.
+The folder is anything that fsspec can list.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import os
 import re
 import sys
 from collections import Counter
@@ -50,16 +49,15 @@ async def count(urls: list[str], engine: str, victim: asyncio.subprocess.Process
     print(", ".join(f"{word} {times:,}" for word, times in total.most_common(10)))
 
 
-async def main(folder: str, pool: str) -> None:
+async def main(folder: str) -> None:
     system, path = fsspec.url_to_fs(folder)
     urls = [system.unstrip_protocol(each) for each in system.find(path)]
     with TemporaryDirectory() as data:
         engine = f"sqlite:///{data}/words.db"
         command = "-m", "coterie", "run", __file__, "--engine", engine, "--data", data, "--http", "off"
-        environment = os.environ | ({"COTERIE_POOL": pool} if pool else {})
         nodes = [
             await asyncio.create_subprocess_exec(
-                sys.executable, *command, "--log-level", "critical", env=environment, stdout=sys.stderr
+                sys.executable, *command, "--log-level", "critical", stdout=sys.stderr
             )
             for _ in range(2)
         ]
@@ -75,6 +73,5 @@ async def main(folder: str, pool: str) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("folder")
-    parser.add_argument("--pool", default="", help="dask://, ray:// or lambda://; by default the nodes' own")
     options = parser.parse_args()
-    asyncio.run(main(options.folder, options.pool))
+    asyncio.run(main(options.folder))

@@ -29,11 +29,11 @@ import pytest
 from requirements import NOT_TESTED, not_tested
 
 from coterie.testing.lab import LabError
-from coterie.testing.lab.registry import POOLS, PROGRAMS, find
+from coterie.testing.lab.registry import PLATFORMS, PROGRAMS, find
 
 Tier = Literal["fast", "slow", "all"]
 TARGETS: dict[Tier, str] = {"fast": "make test", "slow": "make test-slow", "all": "make test-all"}
-SERVERS = {*PROGRAMS, *POOLS, "browser"}
+SERVERS = {*PROGRAMS, *PLATFORMS, "browser"}
 SERVERS_IN_CI = {"browser", "etcd", "kafka", "pgbouncer", "postgres", "rabbitmq", "redis", "valkey"}
 
 

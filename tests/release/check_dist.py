@@ -35,9 +35,6 @@ MODULES = {
     "rabbitmq": "coterie.engines.rabbitmq.queue",
     "cassandra": "coterie.engines.cassandra.session",
     "spanner": "coterie.engines.spanner.client",
-    "dask": "coterie.integrations.dask",
-    "ray": "coterie.integrations.ray",
-    "lambda": "coterie.integrations.aws",
     "spark": "coterie.integrations.spark",
     "yarn": "coterie.integrations.yarn",
     "otel": "coterie.kernel.telemetry.otlp, coterie.kernel.telemetry.otlp_metrics",
@@ -77,7 +74,6 @@ CASES = [
     ),
     case("sqlalchemy", "aiosqlite greenlet", "integration/tables/test_sql_steps.py -k sqlite"),
     case("django", "sqlalchemy", "integration/tables/test_django.py -k 'sqlite and test_database'"),
-    case("dask", "", "integration/pools/test_pools.py -k dask"),
     case("otel", "", "integration/tracing/test_otlp.py integration/metrics/test_metrics_over_otlp.py"),
     case("security", "uvloop", "integration/tls/test_authority.py integration/attacks/test_forged_tokens.py"),
     case("ethereum", "", "unit/ethereum"),
@@ -87,8 +83,6 @@ CASES = [
     case("kafka", "", conformance("kafka"), SLOW),
     case("rabbitmq", "", "integration/rabbitmq -k 'arrive or routes or reported'", SLOW),
     case("cassandra", "cryptography", "integration/cassandra -k logins", EXHAUSTIVE),
-    case("ray", "fsspec", "integration/pools/test_pools.py -k ray", EXHAUSTIVE),
-    case("lambda", "awslambdaric", "integration/pools/test_pools.py -k 'contract and lambda'", EXHAUSTIVE),
     case("spark", "pydantic", "integration/hadoop/test_spark_source.py -k columns", EXHAUSTIVE),
 ]
 """An extra, what else its tests need, and a few of them. A mark names the target that has their servers."""

@@ -29,14 +29,10 @@ MAY_ASK_THE_MACHINE += ("kernel/telemetry/log_output.py",)  # Its thread serves 
 EXTRAS = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "grpc", "redis", "sqlite3"]
 EXTRAS += ["aiohttp", "click", "cryptography", "httpx", "opentelemetry", "pydantic", "rich", "uvloop"]
 EXTRAS += [
-    "boto3",
-    "botocore",
-    "distributed",
     "django",
     "eth_account",
     "eth_utils",
     "pyspark",
-    "ray",
     "sqlalchemy",
 ]
 NEED_A_PROJECT = {f"coterie.django.{name}" for name in ("backend", "models", "setup", "simulation")}

@@ -1,1 +1,1 @@
-"""Thin adapters to other systems. Each needs the extra of its name; for `aws`, that is `lambda`."""
+"""Thin adapters to other systems. Each but `aws` needs the extra of its name."""

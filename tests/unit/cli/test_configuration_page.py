@@ -97,7 +97,7 @@ def test_each_setting_can_be_given_in_each_place(tmp_path: Path, without: tuple[
         "tls_members": "m", "rows": "cassandra://h", "audit_s": 1e7,
         "listen": "127.0.0.1:1", "http": "[::1]:2", "data": "d", "cluster_key": "k" * 16, "http_token": "t",
         "lease_s": 7.0, "gossip_s": 0.25, "drain_s": 8.0, "replies_s": 9.0, "runs_s": 7200.0,
-        "queues": "default", "threads": 3, "workers": 2, "pool": "dask://h:1",
+        "queues": "default", "threads": 3, "workers": 2,
         "zone": "east", "weight": 2.0, "advertise": "host", "shutdown_delay_s": 1.0,
         "tracing": "off", "trace_sample": 0.5, "trace_slow_s": 2.0, "trace_incoming_per_s": 5.0,
         "log_level": "info", "release": "1.4", "grpc": "127.0.0.1:9000", "region": "eu",

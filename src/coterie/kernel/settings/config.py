@@ -49,7 +49,7 @@ _IN_TABLES = {
     "gateway": "http grpc http_token",
     "security": "cluster_key certificates tls tls_members tls_peers",
     "edges": "edge_maps edge sync sync_every_s local_services edge_token edge_ca edge_certificate",
-    "work": "queues threads workers pool",
+    "work": "queues threads workers",
     "retention": "replies_s runs_s audit_s",
     "telemetry": "tracing trace_sample trace_slow_s trace_incoming_per_s log_level log_format",
 }
@@ -176,9 +176,6 @@ class NodeConfig:
     workers: Annotated[int, Range(0, 10_000)] | None = _setting(
         None, "How many tasks it runs in processes at a time; by default one a core. With 0 they use threads."
     )
-    pool: str = _setting(
-        "", "Runs those tasks on `dask://`, `ray://` or `lambda://` instead, by default 32 at a time.", "URL"
-    )
 
     lease_s: Annotated[float, Range(0.2, 3600, or_zero=True)] = _setting(
         0.0, "How long a silent node stays a member and keeps its locks; 0 for what the engine needs."
@@ -245,8 +242,6 @@ class NodeConfig:
         self._check_urls()
         self._check_tls()
         parse_levels(self.log_level)
-        if self.pool and self.workers == 0:
-            raise InvalidConfiguration("with workers=0, nothing would run on the pool", hint="remove one")
         if self.edge:
             self._check_edge()
         elif self.sync or self.sync_every_s or self.local_services:
@@ -263,7 +258,7 @@ class NodeConfig:
     def worker_count(self) -> int:
         """`workers`, or its default."""
         cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
-        return (32 if self.pool else cores) if self.workers is None else self.workers
+        return cores if self.workers is None else self.workers
 
     def _check_names(self) -> None:
         if len(self.name) > 64 or not self.name.isprintable() or set(self.name) & {" ", "/"}:

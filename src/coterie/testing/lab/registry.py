@@ -12,7 +12,7 @@ from .binaries import Binary, Recipe, locate, version_of
 from .driver import Driver
 from .errors import LabError
 
-__all__ = ["ENGINES", "POOLS", "PROGRAMS", "SERVERS", "driver_of", "find", "recipe_of"]
+__all__ = ["ENGINES", "PLATFORMS", "PROGRAMS", "SERVERS", "driver_of", "find", "recipe_of"]
 
 SERVERS: Mapping[str, tuple[EngineDescriptor, str]] = {
     name: (engine, driver) for engine in all_engines() for name, driver in engine.servers.items()
@@ -28,9 +28,7 @@ _HADOOP = "3.5.0"
 # Not the shaded jars `hadoop-client-*`: they lack MapReduce's application master.
 _HADOOP_PARTS = ["common", "hdfs", "hdfs-client", "mapreduce-client-app", "mapreduce-client-jobclient"]
 _HADOOP_PARTS += ["yarn-server-nodemanager", "yarn-server-resourcemanager", "yarn-server-timelineservice"]
-POOLS: Mapping[str, Recipe] = {
-    "dask": Recipe(program="dask", wheel="distributed", read_version=lambda _: version("distributed")),
-    "ray": Recipe(program="ray", wheel="ray[client]", read_version=lambda _: version("ray")),
+PLATFORMS: Mapping[str, Recipe] = {
     "lambda": Recipe(
         program="aws-lambda-rie",
         go_module="github.com/aws/aws-lambda-runtime-interface-emulator/cmd/aws-lambda-rie",
@@ -48,7 +46,7 @@ POOLS: Mapping[str, Recipe] = {
     ),
     "spark": Recipe(program="spark-submit", wheel="pyspark", read_version=lambda _: version("pyspark")),
 }
-"""Systems that run tasks or jobs. They are installed only by name."""
+"""Systems that run functions or jobs. They are installed only by name."""
 
 
 def driver_of(name: str) -> type[Driver]:
@@ -60,9 +58,9 @@ def driver_of(name: str) -> type[Driver]:
 
 
 def recipe_of(name: str) -> Recipe:
-    """Return where one of `PROGRAMS` or `POOLS` comes from. Raises `LabError` for another name."""
-    if name in POOLS:
-        return POOLS[name]
+    """Return where one of `PROGRAMS` or `PLATFORMS` comes from. Raises `LabError` for another name."""
+    if name in PLATFORMS:
+        return PLATFORMS[name]
     if name == _POOLER:
         return Recipe(program=_POOLER, debian=_POOLER, globs=("/usr/sbin",))
     if name == "etcdutl":

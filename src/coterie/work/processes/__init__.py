@@ -7,6 +7,5 @@ started as well. When the node's end of their socket closes, the template kills 
 
 from .jobs import SLICE_S, Job
 from .pool import Workers
-from .remote import RemoteWorkers
 
-__all__ = ["SLICE_S", "Job", "RemoteWorkers", "Workers"]
+__all__ = ["SLICE_S", "Job", "Workers"]

@@ -15,7 +15,7 @@ from ...kernel.telemetry import Family, Key, Reading, gauge, gauges
 from ...ports.background import Background
 from ...ports.store import Entry
 from ...ports.usage import Usage
-from ..processes import RemoteWorkers, Workers
+from ..processes import Workers
 from .keys import Keys
 from .runner import Runner
 from .runs import Runs
@@ -58,12 +58,7 @@ class WorkflowBlock(Block):
         jobs = [each.job for each in workflows.values() if isinstance(each, Task) and each.job is not None]
         if jobs:
             modules = self.runtime.app.presence.imports | {job.module: job.file for job in jobs}
-            url, size = self.runtime.config.pool, self.runtime.config.worker_count
-            if url and self.runtime.node:
-                self._workers = remote = RemoteWorkers(url, size, modules)
-                remote.warn_of_limits(jobs)
-            else:
-                self._workers = Workers(size, modules)
+            self._workers = Workers(self.runtime.config.worker_count, modules)
             self.runtime.bindings[Workers] = self._workers
         if self.runtime.node:
             self._runner = Runner(self.runtime, workflows)

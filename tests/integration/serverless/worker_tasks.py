@@ -1,4 +1,4 @@
-"""The program that each pool runs."""
+"""Tasks that run in a node's worker processes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 from coterie import App, Retry, step_key
 from coterie.integrations.aws import invoke
 
-app = App("pooled")
+app = App("worker-tasks")
 stock = app.map("stock", int)
 ONCE = Retry(attempts=1)
 
@@ -49,12 +49,6 @@ def linger(file: str) -> None:
     Path(f"{file}.new").rename(file)
     while Path(file).exists():
         time.sleep(0.05)
-
-
-if "ON_THE_POOL" not in os.environ:
-
-    @app.task(process=True, retry=ONCE)
-    def newer() -> None: ...
 
 
 @app.task(process=True, retry=ONCE)

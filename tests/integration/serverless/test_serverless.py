@@ -12,8 +12,8 @@ from typing import Any
 import httpx
 import psutil
 import pytest
+from lambda_emulator import Emulator, until
 from serverless import app, opened, paid
-from test_pools import Site, until
 
 from coterie.errors import InvalidConfiguration
 from coterie.kernel.membership import MembershipBlock
@@ -63,7 +63,7 @@ async def test_an_engine_in_the_sandbox_is_refused(tmp_path: Path) -> None:
             pass
 
 
-async def pay(site: Site, hold: Path, key: str) -> dict[str, Any]:
+async def pay(emulator: Emulator, hold: Path, key: str) -> dict[str, Any]:
     """Invoke a sandbox as API Gateway would."""
     headers = {"host": "localhost", "content-type": "application/json", "idempotency-key": key}
     event = {
@@ -73,8 +73,7 @@ async def pay(site: Site, hold: Path, key: str) -> dict[str, Any]:
         "body": json.dumps({"hold": str(hold)}),
     }
     async with httpx.AsyncClient(timeout=200) as client:
-        url = f"http://127.0.0.1:{site.port}/2015-03-31/functions/function/invocations"
-        return (await client.post(url, json=event)).json()
+        return (await client.post(emulator.url, json=event)).json()
 
 
 @pytest.mark.exhaustive
@@ -83,7 +82,7 @@ async def test_a_payment_counts_once_across_a_freeze_in_the_emulator(
     tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     (hold := tmp_path / "hold").touch()
-    one, other = (Site("lambda", request) for _ in range(2))
+    one, other = (Emulator(request) for _ in range(2))
     async with lab.start("postgres") as server, app.connect(server.engine_url):
         options = {"handler": "serverless.handler", "COTERIE_ENGINE": server.engine_url}
         async with one.running(**options), other.running(**options):
