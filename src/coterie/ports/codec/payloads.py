@@ -1,0 +1,81 @@
+"""`PayloadCodec`: the one hook with which a program transforms its data before Coterie stores it."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from ...errors import CorruptData, InvalidConfiguration
+
+__all__ = ["PLAIN_PAYLOADS", "PayloadCodec", "PayloadHook", "UndecodablePayload"]
+
+_ENCODED = b"\xc1e"
+"""Marks what a codec has encoded. No value in MessagePack or JSON begins like this."""
+
+
+class PayloadCodec(Protocol):
+    """Transforms the payloads that an app stores, usually to encrypt them: `App("shop", payload_codec=...)`.
+
+    Payloads are arguments, results, signals, the values of maps, the state of actors, and events, also in the
+    rows that Coterie writes to your own database. Keys, ids, headers and errors are not payloads.
+
+    Both methods are called on the event loop and on other threads, so they must be quick and thread-safe.
+    """
+
+    def encode(self, payload: bytes, /) -> bytes:
+        """Return what to store in place of `payload`. It may differ from call to call."""
+        ...
+
+    def decode(self, stored: bytes, /) -> bytes:
+        """Return the payload that `encode` was given, or raise any exception if that is not possible."""
+        ...
+
+
+class UndecodablePayload(CorruptData):
+    """The payload may be intact, but this process cannot decode it. Work that needs it is not given up."""
+
+
+class PayloadHook:
+    """Applies an app's `PayloadCodec`, if it has one. A payload that was stored without it stays readable."""
+
+    __slots__ = ("_codec",)
+
+    def __init__(self, codec: PayloadCodec | None = None) -> None:
+        methods = (getattr(codec, name, None) for name in ("encode", "decode"))
+        if codec is not None and (isinstance(codec, type) or not all(map(callable, methods))):
+            raise InvalidConfiguration(
+                f"payload_codec must have the methods encode and decode, but it is a {type(codec).__name__}",
+                hint="pass an instance of a class in which both take bytes and return bytes",
+            )
+        self._codec = codec
+
+    @property
+    def is_active(self) -> bool:
+        """Whether there is a codec."""
+        return self._codec is not None
+
+    def encode(self, payload: bytes) -> bytes:
+        """Return a payload as it is stored. An empty one stays empty. Raises what the codec raises."""
+        if self._codec is None or not payload:
+            return payload
+        return _ENCODED + self._codec.encode(payload)
+
+    def decode(self, stored: bytes) -> bytes:
+        """Return the payload that `encode` was given. Raises `UndecodablePayload`."""
+        if not stored.startswith(_ENCODED):
+            return stored
+        if self._codec is None:
+            raise UndecodablePayload(
+                "a stored value was encoded by a payload codec, but this program has none",
+                hint="pass the same codec to every version of the app: App(..., payload_codec=...)",
+            )
+        try:
+            return self._codec.decode(stored[len(_ENCODED) :])
+        except Exception as error:
+            raise UndecodablePayload(
+                f"the payload codec cannot decode a stored value: {type(error).__name__}",
+                hint="every process needs a new key before any process encrypts with it",
+            ) from error
+
+
+PLAIN_PAYLOADS = PayloadHook()
+"""The hook of an app without a codec."""
