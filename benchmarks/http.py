@@ -63,14 +63,8 @@ class Backend:
         self.shop = Shop()
         self.services: Mapping[str, ServiceSpec] = {"Shop": describe(Shop)}
         self.errors = ErrorRegistry()
-        self.topics: dict[str, Any] = {}
-        self.subscriptions: dict[str, Any] = {}
         self.clock = SystemClock()
         self.entropy = SystemEntropy()
-        self.store: Any = None  # Only tickets need one.
-
-    def tail(self, topic: Any) -> Any:
-        raise NotImplementedError
 
     async def invoke(
         self,

@@ -54,9 +54,9 @@ install_dev() {
     --group dev --group bench --group docs --group engines
 }
 
-# The formatter, type checker and accessibility checker of the console, and the schema of AsyncAPI.
+# The formatter, type checker and accessibility checker of the console.
 install_console_tools() {
-  npm_install "$VENV/share" @asyncapi/specs@6.11.1 axe-core@4.14.1 prettier@3.10.3 typescript@7.1.2
+  npm_install "$VENV/share" axe-core@4.14.1 prettier@3.10.3 typescript@7.1.2
 }
 
 # Java for Kafka, network namespaces for partitions, MariaDB for own tables, a browser for the console, and the

@@ -49,8 +49,6 @@ async def when_ready(convert: Callable[..., E], *arguments: object) -> E:
 class Format(ABC):
     """Turns the events of a topic into bytes and headers, and back. Subclass it for a format of your own."""
 
-    content_type: str = "application/octet-stream"
-    """The media type of values, as `/asyncapi.json` shows it."""
     id_header: str = ""
     """The header in which every event must carry a unique id, if the format requires one."""
 
@@ -87,8 +85,6 @@ class Format(ABC):
 
 class MessagePack(Format):
     """The format of an app's own topics."""
-
-    content_type = "application/msgpack"
 
     def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as MessagePack."""

@@ -1,4 +1,4 @@
-"""Reading a topic without a group: `topic.read()`, `coterie topics tail`, and browsers.
+"""Reading a topic without a group: `topic.read()`, `coterie topics tail`, and Spark.
 
 All readers of a topic in one process share a `Tail`, which follows each partition once and caches its newest
 records. A reader is only a position in each partition. It has no queue: one that falls behind the cache reads
@@ -25,7 +25,7 @@ from ..ports.log import Log, Segment, Stored
 from .appending import size_of
 from .definition import TopicDefinition
 from .events import ONLY, SEEN, Event, event_of, header, number_of
-from .positions import Mark, Start, find_time, mark_before, replaced_from, start_of
+from .positions import Mark, Start, mark_before, replaced_from, start_of
 from .routing import Routing
 
 __all__ = ["Gap", "Position", "Reader", "Tail"]
@@ -49,8 +49,6 @@ class Position(NamedTuple):
     """The next offset to read."""
     number: int = 0
     """The highest outbox number seen. A record that is not above it is a duplicate from the relay."""
-    before: int = 0
-    """If not 0: the last record was appended before this second. A later one there is of a new stream."""
 
     def repeats(self, stored: Stored) -> bool:
         """Return whether the reader has seen this event before, at another offset."""
@@ -58,9 +56,7 @@ class Position(NamedTuple):
 
     def after(self, stored: Stored) -> Position:
         """Return the position behind a record."""
-        return Position(
-            stored.offset + 1, max(self.number, number_of(stored.record)), max(0, int(stored.time)) + 1
-        )
+        return Position(stored.offset + 1, max(self.number, number_of(stored.record)))
 
 
 class Gap(NamedTuple):
@@ -139,11 +135,6 @@ class Tail(Generic[E]):
         for end in ends[len(self.caches) :]:
             self._add_partition(end.offset)
         reader = Reader(self, positions, ends, key, owner)
-        for partition, position in enumerate(positions):
-            where = self._log, self._name, partition
-            marks = await mark_before(*where, position.offset) if position.before else ()
-            if any(mark.time >= position.before for mark in marks):
-                reader.rewind(partition, await find_time(*where, position.before))
         self._readers.append(reader)
         try:
             yield reader
@@ -334,7 +325,7 @@ class Reader(Generic[E]):
         await asyncio.sleep(0)  # Some engines answer without waiting. A long backlog must not block the loop.
         for _ in self.positions:
             partition = self._partition = (self._partition + 1) % len(self.positions)
-            offset, number, before = self.positions[partition]
+            offset, number = self.positions[partition]
             end = self._tail.caches[partition].end
             if max(offset, self._empty_until.get(partition, 0)) < end and self._has_turn(partition):
                 segment, first = await self._tail.page(partition, offset)
@@ -345,7 +336,7 @@ class Reader(Generic[E]):
                     return Gap(partition, f"retention has deleted the offsets {offset} to {first - 1}")
                 self._page, self._page_end = deque(segment.records), segment.next_offset
                 if not segment.records:
-                    self.positions[partition] = Position(max(offset, segment.next_offset), number, before)
+                    self.positions[partition] = Position(max(offset, segment.next_offset), number)
                 if segment.next_offset <= offset:
                     self._empty_until[partition] = end
                 return None

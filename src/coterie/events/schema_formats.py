@@ -70,8 +70,6 @@ class Avro(_SchemaFormat):
         schema: an Avro schema, as JSON text or parsed.
     """
 
-    content_type = "application/avro"
-
     def __init__(self, registry: str, *, subject: str = "", schema: str | Mapping[str, Any] = "") -> None:
         super().__init__(registry, subject)
         self._avro = _library("fastavro", "avro")
@@ -137,8 +135,6 @@ class Protobuf(_SchemaFormat):
         register: whether to register the file of `message`, and those that it imports. Otherwise published
             events name the latest version that the subject has when the process first asks.
     """
-
-    content_type = "application/protobuf"
 
     def __init__(
         self, registry: str, message: type[Any], *, subject: str = "", register: bool = False

@@ -15,7 +15,7 @@ from ..kernel.tenancy import Budgets
 from .config import LOOPBACK_HOSTS, GatewayConfig
 from .exchange import Exchange
 from .guard import RequestGuard
-from .problems import HttpError, ResponseHeaders
+from .problems import HttpError
 from .request import Headers
 
 __all__ = ["OPEN_PATHS", "Access", "check_same_site", "unauthorized"]
@@ -50,7 +50,7 @@ class Access:
 
     def __init__(self, config: GatewayConfig, runtime: Runtime | None = None) -> None:
         rotating = None if runtime is None else runtime.config.secrets.get("http_token")
-        self.tokens: Callable[[], tuple[str, ...]] = (
+        self._tokens: Callable[[], tuple[str, ...]] = (
             rotating.versions if rotating else lambda: (config.token,)
         )
         """Returns the versions of the node's token, the newest first."""
@@ -63,7 +63,6 @@ class Access:
         self._same_site_only = not config.token and not config.allow_cross_site
         self._needs_token = bool(config.token)
         self._origins = frozenset(origin.encode() for origin in config.origins)
-        self._topic_origins = self._origins | {origin.encode() for origin in config.topic_origins}
 
     async def check(self, exchange: Exchange) -> bool:
         """Authenticate a request. Return false if this has answered it already.
@@ -95,9 +94,6 @@ class Access:
         """Return whether the sender may learn which methods there are."""
         return exchange.principal is None
 
-    async def check_revocation(self, exchange: Exchange) -> None:
-        """Raise a 401 if the request's API key or session has been revoked."""
-
     def watch_revocation(self, exchange: Exchange, guard: RequestGuard) -> None:
         """End a stream once its API key or session is revoked, or the Store cannot confirm it."""
 
@@ -113,7 +109,7 @@ class Access:
         return scheme.lower() == b"bearer" and bool(given := given.strip()) and self._is_token(given)
 
     def _is_token(self, given: bytes) -> bool:
-        return any(hmac.compare_digest(given, each.encode()) for each in self.tokens())
+        return any(hmac.compare_digest(given, each.encode()) for each in self._tokens())
 
     def _is_allowed_origin(self, exchange: Exchange) -> bool:
         return exchange.headers.get(b"origin") in self._origins
@@ -131,18 +127,6 @@ class Access:
         exchange.extra.append((b"access-control-allow-origin", exchange.headers[b"origin"]))
         exchange.extra += _PREFLIGHT if preflight else _EXPOSED
         return preflight
-
-    def check_origin(self, headers: Headers) -> ResponseHeaders:
-        """Raise `PermissionDenied` unless the page may follow topics; return the CORS headers that it needs.
-
-        Browsers let any page open a WebSocket, and send cookies with it. So this applies with a token, too.
-        """
-        if self._hosts is not None:
-            self._check_host(headers)
-        if (origin := headers.get(b"origin", b"")) in self._topic_origins:
-            return [(b"access-control-allow-origin", origin), (b"vary", b"origin")]
-        check_same_site("GET", headers, "add its origin to topic_origins")
-        return []
 
     def _check_host(self, headers: Headers) -> None:
         host = headers.get(b"host", b"").decode("latin-1").lower()

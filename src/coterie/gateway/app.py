@@ -31,7 +31,7 @@ from .backend import Backend
 from .caching import READS, Caching, query_as_json
 from .config import GatewayConfig
 from .edges import serve_edge
-from .exchange import EDGE, JSON, TOPICS, Exchange, WebSocketExchange
+from .exchange import EDGE, JSON, Exchange, WebSocketExchange
 from .guard import RequestGuard
 from .ledgers import LEDGERS, LedgerPages
 from .operators import Console
@@ -57,7 +57,6 @@ from .request import (
     timeout,
 )
 from .streams import send_stream
-from .topics import TICKETS, TopicStreams
 from .tracing import end_span, start_span
 from .workflows import WorkflowServices
 
@@ -118,7 +117,6 @@ class Gateway:
         self._runtime = runtime
         self._console: Console | None = None
         self._pages = Pages(backend, self.services, config, self._access, self.collect)
-        self.topics: TopicStreams = TopicStreams(backend, config, self._access, self._sessions)
         self._ledgers = None if runtime is None else LedgerPages(runtime, config, self._access)
         self._running: set[RequestGuard] = set()
         self._polls = (-math.inf, -math.inf)
@@ -150,14 +148,12 @@ class Gateway:
         return self.monotonic() - self._polls[0] < 2 * _MAX_POLL_S
 
     def end_streams(self) -> None:
-        """Tell the clients that follow topics or runs to reconnect: this node is shutting down."""
-        self.topics.end()
+        """Tell the clients that follow runs to reconnect: this node is shutting down."""
         if self._workflows is not None:
             self._workflows.dispatcher.cutoff.end()
 
     def cancel_all(self) -> None:
         """Cancel the requests that are being answered; their clients get a 502."""
-        self.topics.end()
         if self._console is not None:
             self._console.close()
         for guard in tuple(self._running):
@@ -166,13 +162,11 @@ class Gateway:
     def queues(self) -> Iterable[Usage]:
         """Return how full its queues and pools are."""
         yield Usage("http", "requests", self.running, self._config.max_requests)
-        yield Usage("http", "topic streams", len(self.topics.open), self._config.max_topic_streams)
 
     def collect(self) -> list[Family]:
         """Return the gateway's own metrics."""
         running = gauge("coterie_http_requests_running", "HTTP requests being answered.", self.running)
         families = [self._requests.family(), self._latency.family(), self._disconnects.family(), running]
-        families.append(gauge("coterie_http_topic_streams", "Clients of topics.", len(self.topics.open)))
         for source in self.sources:
             families.extend(source())
         return families
@@ -215,10 +209,6 @@ class Gateway:
         self, exchange: Exchange, method: MethodSpec | None, guard: RequestGuard, receive: Receive
     ) -> None:
         check_head(exchange.scope, exchange.headers, self._config.max_head_bytes)
-        of_topic = method is None and exchange.path.startswith(TOPICS)
-        if of_topic and not exchange.path.removeprefix(TOPICS).endswith(TICKETS):
-            await self.topics.answer(exchange, guard)
-            return
         if method is None and exchange.path == EDGE:
             await serve_edge(self._runtime, self._access, exchange, guard, receive, config=self._config)
             return
@@ -230,10 +220,7 @@ class Gateway:
         if not await self._access.check(exchange):
             return
         if exchange.websocket:
-            raise NotFound("there is no WebSocket at this path", hint=f"topics have one at {TOPICS}NAME")
-        if of_topic:
-            await self.topics.issue_ticket(exchange, receive)
-            return
+            raise NotFound("there is no WebSocket at this path")
         if method is None:
             await self._page(exchange)
             return
@@ -399,7 +386,7 @@ class Gateway:
         else:
             labels = ("", exchange.path if exchange.path in self._pages else "")
         self._requests.add((*labels, str(exchange.status)))
-        if method is not None or exchange.stream is None:  # How long a client follows a topic is not latency.
+        if method is not None or exchange.stream is None:  # How long an edge is connected is not latency.
             self._latency.observe(labels, seconds)
 
 

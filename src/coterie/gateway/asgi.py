@@ -12,13 +12,13 @@ from aiohttp import HttpVersion10, HttpVersion11, web
 from aiohttp.helpers import rfc822_formatted_time
 from multidict import CIMultiDict
 
-from .exchange import DRAINS, WITHOUT_BODY
+from .exchange import OWN_SERVER, WITHOUT_BODY
 from .handler import invalid
 from .request import Message, Scope
 
 __all__ = ["HttpCall"]
 
-_EXTENSIONS: dict[str, object] = {"websocket.http.response": {}, DRAINS: {}}
+_EXTENSIONS: dict[str, object] = {"websocket.http.response": {}, OWN_SERVER: {}}
 _VERSIONS = {HttpVersion10: "1.0", HttpVersion11: "1.1"}
 _TARGET = re.compile(r"(?:https?://([^/?#]+))?(/[^?#]*|\*)(?:\?([^#]*))?", re.IGNORECASE)
 

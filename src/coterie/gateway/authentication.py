@@ -137,13 +137,13 @@ class AuthenticatingAccess(Access):
         who = exchange.principal
         return who is None or self._block.permissions.holds(who, "coterie:pages")
 
-    async def check_revocation(self, exchange: Exchange) -> None:
-        if exchange.credential and await self._runtime.ports.store.get(exchange.credential) is None:
+    async def _check_revocation(self, exchange: Exchange) -> None:
+        if await self._runtime.ports.store.get(exchange.credential) is None:
             raise unauthorized("the API key or session was revoked", b'Bearer error="invalid_token"')
 
     def watch_revocation(self, exchange: Exchange, guard: RequestGuard) -> None:
         if exchange.credential:
-            guard.keep_checking(partial(self.check_revocation, exchange), self._recheck_s)
+            guard.keep_checking(partial(self._check_revocation, exchange), self._recheck_s)
 
     def quota(self, exchange: Exchange) -> AbstractAsyncContextManager[None] | None:
         who = exchange.principal

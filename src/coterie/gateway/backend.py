@@ -6,11 +6,9 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from ..calls.services.spec import MethodSpec, ServiceSpec
-from ..events import Subscription, Topic
-from ..events.reading import Tail
 from ..kernel.sessions.session import Session
 from ..kernel.telemetry import Family
-from ..ports import Clock, Entropy, Store
+from ..ports import Clock, Entropy
 from ..ports.context import Metadata
 
 __all__ = ["Backend", "DeclaredErrors"]
@@ -45,27 +43,10 @@ class Backend(Protocol):
         ...
 
     @property
-    def topics(self) -> Mapping[str, Topic[Any]]:
-        """The topics, by name."""
-        ...
-
-    @property
-    def subscriptions(self) -> Mapping[str, Subscription[Any]]: ...
-
-    def tail(self, topic: Topic[Any]) -> Tail[Any]:
-        """Return what reads one of the topics."""
-        ...
-
-    @property
     def errors(self) -> DeclaredErrors: ...
 
     @property
     def clock(self) -> Clock: ...
-
-    @property
-    def store(self) -> Store:
-        """Where the tickets for topics are kept."""
-        ...
 
     @property
     def entropy(self) -> Entropy:

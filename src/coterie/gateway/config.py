@@ -92,14 +92,8 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The PEM file with the authorities whose client certificates are accepted."""
     workflows: dict[str, tuple[str, ...]] = {}
     """The workflows and tasks at `/workflows/NAME`, each with the signals, updates and queries to serve."""
-    topics: tuple[str, ...] = ()
-    """The topics that clients may follow at `/topics/NAME`."""
     ledgers: tuple[str, ...] = ()
     """The ledgers whose checkpoints and tiles are at `/ledgers/NAME/`."""
-    topic_origins: tuple[str, ...] = ()
-    """Other origins whose web pages may follow these topics, such as `https://shop.example`."""
-    max_topic_streams: _Limit = 512
-    """How many clients may follow topics at the same time. They do not count towards `max_requests`."""
     max_edges: _Limit = 512
     """How many edge nodes may be connected at the same time. They count towards `max_connections`."""
     max_edge_bytes: _Limit = 64 * 1024 * 1024
@@ -107,7 +101,7 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     max_edge_writers: _Limit = 10_000
     """How many writers and edge names one principal may ever register. Each stays in the Store."""
     heartbeat_s: _Time = 10.0
-    """How often a client of a quiet topic gets a message, so that proxies keep its connection, in seconds."""
+    """How often the credential of an open stream or of an edge node is checked again, in seconds."""
     timeout_s: Annotated[float, Range(above=0, most="max_timeout_s")] = 5.0
     """The timeout of a call whose request sets none, in seconds."""
     max_timeout_s: _Time = 300.0
@@ -142,10 +136,10 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             raise InvalidConfiguration("token must not hold a space")
         if (self.private_key or self.client_ca) and not self.certificate:
             raise InvalidConfiguration("[gateway] private_key and client_ca need a certificate")
-        for origin in (*self.origins, *self.topic_origins):
+        for origin in self.origins:
             if not re.fullmatch(r"[a-z][a-z0-9+.-]*://[a-z0-9._:\[\]-]+", origin):
                 raise InvalidConfiguration(
-                    f"origins or topic_origins: {origin!r} is not an origin",
+                    f"origins: {origin!r} is not an origin",
                     hint="write scheme://host or scheme://host:port, in lower case and without a path",
                 )
         self.host_and_port()

@@ -15,13 +15,12 @@ from .request import Headers, Scope, Send
 from .sessions import resume_session
 
 __all__ = [
-    "DRAINS",
     "EDGE",
     "JSON",
     "NDJSON",
+    "OWN_SERVER",
     "PEER",
     "SSE",
-    "TOPICS",
     "WITHOUT_BODY",
     "Exchange",
     "WebSocketExchange",
@@ -30,15 +29,14 @@ __all__ = [
 
 
 JSON: ResponseHeaders = [(b"content-type", b"application/json")]
-TOPICS = "/topics/"
 EDGE = "/edge"
-DRAINS = "coterie.drains"
-"""The ASGI extension by which the gateway's own server says that it ends streams when it shuts down."""
+OWN_SERVER = "coterie.server"
+"""The ASGI extension that marks requests from the gateway's own server."""
 PEER = "coterie.peer"
 """Where the gateway's own server puts the verified client certificate in the ASGI scope."""
 WITHOUT_BODY = frozenset({HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED})
-_NORMAL, _TRY_AGAIN_LATER = 1000, 1013
-"""Close codes of WebSocket."""
+_TRY_AGAIN_LATER = 1013
+"""A close code of WebSocket."""
 
 
 class Exchange:
@@ -140,9 +138,9 @@ class Exchange:
         """Send a part of a streamed response. Waits while the client is slow to read."""
         await self.send({"type": "http.response.body", "body": part, "more_body": more})
 
-    async def end_stream(self, problem: bytes = b"") -> None:
-        """End a streamed response, with a `problem` in JSON if it has failed."""
-        await self.send_part(self.stream.error(problem) if problem and self.stream else b"", more=False)
+    async def end_stream(self, problem: bytes) -> None:
+        """End a streamed response that has failed, with the `problem` in JSON."""
+        await self.send_part(self.stream.error(problem) if self.stream else b"", more=False)
 
 
 class WebSocketExchange(Exchange):
@@ -168,10 +166,9 @@ class WebSocketExchange(Exchange):
     async def send_part(self, part: bytes, *, more: bool = True) -> None:
         await self.send({"type": "websocket.send", "text": part.decode()})
 
-    async def end_stream(self, problem: bytes = b"") -> None:
-        if problem:
-            await self.send_part(b'{"type":"error","problem":%b}' % problem)
-        await self.send({"type": "websocket.close", "code": _TRY_AGAIN_LATER if problem else _NORMAL})
+    async def end_stream(self, problem: bytes) -> None:
+        await self.send_part(b'{"type":"error","problem":%b}' % problem)
+        await self.send({"type": "websocket.close", "code": _TRY_AGAIN_LATER})
 
 
 class StreamFormat:

@@ -86,7 +86,7 @@ def json_index(backend: Backend, services: Mapping[str, ServiceSpec], root: str)
     }
 
 
-_LINKS = ("openapi.json", "asyncapi.json", "healthz", "readyz", "metrics")
+_LINKS = ("openapi.json", "healthz", "readyz", "metrics")
 
 
 def html_index(

@@ -39,7 +39,7 @@ from .admin.about import about
 from .admin.chaos import heal
 from .admin.registry import Endpoint, endpoints
 from .config import LOOPBACK_HOSTS, GatewayConfig
-from .exchange import DRAINS, JSON, Exchange
+from .exchange import JSON, OWN_SERVER, Exchange
 from .guard import RequestGuard
 from .problems import HttpError
 from .request import Receive, read_body
@@ -237,7 +237,11 @@ def _require_local(exchange: Exchange) -> None:
     host = re.sub(r":\d+$", "", headers.get(b"host", b"").decode("latin-1").lower())
     # The gateway's own server binds only loopback without authentication. Another one says who has connected.
     client = (scope.get("client") or ("",))[0]
-    local = DRAINS in (scope.get("extensions") or ()) or client in {"127.0.0.1", "::1", "::ffff:127.0.0.1"}
+    local = OWN_SERVER in (scope.get("extensions") or ()) or client in {
+        "127.0.0.1",
+        "::1",
+        "::ffff:127.0.0.1",
+    }
     proxied = scope.get("http_version") == "1.0" or any(name.startswith(_FROM_PROXIES) for name in headers)
     if host not in LOOPBACK_HOSTS or not local or proxied:
         raise PermissionDenied(

@@ -10,7 +10,6 @@ import msgspec
 from ..calls.services import ServiceSpec
 from ..kernel.telemetry import Family, render
 from .access import Access
-from .asyncapi import asyncapi
 from .backend import Backend
 from .config import GatewayConfig
 from .exchange import Exchange
@@ -50,7 +49,6 @@ class Pages:
         self._pages: dict[str, Callable[[Exchange], Page]] = {
             "/": self._index,
             "/openapi.json": self._openapi,
-            "/asyncapi.json": self._asyncapi,
             "/healthz": self._health,
             "/readyz": self._ready,
             "/metrics": self._metrics,
@@ -87,9 +85,6 @@ class Pages:
                 openapi(self._backend, self._services, self._config, root)
             )
         return Page(200, b"application/json", self._documents[root])
-
-    def _asyncapi(self, exchange: Exchange) -> Page:
-        return _json(asyncapi(self._backend, self._config, exchange.root))
 
     def _health(self, _exchange: Exchange) -> Page:
         return _json({"status": "alive", "app": self._backend.app_name, "node": self._backend.name})

@@ -9,7 +9,7 @@ from contextlib import suppress
 from aiohttp import WSMsgType, web
 
 from .asgi import HttpCall
-from .exchange import EDGE, TOPICS
+from .exchange import EDGE
 from .handler import invalid
 from .request import Message
 
@@ -18,8 +18,6 @@ __all__ = ["WebSocketCall", "wants_websocket"]
 _CLOSE_S = 0.5
 """How long the client may take to confirm the end."""
 _MAX_EDGE_BYTES = 4 * 1024 * 1024
-_MAX_IGNORED_BYTES = 256 * 1024
-"""The longest message from the client of a topic, which has nothing to say."""
 _HANDSHAKE = ("upgrade", "sec-websocket-key", "sec-websocket-version")
 """The headers that aiohttp may see. It would log the subprotocols that a client asks for."""
 
@@ -29,7 +27,7 @@ def wants_websocket(request: web.BaseRequest) -> bool:
     return (
         request.headers.get("upgrade", "").lower() == "websocket"
         and request.method == "GET"
-        and (request.path.startswith(TOPICS) or request.path == EDGE)
+        and request.path == EDGE
         and not request.body_exists
     )
 
@@ -42,9 +40,8 @@ class WebSocketCall(HttpCall):
     ) -> None:
         super().__init__(request, writable, must_close)
         self.scope["type"] = "websocket"
-        most = _MAX_EDGE_BYTES if request.path == EDGE else _MAX_IGNORED_BYTES
         self._socket = web.WebSocketResponse(
-            timeout=_CLOSE_S, autoping=False, compress=False, max_msg_size=most + 1
+            timeout=_CLOSE_S, autoping=False, compress=False, max_msg_size=_MAX_EDGE_BYTES + 1
         )
         self._socket.headers["server"] = "coterie"
         with suppress(ValueError):  # A header is not ASCII.

@@ -19,9 +19,6 @@ from ..calls.services import (
 from ..edge import Edge
 from ..edge.block import EdgeBlock
 from ..errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
-from ..events.publishing import Publisher
-from ..events.reading import Tail
-from ..events.topic import Subscription, Topic
 from ..gateway import GatewayConfig, HttpServer
 from ..gateway.admin.facts import FACTS, NodeFacts
 from ..gateway.grpc import needs_extra
@@ -30,7 +27,7 @@ from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
 from ..kernel.sessions.session import Session
 from ..kernel.settings.addresses import advertised_http
 from ..kernel.telemetry import Family
-from ..ports import Clock, Entropy, Scope, Store
+from ..ports import Clock, Entropy, Scope
 from ..ports.context import CURRENT, Call, Metadata
 from ..version import __version__
 from .contacts import leave_contacts, tell_members
@@ -284,23 +281,8 @@ class Node:
         return self.app.services
 
     @property
-    def topics(self) -> Mapping[str, Topic[Any]]:
-        return self.app.declared(Topic)
-
-    @property
-    def subscriptions(self) -> Mapping[str, Subscription[Any]]:
-        return self.app.declared(Subscription)
-
-    def tail(self, topic: Topic[Any]) -> Tail[Any]:
-        return self.runtime.bindings[Publisher, topic].tail
-
-    @property
     def errors(self) -> ErrorRegistry:
         return self.app.errors
-
-    @property
-    def store(self) -> Store:
-        return self.runtime.ports.store
 
     @property
     def entropy(self) -> Entropy:

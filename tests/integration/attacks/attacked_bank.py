@@ -1,5 +1,7 @@
 """A program with rules, tenants, encryption and an export, for hosts that are attacked over HTTPS."""
 
+from collections.abc import AsyncIterator
+
 from coterie import App, idempotent
 from coterie.access import EncryptionKeys, Quota, Role, allow, principal
 
@@ -37,5 +39,10 @@ class Bank:
     @idempotent
     async def order(self, what: str) -> str:
         return await (await order.options(id="first").start(what)).result()
+
+    @allow(CUSTOMER)
+    async def follow(self) -> AsyncIterator[str]:
+        async for event in visits.read(start="earliest"):
+            yield event.value
 
     async def private(self) -> None: ...

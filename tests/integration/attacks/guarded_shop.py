@@ -17,8 +17,7 @@ from coterie.security.permission_block import PermissionBlock
 
 app = App("shop")
 CLERK = app.grant(Role("clerk", "orders:write"), to=["group:staff", "user:ada", "cert:localhost"])
-orders = app.topic("orders", int, partitions=1, subscribe=allow(CLERK, when=lambda q: q.key == q.who.name))
-internal = app.topic("internal", int, partitions=1)
+orders = app.topic("orders", int, partitions=1, subscribe=CLERK)
 stock = app.map("stock", int)
 
 
@@ -36,6 +35,15 @@ class Shop:
     async def wait(self) -> AsyncIterator[int]:
         yield 1
         await asyncio.Event().wait()
+
+    @allow(CLERK)
+    async def order(self, number: int) -> None:
+        await orders.publish(number)
+
+    @allow(ANYONE)
+    async def orders(self) -> AsyncIterator[int]:
+        async for event in orders.read(start="earliest"):
+            yield event.value
 
     async def private(self) -> None: ...
 

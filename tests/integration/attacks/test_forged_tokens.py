@@ -1,4 +1,4 @@
-"""The attacker forges tokens, API keys, tickets and client certificates, or reuses withdrawn ones."""
+"""The attacker forges tokens, API keys and client certificates, or reuses withdrawn ones."""
 
 from __future__ import annotations
 
@@ -25,7 +25,6 @@ from safeguards import fails_without
 from coterie.access import Principal
 from coterie.errors import InvalidConfiguration
 from coterie.gateway import GatewayConfig, https
-from coterie.ports.store import Commit, Put
 from coterie.security.api_keys import ApiKeys
 from coterie.testing.lab.tls import make_certificates
 
@@ -135,6 +134,17 @@ async def test_keys_rotate_and_the_issuer_may_be_away() -> None:
         assert await after(10_000, new) == [503]
 
 
+async def test_a_method_that_streams_a_topic_obeys_the_topic_s_rule() -> None:
+    async with served(api_keys=True) as (node, web):
+        keys = ApiKeys(node.runtime)
+        ada, eve = [bearer(await keys.create(Principal("user", name), 600)) for name in ("ada", "eve")]
+        await web.post("/Shop/order", json={"number": 7}, headers=ada)
+        async with web.stream("POST", "/Shop/orders", headers=ada) as answer:
+            assert await anext(answer.aiter_lines()) == "7"
+        for headers in (eve, {}):
+            assert "may not subscribe orders" in (await web.post("/Shop/orders", headers=headers)).text
+
+
 async def test_api_keys_and_the_default_for_strangers() -> None:
     async with served(api_keys=True, token="t" * 16) as (node, web):
         keys, who = ApiKeys(node.runtime), Principal("service", "billing", roles=("clerk",))
@@ -158,47 +168,6 @@ async def test_api_keys_and_the_default_for_strangers() -> None:
         assert key[20:] not in repr(await node.runtime.ports.store.scan(""))
         await keys.revoke(key.split("_")[1])
         assert (await web.post("/Shop/buy", headers=bearer(key))).status_code == 401
-
-
-@pytest.mark.slow
-async def test_topics_and_tickets_obey_the_rule() -> None:
-    async with served(api_keys=True, topics=["orders", "internal"]) as (node, web):
-        ada = bearer(await ApiKeys(node.runtime).create(Principal("user", "ada"), 600))
-
-        async def follow(path: str, headers: Any = None) -> int:
-            async with web.stream("GET", f"/topics/{path}", headers=headers) as answer:
-                return answer.status_code
-
-        assert await follow("orders?key=ada", ada) == 200
-        assert await follow("orders", {"Authorization": "Bearer"}) == await follow("orders?key=ada") == 401
-        assert [await follow(path, ada) for path in ("orders", "orders?key=bob", "internal")] == [403] * 3
-        for asked in ({}, {"key": "bob"}):
-            assert (await web.post("/topics/orders/tickets", headers=ada, json=asked)).status_code == 403
-        issued = (await web.post("/topics/orders/tickets", headers=ada, json={"key": "ada"})).json()
-        assert issued["ttl_s"] <= 600
-        assert await follow(f"orders?ticket={issued['ticket']}") == 200
-        assert await follow(f"orders?ticket=ct_{'0' * 64}") == 401
-        assert (await web.post("/topics/orders/tickets", json={"key": "ada"})).status_code == 401
-        stored = await node.runtime.ports.store.scan("")
-        assert issued["ticket"][3:] not in repr(stored)
-        for entry in stored.entries:  # Nothing in a backup is a ticket.
-            assert await follow(f"orders?ticket=ct_{entry.key[-64:]}") == 401
-
-
-async def test_a_copy_of_the_engine_issues_no_ticket_for_the_original() -> None:
-    async def ticket(node: Any, web: httpx.AsyncClient) -> str:
-        ada = bearer(await ApiKeys(node.runtime).create(Principal("user", "ada"), 600))
-        return (await web.post("/topics/orders/tickets", headers=ada, json={"key": "ada"})).json()["ticket"]
-
-    async with served(api_keys=True, topics=["orders"]) as (node, web):
-        await ticket(node, web)
-        backup = (await node.runtime.ports.store.scan("shop/credential/")).entries
-        async with served(api_keys=True, topics=["orders"]) as (copy, own):
-            await copy.runtime.ports.store.commit(Commit(tuple(Put(each.key, each.value) for each in backup)))
-            stolen = await ticket(copy, own)
-        async with web.stream("GET", "/topics/orders", params={"ticket": stolen}) as answer:
-            assert answer.status_code == 401
-            assert b"unknown" in await answer.aread()
 
 
 @pytest.mark.slow

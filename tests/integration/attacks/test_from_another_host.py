@@ -43,7 +43,6 @@ private_key = "{web.key}"
 client_ca = "{web.ca}"
 api_keys = true
 login = true
-topics = ["visits"]
 heartbeat_s = 0.2
 oidc = {{ issuer = "{issuer}", audience = "shop" }}
 """
@@ -116,11 +115,9 @@ async def test_forged_old_and_foreign_credentials(site: Site, tmp_path: Path) ->
     assert (await who(site.provider.token())).json() == "user:ada"
     assert (await who(site.provider.token(), "private")).status_code == 403
     assert (await who(site.provider.token(sub="eve", roles=["customer"]))).status_code == 403
-    ticket = "ct_" + "0" * 64
-    assert (await site.attacker.get(f"/topics/visits?ticket={ticket}")).status_code == 401
 
     key = await site.key("acme")
-    async with site.attacker.stream("GET", "/topics/visits", headers=bearer(key)) as stream:
+    async with site.attacker.stream("POST", "/Bank/follow", headers=bearer(key)) as stream:
         await ApiKeys(site.operator).revoke(key.split("_")[1])
         assert b"revoked" in await stream.aread()
     assert (await who(key)).status_code == 401
@@ -166,8 +163,8 @@ async def test_a_greedy_tenant(site: Site) -> None:
     for tenant in ("evil", "acme", "acm"):  # All use the same idempotency key and the same run id.
         assert (await site.call(tenant, "order", what=tenant)).json() == tenant
     headers = bearer(await site.key("evil"))
-    async with site.attacker.stream("GET", "/topics/visits?start=earliest", headers=headers) as stream:
-        assert "lead" in await anext(line async for line in stream.aiter_lines() if "value" in line)
+    async with site.attacker.stream("POST", "/Bank/follow", headers=headers) as stream:
+        assert "lead" in await anext(stream.aiter_lines())
 
     flood = await asyncio.gather(*(site.call("flooder", "who") for _ in range(40)), site.call("acme", "who"))
     assert Counter(each.status_code for each in flood[:-1]) == {200: 5, 429: 35}

@@ -109,24 +109,20 @@ async def test_a_gateway_that_ignores_rules_says_so(settings: Any, caplog: pytes
 
 
 @pytest.mark.parametrize("kind", ["API key", "session"])
-async def test_a_revocation_ends_streams_and_tickets(kind: Any) -> None:
-    async with served(api_keys=True, login=True, topics=["orders"], heartbeat_s=0.05) as (node, web):
+async def test_a_revocation_ends_streams(kind: Any) -> None:
+    async with served(api_keys=True, login=True, heartbeat_s=0.05) as (node, web):
         keys = ApiKeys(node.runtime, kind)
         key = await keys.create(ADA, 3600)
         ada = bearer(key) if kind == "API key" else {"Cookie": f"__Host-coterie={key}"}
-        issued = (await web.post("/topics/orders/tickets", headers=ada, json={"key": "ada"})).json()
-        with_ticket = f"/topics/orders?ticket={issued['ticket']}"
         async with (
             asyncio.timeout(30),
             web.stream("POST", "/Shop/wait", headers=ada) as method,
-            web.stream("GET", "/topics/orders?key=ada", headers=ada) as topic,
-            web.stream("GET", with_ticket) as ticket,
+            web.stream("POST", "/Shop/orders", headers=ada) as topic,
         ):
             await keys.revoke(key.split("_")[1])
-            for stream in (method, topic, ticket):
+            for stream in (method, topic):
                 assert stream.status_code == 200
                 assert b"revoked" in await stream.aread()
-            assert (await web.get(with_ticket)).status_code == 401
 
 
 async def test_a_404_names_methods_only_to_those_who_may_see_the_index() -> None:

@@ -22,7 +22,7 @@ def cookie_of(answer: httpx.Response) -> dict[str, str]:
 
 
 async def test_a_session_is_useless_to_other_sites() -> None:
-    async with served(login=True, origins=[FRIEND], topics=["orders"]) as (node, web):
+    async with served(login=True, origins=[FRIEND]) as (node, web):
         assert (await web.get("/", headers={"Accept": "text/html"})).headers["location"] == "/login"
         link = bearer(await ApiKeys(node.runtime, "login link").create(ADA, 600))
         assert (await web.get("/login/link", headers=link)).status_code == 405
@@ -39,13 +39,10 @@ async def test_a_session_is_useless_to_other_sites() -> None:
             {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "document"},
             {"Origin": FRIEND},  # It may call, but not with the user's cookie.
         ):
-            for path in ("/Shop/buy", "/logout", "/topics/orders/tickets"):
+            for path in ("/Shop/buy", "/logout", "/Shop/wait"):
                 answer = await web.post(path, headers=session | page)
                 assert answer.status_code in {401, 403}
                 assert "access-control-allow-credentials" not in answer.headers
-            if "Origin" in page:
-                async with web.stream("GET", "/topics/orders?key=ada", headers=session | page) as answer:
-                    assert answer.status_code in {401, 403}
         assert not [event for event in await audited(node) if event[:2] == ("user:ada", "call")]
         own = session | {"Origin": node.http_address, "Sec-Fetch-Site": "same-origin"}
         assert (await web.post("/Shop/buy", headers=own)).json() == "user:ada"

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from typing import Any
 
 import httpx
-import msgspec
 import pytest
 from causal_sample import (
     Notes,
@@ -239,19 +237,6 @@ async def test_a_client_can_merge_tokens(split: Cluster, browser: httpx.AsyncCli
         assert await protects(split, (await merged(*values)).json())
     assert not await protects(split, (await merged(old)).json())
     assert (await merged(*[old] * 17)).status_code == 400
-
-
-async def test_a_browser_gets_the_token_of_each_event(lagging: Cluster) -> None:
-    async with at(lagging.nodes[0]) as publisher:
-        await write("key")
-        await news.publish("key")
-    found, node = None, lagging.nodes[1]
-    config = GatewayConfig(topics=("news",), stream_timeout_s=0.2)
-    async with http_client(node, config) as browser:
-        while found is None:
-            events = await browser.get("/topics/news?start=earliest")
-            found = re.search(r'data: (.*"message".*)', events.raise_for_status().text)
-    assert msgspec.json.decode(found[1])["seen"] == publisher.seen
 
 
 def http_client(node: Node, config: GatewayConfig | None = None, **options: Any) -> httpx.AsyncClient:

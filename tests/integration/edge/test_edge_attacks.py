@@ -7,6 +7,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+import httpx
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
@@ -191,6 +192,22 @@ async def test_messages_and_decompression_are_bounded() -> None:
         for origin in ("https://evil.example", c.nodes[0].http_address):
             with pytest.raises(InvalidStatus, match="403"):
                 await connect(f"{c.url()}/edge", origin=origin)
+
+
+async def test_the_websocket_answers_pings_and_refuses_garbage(caplog: pytest.LogCaptureFixture) -> None:
+    async with Halls() as c:
+        headers = {"Sec-WebSocket-Protocol": "chosen-by-a-stranger"}
+        async with connect(f"{c.url()}/edge", additional_headers=headers) as socket:
+            await (await socket.ping())
+        assert socket.close_code == 1000
+        async with connect(f"{c.url()}/edge") as socket:
+            socket.transport.write(b"GET /healthz HTTP/1.1\r\n\r\n")
+            await socket.wait_closed()
+        assert socket.close_code == 1002
+        async with httpx.AsyncClient(trust_env=False) as web:
+            keyless = {"Upgrade": "websocket", "Connection": "upgrade"}
+            assert (await web.get(f"{c.nodes[0].http_address}/edge", headers=keyless)).status_code == 400
+    assert not [each for each in caplog.records if each.name.startswith("aiohttp")]
 
 
 @pytest.mark.parametrize(("body", "metadata"), [(b"x", None), (b"", Metadata(callers=("ab",)))])

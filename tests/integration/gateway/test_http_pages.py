@@ -105,13 +105,3 @@ async def test_the_index_is_a_page_for_people_and_json_for_programs(client: http
 async def test_pages_answer_head(client: httpx.AsyncClient, path: str) -> None:
     reply = await client.head(path)
     assert (reply.status_code, reply.content) == (200, b"")
-
-
-async def test_the_asyncapi_document_describes_the_topics(client: httpx.AsyncClient) -> None:
-    document = (await client.get("/asyncapi.json")).json()
-    assert document["asyncapi"] == "3.0.0"
-    channel = document["channels"]["sales"]
-    assert channel["messages"]["event"]["payload"] == {"$ref": "#/components/schemas/Order"}
-    assert document["operations"]["send.sales"]["channel"] == {"$ref": "#/channels/sales"}
-    for name in re.findall(r"'\$ref': '#/components/schemas/([^']+)'", str(document)):
-        assert name in document["components"]["schemas"]

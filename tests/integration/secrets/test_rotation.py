@@ -83,20 +83,17 @@ async def test_the_cluster_key(tls: str) -> None:
 
 
 async def test_the_http_token() -> None:
-    await asyncio.to_thread(Path("coterie.toml").write_text, '[gateway]\ntopics = ["news"]')
     config = from_file("http_token", "token", OLD, http="127.0.0.1:0")
     async with running(config) as node, httpx.AsyncClient(trust_env=False, timeout=60, verify=False) as web:
-        news = f"{node.http_address}/topics/news"
 
         async def ask(token: str) -> httpx.Response:
-            return await web.post(f"{news}/tickets", headers={"Authorization": f"Bearer {token}"})
+            return await web.get(
+                f"{node.http_address}/openapi.json", headers={"Authorization": f"Bearer {token}"}
+            )
 
-        ticket = (await ask(OLD)).json()["ticket"]
         for lines, old, new in (((OLD,), 200, 401), ((NEW, OLD), 200, 200), ((NEW,), 401, 200)):
             await rotate(config, "token", *lines)
             assert [(await ask(each)).status_code for each in (OLD, NEW)] == [old, new]
-            async with web.stream("GET", news, params={"ticket": ticket}) as followed:
-                assert followed.status_code == old
 
 
 async def _change_postgres(url: str) -> None:

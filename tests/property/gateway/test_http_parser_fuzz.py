@@ -44,14 +44,14 @@ REQUESTS = [
     b"HEAD http://localhost/healthz?a=%20 HTTP/1.1\r\nHost: localhost\r\n\r\n",
     b"OPTIONS * HTTP/1.0\r\n\r\n",
     (
-        b"GET /topics/a HTTP/1.1\r\nHost: localhost\r\nConnection: upgrade\r\nUpgrade: websocket\r\n"
+        b"GET /edge HTTP/1.1\r\nHost: localhost\r\nConnection: upgrade\r\nUpgrade: websocket\r\n"
         b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
     ),
 ]
 HEADERS = (
     b"Content-Length: 5|Transfer-Encoding: chunked|Expect: 100-continue|Connection: close|Upgrade: h2c|"
     b"Host: [::1]:80|Origin: http://localhost|Authorization: Bearer a.b.c|Cookie: a=b|Coterie-Timeout: 1.5|"
-    b'Idempotency-Key: "a"|Content-Encoding: gzip|Last-Event-ID: 0|Sec-WebSocket-Protocol: a, b|'
+    b'Idempotency-Key: "a"|Content-Encoding: gzip|Sec-WebSocket-Protocol: a, b|'
     b"traceparent: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 ).split(b"|")
 TOKENS = [

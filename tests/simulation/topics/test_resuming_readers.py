@@ -1,4 +1,4 @@
-"""Readers that disconnect and resume, as browsers do, get each event once and in order under every fault."""
+"""Readers that disconnect and resume get each event once and in order under every fault."""
 
 from __future__ import annotations
 
