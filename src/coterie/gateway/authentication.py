@@ -47,7 +47,7 @@ class AuthenticatingAccess(Access):
                 hint = "pip install 'coterie[security]'"
                 raise InvalidConfiguration(f"[gateway.oidc] needs {error.name}", hint=hint) from None
             self._issuer = oidc.Issuer(config.oidc, runtime.ports.clock)
-        self._login = Login(runtime, config, self._issuer) if config.login else None
+        self._login = Login(runtime, config) if config.login else None
         self._recheck_s = config.heartbeat_s
 
     async def check(self, exchange: Exchange) -> bool:

@@ -42,10 +42,6 @@ class OidcConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     name_claim: str = "sub"
     groups_claim: str = "groups"
     tenant_claim: str = ""
-    client_id: str = ""
-    """For browser logins, together with `redirect_url`."""
-    redirect_url: str = ""
-    scope: str = "openid email profile"
 
     def __post_init__(self) -> None:
         if not all(map(is_secure_url, (self.issuer, self.jwks_url or self.issuer))):
@@ -54,10 +50,6 @@ class OidcConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             raise InvalidConfiguration("[gateway.oidc] audience must not be empty")
         if not self.algorithms or set(self.algorithms).difference(_ALGORITHMS):
             raise InvalidConfiguration(f"[gateway.oidc] algorithms must be some of {', '.join(_ALGORITHMS)}")
-        if self.client_id and not self.redirect_url.endswith("/login/callback"):
-            raise InvalidConfiguration(
-                "[gateway.oidc] client_id needs redirect_url = https://HOST/login/callback"
-            )
 
 
 class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -62,21 +62,20 @@ class Issuer:
         self._verified: dict[bytes, tuple[Principal, float]] = {}
 
     async def authenticate(self, token: str) -> tuple[Principal, float]:
-        """Return whose bearer token this is, and when it expires. Raises as `verify` does."""
+        """Return whose bearer token this is, and when it expires.
+
+        Raises `PermissionDenied` with the reason, or `Unavailable` if the issuer's keys are not known.
+        """
         digest = hashlib.sha256(token.encode()).digest()
         found = self._verified.get(digest)
         if found is None or found[1] <= self._clock.time() or self._age_s > _FRESH_S:
-            found = await self.verify(token, aud=self.config.audience)
+            found = await self._verify(token)
             if len(self._verified) >= _MAX_CACHED:
                 self._verified.clear()
             self._verified[digest] = found
         return found
 
-    async def verify(self, token: str, **expected: str) -> tuple[Principal, float]:
-        """Verify a token that must have the `expected` claims.
-
-        Raises `PermissionDenied` with the reason, or `Unavailable` if the issuer's keys are not known.
-        """
+    async def _verify(self, token: str) -> tuple[Principal, float]:
         if self._age_s > (_STALE_S if self._fetching.locked() else _FRESH_S):
             await self._refresh()
         if self._age_s > _STALE_S:
@@ -85,7 +84,7 @@ class Issuer:
             )
         demands: dict[str, Any] = {
             name: {"essential": True, "value": value}
-            for name, value in {"iss": self.config.issuer, "exp": None, **expected}.items()
+            for name, value in {"iss": self.config.issuer, "exp": None, "aud": self.config.audience}.items()
         }
         try:
             try:
@@ -98,10 +97,10 @@ class Issuer:
             raise PermissionDenied(f"the token {_CLAIMS.get(error.claim, 'has an invalid claim')}") from None
         except Exception as error:  # noqa: BLE001 - hostile input; its text must not get into a log
             raise PermissionDenied(f"the token {_REASONS.get(type(error), 'is malformed')}") from None
-        self._check_purpose(decoded, is_login="nonce" in expected)
+        self._check_purpose(decoded)
         return self._principal(decoded.claims), decoded.claims["exp"] + _LEEWAY_S
 
-    def _check_purpose(self, token: jwt.Token, *, is_login: bool) -> None:
+    def _check_purpose(self, token: jwt.Token) -> None:
         """Refuse a token that names this audience, and was made for something else (RFC 8725, 2.8)."""
         claims, kind = token.claims, str(token.header.get("typ", "")).lower().removeprefix("application/")
         if "events" in claims or kind in {"logout+jwt", "secevent+jwt"}:
@@ -114,9 +113,8 @@ class Issuer:
         is_access = kind == "at+jwt" or "scope" in claims or "scp" in claims
         looks_like_id = not is_access and (client in audiences or "nonce" in claims)
         says_id = kind == "id_token+jwt" or claims.get("typ") == "ID" or claims.get("token_use") == "id"
-        is_id = is_login or looks_like_id or says_id or "at_hash" in claims or "c_hash" in claims
-        ours = [self.config.client_id] if is_login else [self.config.client_id, self.config.audience]
-        if is_id and not (client and client in ours):
+        is_id = looks_like_id or says_id or "at_hash" in claims or "c_hash" in claims
+        if is_id and client != self.config.audience:
             raise PermissionDenied("the token is an ID token of another client")
 
     def _principal(self, claims: dict[str, Any]) -> Principal:
@@ -138,7 +136,7 @@ class Issuer:
             if self._clock.monotonic() < self._next_fetch:
                 return
             try:
-                published: Any = await self.fetch(self.config.jwks_url or await self.endpoint("jwks_uri"))
+                published: Any = await self._fetch(self.config.jwks_url or await self._keys_url())
                 if not published["keys"]:
                     raise ValueError("it publishes none")
                 self._keys = KeySet([key for each in published["keys"] if (key := self._read_key(each))])
@@ -162,28 +160,25 @@ class Issuer:
             return None
         return key
 
-    async def endpoint(self, name: str) -> str:
-        """Return a URL from the issuer's discovery document, or raise `Unavailable`."""
+    async def _keys_url(self) -> str:
+        """Return the URL of the keys from the issuer's discovery document, or raise `Unavailable`."""
         issuer = self.config.issuer
-        metadata = self._metadata or await self.fetch(
+        metadata = self._metadata or await self._fetch(
             f"{issuer.rstrip('/')}/.well-known/openid-configuration"
         )
-        url = str(metadata.get(name))
+        url = str(metadata.get("jwks_uri"))
         if metadata.get("issuer") != issuer or not is_secure_url(url):
-            raise Unavailable(f"the discovery document of {issuer} names another issuer, or no https {name}")
+            raise Unavailable(f"the discovery document of {issuer} names another issuer, or no https keys")
         self._metadata = metadata
         return url
 
-    async def fetch(
-        self, url: str, form: dict[str, str] | None = None, auth: tuple[str, str] | None = None
-    ) -> dict[str, Any]:
-        """GET a JSON object from the issuer, or POST a `form` for one. Raises `Unavailable`."""
-        client = httpx.AsyncClient(verify=self._tls, auth=auth, trust_env=url.startswith("https:"))
-        request, body = client.stream("POST" if form else "GET", url, data=form), b""
+    async def _fetch(self, url: str) -> dict[str, Any]:
+        """GET a JSON object from the issuer. Raises `Unavailable`."""
+        client = httpx.AsyncClient(verify=self._tls, trust_env=url.startswith("https:"))
+        request, body = client.stream("GET", url), b""
         try:
             async with asyncio.timeout(_TIMEOUT_S), client, request as response:
-                if not (form and response.is_client_error):  # Then the body says why.
-                    response.raise_for_status()
+                response.raise_for_status()
                 async for part in response.aiter_bytes():
                     if len(body := body + part) > _MAX_BYTES:
                         break

@@ -11,8 +11,6 @@ from guarded_shop import audited, bearer, served
 from coterie.access import Principal
 from coterie.security.api_keys import ApiKeys
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # Of the provider's dependencies.
-
 FRIEND = "https://friend.example"
 ADA = Principal("user", "ada", roles=("coterie-viewer",))
 
@@ -64,37 +62,3 @@ async def test_cors_is_open_only_to_named_origins(api_keys: bool) -> None:
             assert refused.is_client_error
             for answer in (preflight, refused, await web.post("/Shop/buy", headers=page | bearer("t" * 16))):
                 assert answer.headers.get("access-control-allow-origin") == allowed
-
-
-@pytest.mark.slow
-async def test_nobody_is_logged_in_with_the_attackers_code(monkeypatch: pytest.MonkeyPatch) -> None:
-    from authlib.oauth2.rfc7636 import create_s256_code_challenge
-    from oidc_provider_mock import run_server_in_thread
-
-    monkeypatch.setenv("AUTHLIB_INSECURE_TRANSPORT", "1")
-    monkeypatch.setenv("COTERIE_OIDC_CLIENT_SECRET", "secret")
-    with run_server_in_thread(require_nonce=True) as provider:
-        oidc = {
-            "issuer": f"http://localhost:{provider.server_port}",
-            "audience": "shop",
-            "client_id": "console",
-        }
-        oidc["redirect_url"] = "https://shop.example/login/callback"
-        async with served(login=True, oidc=oidc) as (_, web):
-
-            async def visit_provider(user: str) -> tuple[dict[str, str], dict[str, str]]:
-                sent = await web.get("/login/oidc")
-                url, verifier = (
-                    httpx.URL(sent.headers["location"]),
-                    cookie_of(sent)["Cookie"].partition("=")[2],
-                )
-                assert url.params["code_challenge"] == create_s256_code_challenge(verifier)
-                back = await web.post(url, data={"sub": user})
-                return cookie_of(sent), dict(httpx.URL(back.headers["location"]).params)
-
-            (browser, honest), (_, planted) = await visit_provider("ada"), await visit_provider("eve")
-            for query in (planted, honest | {"code": planted["code"]}, honest | {"code": "guess"}):
-                assert (await web.get("/login/callback", params=query, headers=browser)).status_code == 403
-            assert (await web.get("/login/callback", params=honest)).status_code == 403
-            session = cookie_of(await web.get("/login/callback", params=honest, headers=browser))
-            assert (await web.post("/Shop/buy", headers=session)).json() == "user:ada"
