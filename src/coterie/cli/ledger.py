@@ -9,9 +9,9 @@ from typing import Annotated, Any
 from ..errors import AlreadyExists, InvalidArgument
 from ..gateway.admin.registry import Cli, find
 from ..kernel import Runtime
+from ..security.files import write_private
 from ..security.ledger import Ledger, LedgerStatus, Receipt, verify_receipt
 from ..security.ledger.notes import Signer, checked_origin
-from ..security.pki.credentials import write_private
 from .generator import File, Program, Terminal, command
 from .options import as_json
 from .output import echo, print_json, print_table

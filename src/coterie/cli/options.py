@@ -39,7 +39,6 @@ __all__ = [
     "Command",
     "Group",
     "ListGroup",
-    "always_audit",
     "as_json",
     "audit_command",
     "connected",
@@ -70,11 +69,8 @@ _ON_EDGES = ("run", "status", "services call", "config", "top", "trace", "logs")
 """The commands that work on an edge node."""
 _UNAUDITED = {"copies", "doctor", "errors", "list", "status", "verify"}
 """The last words of the commands that the audit log leaves out."""
-_ALWAYS_AUDIT = "coterie.audit"
 _AUDITED_PARAMETERS = (
-    "undo",
     "levels",
-    "finish",
     "name",
     "method",
     "key",
@@ -378,18 +374,13 @@ async def connected(
         yield connection
 
 
-def always_audit() -> None:
-    """Have the running command recorded even if the app has no audit log yet."""
-    click.get_current_context().meta[_ALWAYS_AUDIT] = True
-
-
 async def audit_command(store: Store, app: str, *, create: bool = False) -> None:
     """Record the running command. Once a log exists, a copy of the program without rules cannot avoid it."""
     context = click.get_current_context(silent=True)
     if context is None or context.command.name in _UNAUDITED:
         return
     log = AuditLog(store, app, clock=SystemClock(), entropy=SystemEntropy())
-    if not create and _ALWAYS_AUDIT not in context.meta and await log.head() == START:
+    if not create and await log.head() == START:
         return
     try:
         user = pwd.getpwuid(os.getuid()).pw_name

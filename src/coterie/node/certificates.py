@@ -1,9 +1,9 @@
-"""Follows a node's certificate files, and the revocations. Needs the extra `security`."""
+"""Follows a node's certificate files. Needs the extra `security`."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -12,10 +12,8 @@ from ..kernel import Runtime
 from ..kernel.membership import MembershipBlock
 from ..kernel.telemetry import Family, gauge
 from ..ports.background import Background
-from ..security.pki.authority import BACKDATE_S
-from ..security.pki.certificates import ROOT_PREFIX, roots_of
+from ..security.pki.certificates import roots_of
 from ..security.pki.credentials import FileCredentials, utc
-from ..security.pki.revocation import follow_denied
 from .tls import TlsBlock
 
 __all__ = ["CertificateBlock"]
@@ -26,7 +24,7 @@ _ROOT_WARNING_S = 180 * 86400.0
 
 
 class CertificateBlock(TlsBlock):
-    """Reloads the certificate when its files change, follows revocations, and warns before an expiry."""
+    """Reloads the certificate when its files change, and warns before an expiry."""
 
     credentials: FileCredentials
 
@@ -38,7 +36,6 @@ class CertificateBlock(TlsBlock):
         self._failures: dict[str, str] = {}
 
     async def open(self) -> None:
-        await self._background.start("coterie-tls-trust", self._follow_revocations)
         offline = self.runtime.ports.connected is not None
         if self.runtime.serves and (reasons := list(self._problems(offline=offline))):
             raise InvalidConfiguration(
@@ -49,13 +46,6 @@ class CertificateBlock(TlsBlock):
 
     async def close(self) -> None:
         await self._background.stop()
-
-    async def _follow_revocations(self, ready: Callable[[], None]) -> None:
-        def apply(denied: frozenset[str]) -> None:
-            self.credentials.deny(denied)
-            ready()
-
-        await follow_denied(self.runtime.ports.store, self.runtime.app.name, apply)
 
     async def _check_files(self) -> None:
         with self._reported("reloading"):
@@ -79,25 +69,21 @@ class CertificateBlock(TlsBlock):
             self._failures.pop(activity, None)
 
     @property
-    def _from_own_ca(self) -> bool:
-        return self.credentials.contexts().certificate.issuer.startswith(ROOT_PREFIX)
-
-    @property
     def _age(self) -> float:
         """The share of the certificate's lifetime that has passed."""
         certificate = self.credentials.contexts().certificate
-        issued = certificate.not_before + (BACKDATE_S if self._from_own_ca else 0)
-        return (self._time() - issued) / max(1.0, certificate.not_after - issued)
+        return (self._time() - certificate.not_before) / max(
+            1.0, certificate.not_after - certificate.not_before
+        )
 
     def _warnings(self) -> Iterator[str]:
         yield from self._failures.values()
         if self._age > 0.75:
             yield "the certificate has less than a quarter of its lifetime left"
-        if not self._from_own_ca:  # Many a PKI issues certificates that outlive their intermediate.
-            leaf = self.credentials.contexts().certificate
-            for each in roots_of(self.credentials.chain).values():
-                if each.not_after < leaf.not_after:
-                    yield f"the intermediate {each.identity} expires first, at {utc(each.not_after)}"
+        leaf = self.credentials.contexts().certificate
+        for each in roots_of(self.credentials.chain).values():
+            if each.not_after < leaf.not_after:  # Many a PKI issues certificates that outlive their issuer.
+                yield f"the intermediate {each.identity} expires first, at {utc(each.not_after)}"
         root = max(self.credentials.contexts().roots.values(), key=lambda each: each.not_after)
         if root.not_after - self._time() < min(_ROOT_WARNING_S, (root.not_after - root.not_before) / 4):
             yield f"the newest root expires at {utc(root.not_after)}"
@@ -120,7 +106,6 @@ class CertificateBlock(TlsBlock):
             "expires": utc(contexts.certificate.not_after),
             "issued_by": contexts.certificate.issuer,
             "trusts": " and ".join(root.identity for root in contexts.roots.values()),
-            "denies": " and ".join(sorted(self.credentials.denied)),
             "warning": "; ".join(self._warnings()),
         }
         return {name: value for name, value in status.items() if value}

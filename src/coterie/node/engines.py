@@ -76,7 +76,7 @@ def open_credentials(app: str, config: NodeConfig, *, clock: Clock, entropy: Ent
     if config.tls == "always":
         raise InvalidConfiguration(
             "tls=always needs a cluster key or certificates",
-            hint="run `coterie security cluster-key` or `coterie security ca init`",
+            hint="run `coterie security cluster-key`, or set certificates; see docs/tls.md",
         )
     return None
 

@@ -22,7 +22,6 @@ from ..ports import Engine, Entropy, Log, LogGuarantees, Store, StoreGuarantees,
 from ..ports.background import Background, wait_at_most
 from ..ports.participant import Branch, is_host
 from ..ports.store import Batch, Change, Entry, Page, Watch
-from ..security.pki.revocation import denied_prefix
 from ..state.coordination.settings import Settings
 from ..state.merged.directories import replicas_directory
 from ..state.merged.journal import sync_directory
@@ -39,7 +38,7 @@ class Saved(msgspec.Struct):
     store: StoreGuarantees
     log: LogGuarantees | None
     entries: dict[str, dict[str, Entry]]
-    """By prefix: configurations, revoked certificates, and the key of sessions."""
+    """By prefix: configurations, and the key of sessions."""
 
 
 class OfflineStart:
@@ -59,8 +58,7 @@ class OfflineStart:
         self._connect = connect
         self._url = mask_url(config.store or config.engine_url(app.name))
         self._path = replicas_directory(app.name, config) / ".engine"
-        self._prefixes = [denied_prefix(app.name)]
-        self._prefixes += [f"{app.name}/config/{name}/newest" for name in app.declared(Settings)]
+        self._prefixes = [f"{app.name}/config/{name}/newest" for name in app.declared(Settings)]
         if "sessions" in app.features:
             self._prefixes.append(f"{app.name}/session-key")
         self._engines: list[Engine] = []
@@ -131,7 +129,7 @@ class OfflineStart:
             sync_directory(draft.parent)
         except OSError as error:
             _log.warning("this node will need its engine to start again: %s", error)
-            with suppress(OSError):  # An outdated file could bring back a revoked certificate.
+            with suppress(OSError):  # An outdated file would bring back outdated entries.
                 self._path.unlink(missing_ok=True)
                 draft.unlink()
 

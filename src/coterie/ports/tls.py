@@ -49,7 +49,7 @@ class Credentials(Protocol):
     from_key: bool
     """Whether the certificate is derived from the cluster key."""
     watchers: dict[Callable[[], None], None]
-    """Called after a rotation, and when a peer was denied."""
+    """Called after a rotation."""
 
     def contexts(self) -> Contexts:
         """Return the contexts for a new connection. Raises `InvalidConfiguration` if there are none."""

@@ -73,7 +73,7 @@ class ExportBlock(Block):
             credentials.expect("unregistered", lambda _: credentials.members)
         if self.runtime.node and "warning" in self.status():
             _log.warning(
-                "%s. If its team should not have that, run `coterie security ca init`", _NOT_ISOLATED
+                "%s. If its team should not have that, give each app its own certificates", _NOT_ISOLATED
             )
         for route in self._routes:
             await self.runtime.with_engine(route.open)

@@ -70,18 +70,6 @@ class Hosts:
             host, "services call", "Vault.deposit", json.dumps({"what": what}), **settings
         )
 
-    async def issue(self, *hosts: str) -> None:
-        """Give each of `hosts` a new certificate from the CA on `one`."""
-        for host in hosts:
-            out = f"../{host}/.coterie/vault.tls"
-            assert "identity" in await self.coterie("one", "security ca issue", host, "--out", out)
-
-    async def certify(self, *hosts: str) -> None:
-        """Start a node with a new CA on `one`, and give certificates to `hosts`."""
-        await self.coterie("one", "security ca init", "--name", "one")
-        await self.node("one")
-        await self.issue(*hosts)
-
     def log(self, host: str) -> str:
         return (self.directory / host / "log").read_text()
 

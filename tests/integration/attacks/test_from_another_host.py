@@ -18,6 +18,7 @@ import httpx
 import pytest
 from aiohttp import web as server
 from attack_hosts import HTTP_PORT, PORT, Hosts
+from authority import Authority
 from guarded_shop import bearer
 from identity_provider import NEW, Provider, forgeries
 
@@ -27,10 +28,8 @@ from coterie.errors import CorruptData, PermissionDenied
 from coterie.kernel import Runtime
 from coterie.node import NodeConfig
 from coterie.ports.store import Commit, Put
-from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Failure
 from coterie.security.api_keys import ApiKeys
-from coterie.security.pki.authority import Authority
 from coterie.testing.lab.linux import entered
 from coterie.testing.lab.tls import make_certificates
 
@@ -53,7 +52,7 @@ class Site:
 
     def __init__(self, hosts: Hosts, operator: Runtime) -> None:
         self.hosts, self.operator, self.provider = hosts, operator, Provider()
-        self.authority = Authority.create(time.time(), SystemEntropy())
+        self.authority = Authority.create(time.time())
         self.runner = server.ServerRunner(server.Server(self.provider.answer))
 
     async def start(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -80,7 +79,7 @@ class Site:
 
     def issue(self, app: str, host: str) -> str:
         folder = self.hosts.directory / host / app
-        self.authority.issue_files(folder, app, host, time.time(), SystemEntropy())
+        self.authority.issue_files(folder, app, host, time.time())
         return str(folder)
 
     async def key(self, tenant: str, ttl_s: float = 3600) -> str:

@@ -19,7 +19,7 @@ from coterie.errors import PermissionDenied
 from coterie.node import Node, NodeConfig
 from coterie.node.mount import asgi
 from coterie.security.api_keys import ApiKeys
-from coterie.security.pki.credentials import write_private
+from coterie.security.files import write_private
 from coterie.testing import Cluster
 
 ADA = Principal("user", "ada")
@@ -89,7 +89,7 @@ def test_a_comment_in_a_secret_is_no_key(tmp_path: Path) -> None:
 
 
 def test_git_ignores_keys_in_the_default_directory(tmp_path: Path) -> None:
-    for name in (".coterie/shop.tls/tls.key", "elsewhere/shop.ca"):
+    for name in (".coterie/keys/ledger.key", "elsewhere/ledger.key"):
         write_private(tmp_path / name, b"key")
     assert list(tmp_path.rglob(".gitignore")) == [tmp_path / ".coterie/.gitignore"]
 

@@ -12,6 +12,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+from authority import Authority, host_key
 
 from coterie import App, CoterieError
 from coterie.access import ANYONE, Principal, Role, acting_as, allow, principal
@@ -20,9 +21,7 @@ from coterie.kernel.detection import DetectionBlock
 from coterie.node import Node, NodeConfig
 from coterie.node.compatibility import compare
 from coterie.ports.context import Caller, Metadata
-from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Failure
-from coterie.security.pki.authority import Authority, host_key
 
 PARTNER = Role("partner")
 
@@ -61,16 +60,16 @@ class Company:
 
     def __init__(self, folder: Path) -> None:
         self.folder, self.stack = folder, AsyncExitStack()
-        self.authority = Authority.create(time.time(), SystemEntropy())
+        self.authority = Authority.create(time.time())
 
     def config(self, app: str) -> NodeConfig:
-        self.authority.issue_files(self.folder / app, app, "one", time.time(), SystemEntropy())
+        self.authority.issue_files(self.folder / app, app, "one", time.time())
         return NodeConfig(engine="memory:", http="off", certificates=str(self.folder / app), tls_peers="*")
 
     def named(self, identity: str) -> NodeConfig:
         """Return the settings of a host with any identity, which itself accepts everybody."""
         name, now = identity.encode().hex(), time.time()
-        config, key = self.config(name), host_key(self.folder / name, SystemEntropy())
+        config, key = self.config(name), host_key(self.folder / name)
         chain = self.authority.roots[0].issue(identity, key.public, now - 60, now + 1e6)
         (self.folder / name / "tls.crt").write_bytes(chain)
         return replace(config, tls_members="*")

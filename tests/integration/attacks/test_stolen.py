@@ -1,18 +1,18 @@
-"""An attacker with a node's files or with the cluster's old key."""
+"""An attacker with a node's files."""
 
 from __future__ import annotations
 
 import asyncio
-import shutil
 import time
 
 import pytest
-from attack_hosts import KEY, Hosts
+from attack_hosts import Hosts
+from authority import DAY_S, Authority
 
 from coterie.engines.tcp.messages import MAGIC, VERSION, Hello, Pong, Welcome, decode, encode
+from coterie.ports.background import cancel_and_wait
 from coterie.ports.codec.frames import PREFIX
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.security.pki.authority import Authority
+from coterie.ports.system import SystemClock
 from coterie.security.pki.credentials import FileCredentials
 
 pytestmark = pytest.mark.slow
@@ -36,40 +36,20 @@ async def intrude(hosts: Hosts, admitted: asyncio.Event) -> str:
         return str(error)
 
 
-async def test_a_stolen_node_is_shut_out_when_denied_or_expired(hosts: Hosts) -> None:
-    await hosts.certify("two", "client")
-    shutil.copytree(hosts.directory / "two/.coterie/vault.tls", hosts.directory / "loot")
+async def test_a_stolen_certificate_is_shut_out_when_it_has_expired(hosts: Hosts) -> None:
+    authority, loot = Authority.create(time.time() - 2 * DAY_S), hosts.directory / "loot"
+    for host in ("one", "client"):
+        authority.issue_files(hosts.directory / host / ".coterie/vault.tls", "vault", host, time.time())
+    await hosts.node("one")
+    authority.issue_files(loot, "vault", "two", time.time())
     admitted = asyncio.Event()
     staying = asyncio.ensure_future(intrude(hosts, admitted))
     await admitted.wait()
-    await hosts.coterie("one", "security ca deny", "two")
-    assert "node/two was revoked" in await staying
+    await cancel_and_wait(staying)
 
     admitted.clear()
-    await intrude(hosts, admitted)
-    authority = Authority.load(hosts.directory / "one/.coterie/vault.ca")
-    authority.issue_files(hosts.directory / "loot", "vault", "old", time.time() - 86460, SystemEntropy())
+    authority.issue_files(loot, "vault", "two", time.time() - DAY_S - 60)
     await intrude(hosts, admitted)
     assert not admitted.is_set()
     assert await hosts.deposit("gold") == ["gold"]
     await hosts.logged("one", "certificate has expired")
-
-
-@pytest.mark.exhaustive
-async def test_the_old_key_is_worthless_after_a_move_to_the_ca(hosts: Hosts) -> None:
-    old = await hosts.node("two", cluster_key=KEY)
-    await hosts.coterie("one", "security ca init", "--from-key", "--name", "one", cluster_key=KEY)
-    await hosts.node("one")
-    await hosts.coterie("one", "security ca roll")
-    assert "two" in (await hosts.coterie("one", "security ca roll", "--finish"))["error"]["message"]
-    await asyncio.to_thread(old.communicate)
-    assert await hosts.deposit("gold", cluster_key=KEY) == ["gold"]
-    await hosts.issue("one")
-    while "error" in await hosts.coterie("one", "security ca roll", "--finish"):
-        pass
-    await hosts.issue("one")
-    while "error" not in (answer := await hosts.deposit("lead", "attacker", cluster_key=KEY)):
-        pass  # The node has yet to read its new files.
-    assert "not from a trusted authority" in answer["error"]["message"]
-    await hosts.issue("client")
-    assert "silver" in await hosts.deposit("silver")

@@ -12,7 +12,6 @@ import pytest
 from coterie import App, CoterieError
 from coterie.node import Node, NodeConfig
 from coterie.security.pki.certificates import parse_pem
-from coterie.security.pki.revocation import deny
 
 app = App("shop")
 
@@ -49,7 +48,7 @@ def host(folder: Path, name: str, issuer: str) -> NodeConfig:
 
 
 @pytest.mark.slow
-async def test_an_intermediate_is_replaced_and_revoked_without_the_root_s_key(tmp_path: Path) -> None:
+async def test_an_intermediate_is_replaced_without_the_root_s_key(tmp_path: Path) -> None:
     sign(tmp_path, "root", "", 3650, "keyUsage=keyCertSign")
     for name, days in (("old", 2), ("new", 90)):
         sign(
@@ -72,12 +71,6 @@ async def test_an_intermediate_is_replaced_and_revoked_without_the_root_s_key(tm
             while "warning" in node.facts().blocks["tls"]:
                 assert await shop.ping() == "pong"
                 await asyncio.sleep(0.05)
-        await deny(node.runtime.ports.store, app.name, "issuer:old")
-        while "denies" not in node.facts().blocks["tls"]:
-            await asyncio.sleep(0.01)
-        async with app.connect(config=host(tmp_path, "thief", "old")):
-            with pytest.raises(CoterieError, match="the issuer old was revoked"):
-                await shop.ping()
 
 
 @pytest.mark.parametrize(

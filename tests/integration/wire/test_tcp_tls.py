@@ -95,12 +95,6 @@ async def test_certificates_out_of_date(wires: Wires, pki: Pki, age_s: float, wh
     await refused(wires, wires.channel(credentials=good), f"peer's certificate .*{why}.*compare the clocks")
 
 
-@pytest.mark.parametrize("offset_s", [-HOUR, HOUR])
-async def test_clocks_an_hour_apart_do_no_harm(wires: Wires, pki: Pki, offset_s: float) -> None:
-    await wires.listen(credentials=pki.host("server", age_s=offset_s))  # The issuer's clock is off.
-    assert await call(wires.channel(credentials=pki.host("client"))) == 1
-
-
 @pytest.mark.parametrize(
     ("kind", "why"),
     [
@@ -165,13 +159,6 @@ async def test_a_connection_ends_when_the_certificate_expires(wires: Wires, pki:
         await call(channel, 1, "wait")
 
 
-async def test_a_denied_peer_loses_its_connection(wires: Wires, pki: Pki) -> None:
-    server, client, channel = await pair(wires, pki)
-    server.deny(frozenset({client.identity}))
-    await eventually(lambda: not channel._connection.open)
-    await refused(wires, channel, "revoked")
-
-
 @pytest.mark.parametrize("end", ["server", "client"])
 async def test_rotation_drops_no_call(wires: Wires, pki: Pki, end: str) -> None:
     server, client, channel = await pair(wires, pki)
@@ -224,7 +211,7 @@ async def test_nobody_else_can_extend_a_connection(wires: Wires, pki: Pki) -> No
 
 async def test_a_peer_of_a_removed_root_cannot_stay(wires: Wires, pki: Pki) -> None:
     server, _, channel = await pair(wires, pki)
-    pki.authority = pki.authority.roll(time.time(), SystemEntropy())
+    pki.authority = pki.authority.roll(time.time())
     pki.host("server")
     await hang_up(channel)
     server.reload()

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Self
 
 import msgspec
+from authority import Authority
 
 from coterie.engines.tcp import TcpWire, WireConfig
 from coterie.engines.tcp._handshake import CallerHandshake
@@ -19,7 +20,6 @@ from coterie.engines.tcp.messages import Message, Welcome, decode, encode
 from coterie.ports.codec.frames import PREFIX, FrameSplitter
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.ports.wire import Channel, Handlers, Request
-from coterie.security.pki.authority import Authority
 from coterie.security.pki.credentials import FileCredentials, KeyCredentials
 
 __all__ = ["Answers", "Pki", "Raw", "Wires", "call", "eventually", "framed", "open_wires"]
@@ -244,10 +244,10 @@ class Pki:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.authority = Authority.create(time.time() - 30 * 86400, SystemEntropy())
+        self.authority = Authority.create(time.time() - 30 * 86400)
 
     def host(self, name: str, *, age_s: float = 0, app: str = "shop", peers: Any = ()) -> FileCredentials:
-        self.authority.issue_files(self.directory / name, app, name, time.time() - age_s, SystemEntropy())
+        self.authority.issue_files(self.directory / name, app, name, time.time() - age_s)
         return FileCredentials(self.directory / name, peers, clock=WrongClock())
 
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from authority import Authority
 from tls_scenarios import FAULTS, LIFETIME_S, NODES, Cluster, app
 
 from coterie import CoterieError
@@ -30,16 +31,14 @@ from coterie.node import connect
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.ports.wire import Failure
 from coterie.security.api_keys import ApiKeys
-from coterie.security.pki.authority import Authority
-from coterie.security.pki.credentials import FileCredentials, node_identity
-from coterie.security.pki.revocation import deny
+from coterie.security.pki.credentials import FileCredentials
 from coterie.testing.simulation import Violation, World
 
 SECRET = "gold bars"
 PORTS = dict(zip(NODES, itertools.count(7401)))
 """Where the attacker relays to each node."""
 MOVES = ("flip", "drop", "repeat", "inject", "splice", "cut")
-CERTIFICATES = ("foreign", "expired", "premature", "other-app", "stolen", "old-root")
+CERTIFICATES = ("foreign", "expired", "premature", "other-app", "old-root")
 BURST = 5
 
 CUSTOMER = app.grant(Role("customer"), to=["service:*"])
@@ -70,7 +69,7 @@ class Siege(Cluster):
         self.faults, self.tampering = faults, False
         self.overheard: list[bytes] = []
         self.moves = Counter[str]()
-        self.expected: dict[str, range] = {"stolen": range(1, 9999), "old-root": range(1, 9999)}
+        self.expected: dict[str, range] = {"old-root": range(1, 9999)}
         """How often the nodes may have executed each argument. All others are forbidden."""
         self.expected["flood"] = range(1, BURST + 1)
         self.keys: dict[str, str] = {}
@@ -94,7 +93,6 @@ class Siege(Cluster):
             self.expected[SECRET] = range(1, 2)
             await post("a", self.keys["honest"], SECRET)
             await asyncio.sleep(10)
-            await deny(runtime.ports.store, app.name, node_identity("coterie", app.name, "stolen"))
             for number, node in enumerate(itertools.cycle(NODES)):
                 await self._deposit(runtime.channels[f"attacker:{PORTS[node]}"], node, f"{SECRET} {number}")
                 await asyncio.sleep(0.5)
@@ -157,9 +155,9 @@ class Siege(Cluster):
         """Keep calling each node with one of `CERTIFICATES`, on the same connection if that stays open."""
         entropy, folder = SystemEntropy(), Path("/", kind)
         issued = time.time() + {"expired": -1000, "premature": 7200}.get(kind, 0)
-        authority = Authority.create(issued, entropy) if kind == "foreign" else self.authority
+        authority = Authority.create(issued) if kind == "foreign" else self.authority
         owner = "blog" if kind == "other-app" else app.name
-        authority.issue_files(folder, owner, kind, issued, entropy, lifetime_s=900)
+        authority.issue_files(folder, owner, kind, issued, lifetime_s=900)
         credentials = FileCredentials(folder, clock=SystemClock())
         credentials.check = lambda *_: None
         credentials.contexts().client.verify_mode = ssl.CERT_NONE
@@ -229,7 +227,6 @@ async def _siege(faults: bool, world: World) -> None:
     for kind in CERTIFICATES:
         await world.start("attacker", cluster.intrude, kind)
     await cluster.judge_for(10)
-    cluster.forbid("stolen")
 
     cluster.tampering = True
     async with world.storm(LIFETIME_S, classes=FAULTS, hosts=NODES) if faults else nullcontext():

@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from authority import Authority
 from msgspec.structs import replace
 
 from coterie import App, CoterieError
@@ -18,8 +19,6 @@ from coterie.crdt import PNCounter
 from coterie.node import Node, NodeConfig, Ports, connect
 from coterie.node.engines import open_credentials, open_wire
 from coterie.ports.context import CURRENT
-from coterie.ports.system import SystemEntropy
-from coterie.security.pki.authority import Authority
 from coterie.security.pki.certificates import roots_of
 from coterie.security.pki.credentials import NodeCredentials
 from coterie.testing.simulation import Violation, World
@@ -62,7 +61,7 @@ class Cluster:
 
     async def start(self) -> None:
         await self.engine.start()
-        await self.operate(lambda: Authority.create(time.time(), SystemEntropy()))
+        await self.operate(lambda: Authority.create(time.time()))
         for name in NODES:
             await self.world.start(name, self._node)
         await asyncio.sleep(5)
@@ -102,7 +101,7 @@ class Cluster:
         while True:
             if name not in self.neglected and (authority is not self.authority or time.time() > due):
                 authority, now = self.authority, time.time()
-                authority.issue_files(directory, app.name, name, now, SystemEntropy(), lifetime_s=LIFETIME_S)
+                authority.issue_files(directory, app.name, name, now, lifetime_s=LIFETIME_S)
                 due = now + LIFETIME_S / 2
             issued.set()
             await asyncio.sleep(2)
@@ -133,7 +132,7 @@ class Cluster:
             await asyncio.gather(*(keep_calling(stream=not n) for n in range(4)))
 
     async def roll(self) -> None:
-        await self.operate(lambda: self.authority.roll(time.time(), SystemEntropy()))
+        await self.operate(lambda: self.authority.roll(time.time()))
 
     async def finish_roll_and_judge(self) -> None:
         """No call may fail from now on, and every node must end up with the new root alone."""

@@ -115,7 +115,7 @@ def test_an_edge_takes_only_some_commands_of_a_group(run: Run) -> None:
         ("bash", "coterie maps get sample", "file,sample"),
         ("bash", "coterie jobs x", ""),
         ("bash", "coterie locks --js", "plain,--json"),
-        ("zsh", "coterie security ca ro", "plain roll"),
+        ("zsh", "coterie security api-keys cr", "plain create"),
         ("fish", "coterie locks list --js", "plain,--json Print"),
     ],
 )

@@ -277,7 +277,7 @@ class TcpConnection(asyncio.Protocol):
     def established(self) -> None:
         """Take frames of full size and look for signs of life from now on: the handshake is complete."""
         if self.tls is not None:
-            self.tls.check(self._time())  # The peer may have been denied since its TLS handshake.
+            self.tls.check(self._time())  # A certificate may have expired since the TLS handshake.
             self.tls.credentials.watchers[self.review] = None
         self.greeted = True
         self._splitter.max_bytes = self.limits.max_frame_bytes

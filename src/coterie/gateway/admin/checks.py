@@ -156,9 +156,9 @@ CHECKS: Mapping[str, Check] = {
         "have seen them wait on other nodes. Check its way to the engine, and keep its disk.",
     ),
     "certificate": Check(
-        "warning", "security", "coterie security ca issue TARGET {0}",
-        "Once it expires, the other nodes refuse this one. Make sure that a node with the CA's file runs, "
-        "or issue a new certificate.",
+        "warning", "security", "coterie status TARGET",
+        "Once it expires, the other nodes refuse this one. Put a new certificate into the node's "
+        "certificate directory, and check whatever should renew it.",
     ),
     "ledger_unsealed": Check(
         "warning", "security", "coterie ledger show TARGET",

@@ -2,6 +2,4 @@
 
 * `credentials`: what a node presents and whom it accepts, from files or from the cluster key.
 * `certificates`: X.509, on the library `cryptography`.
-* `authority`: the CA of `coterie security ca`.
-* `revocation`: the identities that nodes refuse.
 """

@@ -22,10 +22,8 @@ except ModuleNotFoundError as _missing:
         "TLS between nodes needs the package cryptography", hint="pip install 'coterie[security]'"
     ) from _missing
 
-__all__ = ["ROOT_PREFIX", "Key", "Root", "parse_der", "parse_pem", "roots_of"]
+__all__ = ["Key", "Root", "parse_der", "parse_pem", "roots_of"]
 
-ROOT_PREFIX = "Coterie root "
-"""How the names of our own roots begin."""
 
 _PEM = serialization.Encoding.PEM
 _YEAR_2000, _YEAR_9999 = 946_684_800, 253_370_764_800
@@ -38,14 +36,6 @@ class Key(msgspec.Struct, frozen=True):
 
     def __repr__(self) -> str:
         return "Key(secret)"
-
-    @classmethod
-    def from_pem(cls, pem: bytes) -> Key:
-        """Raise `ValueError` unless `pem` holds an Ed25519 key."""
-        key = serialization.load_pem_private_key(pem, None)
-        if not isinstance(key, Ed25519PrivateKey):
-            raise ValueError("it is not an Ed25519 key")
-        return cls(key.private_bytes_raw())
 
     @property
     def private(self) -> Ed25519PrivateKey:
@@ -86,17 +76,12 @@ class Root(msgspec.Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        return _root_name(self.key.public)
+        return f"Coterie root {fingerprint(self.key.public)[:8]}"
 
     @property
     def pem(self) -> bytes:
         """The self-signed certificate."""
-        return self.vouch_for(self)
-
-    def vouch_for(self, other: Root) -> bytes:
-        """Return a certificate by which those who trust this root also trust `other`."""
-        public = other.key.public
-        return self._sign(_root_name(public), public, other.not_before, other.not_after, identity="")
+        return self._sign(self.name, self.key.public, self.not_before, self.not_after, identity="")
 
     def issue(self, identity: str, public: bytes, not_before: float, not_after: float) -> bytes:
         """Return a node's certificate as PEM, in the form of an X.509-SVID. It never outlives the root."""
@@ -142,10 +127,6 @@ class Root(msgspec.Struct, frozen=True):
 def fingerprint(public: bytes) -> str:
     """Return 128 bits of the SHA-256 of a public key, in hexadecimal."""
     return hashlib.sha256(public).hexdigest()[:32]
-
-
-def _root_name(public: bytes) -> str:
-    return ROOT_PREFIX + fingerprint(public)[:8]
 
 
 @lru_cache(maxsize=256)  # Peers that reconnect show the same certificate.

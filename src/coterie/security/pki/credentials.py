@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from fnmatch import fnmatchcase
 from pathlib import Path
-from tempfile import NamedTemporaryFile, mkstemp
+from tempfile import NamedTemporaryFile
 from typing import ClassVar
 from urllib.parse import quote
 
@@ -19,21 +19,9 @@ from ...errors import InvalidConfiguration, PermissionDenied
 from ...ports import Clock, Entropy
 from ...ports.tls import Certificate, Contexts
 
-__all__ = [
-    "CHAIN_FILE",
-    "DEFAULT_CLUSTER",
-    "KEY_FILE",
-    "ROOTS_FILE",
-    "FileCredentials",
-    "KeyCredentials",
-    "NodeCredentials",
-    "node_identity",
-    "utc",
-    "write_private",
-]
+__all__ = ["FileCredentials", "KeyCredentials", "NodeCredentials", "utc"]
 
-DEFAULT_CLUSTER = "coterie"
-CHAIN_FILE, KEY_FILE, ROOTS_FILE = _OUR_FILES = "tls.crt", "tls.key", "ca.crt"  # As in a Kubernetes Secret.
+_KUBERNETES_FILES = "tls.crt", "tls.key", "ca.crt"
 _SPIFFE_FILES = "svid.pem", "svid_key.pem", "svid_bundle.pem"
 _NODE = re.compile(r"(spiffe://[^/]+/app/[^/]+/node/)[^/]+")
 _SLOW_KEY_SHARES = bytes.fromhex("0033 0067 0065 0018"), bytes.fromhex("0033 008b 0089 0019")
@@ -43,9 +31,9 @@ Directory = Callable[[str], Collection[str]]
 """Returns the identities that are registered at an address, or patterns for them."""
 
 
-def node_identity(cluster: str, app: str, name: str) -> str:
-    """Return the SPIFFE ID of a node."""
-    return f"spiffe://{cluster}/app/{quote(app, safe='')}/node/{quote(name, safe='')}"
+def _node_identity(app: str, name: str) -> str:
+    """Return the SPIFFE ID of a node that uses the cluster key."""
+    return f"spiffe://coterie/app/{quote(app, safe='')}/node/{quote(name, safe='')}"
 
 
 def utc(seconds: float) -> str:
@@ -67,7 +55,6 @@ class NodeCredentials:
     ) -> None:
         self.identity = identity
         self.watchers: dict[Callable[[], None], None] = {}
-        self.denied: frozenset[str] = frozenset()
         self._directories: dict[str, Directory] = {}
         self.current: Contexts | None = None
         """None until TLS is first used."""
@@ -97,12 +84,6 @@ class NodeCredentials:
         name = certificate.identity
         if dates and (why := self.out_of_date(certificate)):
             raise PermissionDenied(why)
-        if f"issuer:{certificate.issuer}" in self.denied:
-            raise PermissionDenied(
-                f"the issuer {certificate.issuer} was revoked with `coterie security ca deny`"
-            )
-        if name in self.denied:
-            raise PermissionDenied(f"{name} was revoked with `coterie security ca deny`")
         if not name or not any(fnmatchcase(name, pattern) for pattern in self._accepted):
             raise PermissionDenied(f"{name} is not among the tls_peers or tls_members of {self.identity}")
         expected = self.registered_at(address) if address else ()
@@ -127,11 +108,6 @@ class NodeCredentials:
         else:
             return ""
         return f"the certificate of {certificate.identity} {what}, and the clock says {utc(now)}"
-
-    def deny(self, identities: frozenset[str]) -> None:
-        """Refuse these identities and no others from now on, also on open connections."""
-        self.denied = identities
-        self.notify()
 
     def notify(self) -> None:
         """Have all open connections checked again."""
@@ -165,7 +141,7 @@ class KeyCredentials(NodeCredentials):
     current: Contexts | None
 
     def __init__(self, cluster_key: str, app: str, name: str, *, clock: Clock, entropy: Entropy) -> None:
-        super().__init__(node_identity(DEFAULT_CLUSTER, app, name), ("*",), clock)
+        super().__init__(_node_identity(app, name), ("*",), clock)
         self.keys: Sequence[str] = (cluster_key,)
         """The first signs this node's certificate. Peers may use any of them."""
         self._entropy = entropy
@@ -225,7 +201,7 @@ class FileCredentials(NodeCredentials):
         self.notify()
 
     def _read(self) -> tuple[bytes, ...]:
-        names = _SPIFFE_FILES if (self.directory / _SPIFFE_FILES[0]).exists() else _OUR_FILES
+        names = _SPIFFE_FILES if (self.directory / _SPIFFE_FILES[0]).exists() else _KUBERNETES_FILES
         return tuple((self.directory / name).read_bytes() for name in names)
 
     @contextmanager
@@ -238,8 +214,8 @@ class FileCredentials(NodeCredentials):
                 why = f"the key is encrypted, malformed, or not that of the certificate ({error.reason})"
             raise InvalidConfiguration(
                 f"the certificates in {self.directory} cannot be used: {why}",
-                hint=f"it needs {', '.join(_OUR_FILES)} or {', '.join(_SPIFFE_FILES)} in PEM, for both "
-                "client and server authentication; `coterie security ca issue` writes them",
+                hint=f"it needs {', '.join(_KUBERNETES_FILES)} or {', '.join(_SPIFFE_FILES)} in PEM, for both "
+                "client and server authentication; see docs/tls.md",
             ) from error
 
 
@@ -299,26 +275,3 @@ def _as_file(content: bytes) -> Iterator[str]:
         with NamedTemporaryFile(buffering=0) as file:
             file.write(content)
             yield file.name
-
-
-def write_private(path: Path, content: bytes) -> None:
-    """Replace a file atomically and durably with one that only its owner can read."""
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    for folder in path.parents[:2]:  # By default, keys lie next to the program's source.
-        if folder.name == ".coterie" and not (folder / ".gitignore").exists():
-            with suppress(OSError):  # Only the certificate's own directory has to be writable.
-                (folder / ".gitignore").write_text("*\n")
-    descriptor, name = mkstemp(dir=path.parent, prefix=f".{path.name}.")
-    try:
-        with os.fdopen(descriptor, "wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(descriptor)
-        Path(name).replace(path)
-    finally:
-        Path(name).unlink(missing_ok=True)
-    directory = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(directory)  # Otherwise a power cut can lose the file, such as the CA's only key.
-    finally:
-        os.close(directory)

@@ -1,10 +1,9 @@
-"""Whom the CA's commands revoke, and what a node says about its certificate."""
+"""What a node says about its certificate."""
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
-import json
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
@@ -12,22 +11,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from authority import Authority
 from msgspec.structs import replace
 
 from coterie import App
-from coterie.cli import main
 from coterie.errors import InvalidConfiguration
 from coterie.gateway.admin.doctor import doctor
 from coterie.node import Node, NodeConfig
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.security.pki import revocation
-from coterie.security.pki.authority import Authority
+from coterie.ports.system import SystemClock
 from coterie.security.pki.certificates import Root, parse_pem
 from coterie.security.pki.credentials import FileCredentials
 
-pytestmark = pytest.mark.exhaustive
-
-DAY, ENTROPY, CLOCK = 86400, SystemEntropy(), SystemClock()
+DAY, CLOCK = 86400, SystemClock()
 app = App("shop")
 
 
@@ -37,10 +32,10 @@ class Site:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.stack = AsyncExitStack()
-        self.authority = Authority.create(time.time() - 30 * DAY, ENTROPY)
+        self.authority = Authority.create(time.time() - 30 * DAY)
 
     def issue(self, name: str, age_s: float = 0) -> FileCredentials:
-        self.authority.issue_files(self.directory / name, app.name, name, time.time() - age_s, ENTROPY)
+        self.authority.issue_files(self.directory / name, app.name, name, time.time() - age_s)
         return FileCredentials(self.directory / name, clock=CLOCK)
 
     async def node(self, name: str, **options: Any) -> Node:
@@ -63,37 +58,7 @@ async def warning(node: Node, text: str) -> None:
         await asyncio.sleep(0.05)
 
 
-async def test_any_host_can_deny_and_learns_when_it_hit_nobody(
-    site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    async def deny(name: str, data: Path) -> Any:
-        options = ["--data", str(data), "--certificates", str(site.issue("laptop").directory), "--json"]
-        await asyncio.to_thread(main, ["security", "ca", "deny", "shop", name, *options])
-        return json.loads(capsys.readouterr().out)["warning"]
-
-    site.issue("web")
-    await site.node("web")
-    monkeypatch.setattr("coterie.cli.options.load_app", lambda _: app)
-    assert "check the name" in await deny("wbe", site.directory)
-    assert "the right --engine" in await deny("web", site.directory / "elsewhere")
-    assert not await deny("web", site.directory)
-
-
-def test_git_ignores_an_issued_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("coterie.cli.options.load_app", lambda _: app)
-    main(["security", "ca", "init", "shop"])
-    main(["security", "ca", "issue", "shop", "web"])
-    assert Path("web.tls/tls.key").exists()
-    assert Path("web.tls/.gitignore").read_text() == "*\n"
-
-
-async def test_a_node_does_not_start_with_a_denied_or_expired_certificate(site: Site) -> None:
-    site.issue("honest")
-    store = (await site.node("honest")).runtime.ports.store
-    await revocation.deny(store, "shop", site.issue("stolen").identity)
-    with pytest.raises(InvalidConfiguration, match="revoked"):
-        await site.node("stolen")
+async def test_a_node_does_not_start_with_an_expired_certificate(site: Site) -> None:
     site.issue("expired", 2 * DAY)
     with pytest.raises(InvalidConfiguration, match=r"expired at .* put a new certificate"):
         await site.node("expired")
@@ -101,7 +66,6 @@ async def test_a_node_does_not_start_with_a_denied_or_expired_certificate(site: 
 
 async def test_a_node_warns_of_an_old_certificate_until_it_gets_a_new_one(site: Site) -> None:
     site.issue("old", 0.9 * DAY)
-    assert (site.directory / "old/tls.key").stat().st_mode & 0o077 == 0
     node = await site.node("old")
     await warning(node, "less than a quarter of its lifetime")
     async with app.connect(config=node.runtime.config) as caller:
@@ -114,11 +78,12 @@ async def test_a_node_warns_of_an_old_certificate_until_it_gets_a_new_one(site: 
 
 async def test_a_root_near_its_end_is_reported_and_not_outlived(site: Site) -> None:
     root = replace(site.authority.roots[0], not_after=int(time.time()) + 7200)
-    site.authority = replace(site.authority, roots=(root,))
+    site.authority = Authority((root,))
     assert parse_pem(site.issue("a").chain).not_after == root.not_after
     await warning(await site.node("a"), "the newest root expires at")
 
 
+@pytest.mark.slow
 def test_each_guess_at_a_weak_key_costs_scrypt() -> None:
     weak = "correct horse battery"
     cost: dict[str, Any] = {"n": 32768, "r": 8, "p": 1, "maxmem": 1 << 26, "dklen": 32}
