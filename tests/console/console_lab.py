@@ -52,6 +52,10 @@ class Shop:
         events = map(json.loads, (self.folder / "events").read_text().split("\n")[:-1])
         return [each for each in events if (each["event"], each.get("node")) == ("ready", node)]
 
+    def printed(self) -> str:
+        """Return all that the supervisor has printed, with the logs of the nodes."""
+        return "".join((self.folder / name).read_text() for name in ("events", "errors"))
+
     def url(self, node: str = "shop-1") -> str:
         return wait_until(lambda: self.starts(node))[-1]["http"]
 
@@ -89,7 +93,8 @@ def running_shop(
     env = {**os.environ, "COTERIE_TRACE_SAMPLE": "1"}
     with (
         (folder / "events").open("w") as events,
-        subprocess.Popen(command, cwd=folder, env=env, stdout=events) as up,
+        (folder / "errors").open("w") as errors,
+        subprocess.Popen(command, cwd=folder, env=env, stdout=events, stderr=errors) as up,
     ):
         try:
             shop = Shop(folder)

@@ -92,7 +92,7 @@ def test_a_stuck_workflow_is_found_and_resumed(page: Page, shop: Shop) -> None:
     act(run, "Resume", Reason="the mail server is back")
     expect(run.locator("header")).to_contain_text("Done")
     wait_until(lambda: shop.call("shipped", order="stuck"))
-    assert "the mail server is back" in shop.shell("coterie security audit shop.py --json")
+    wait_until(lambda: "the mail server is back" in shop.printed())
     act(run, "Fork")
     page.goto("#workflows?search=stuck.")
     expect(row(page, "checkout/stuck.")).to_be_visible()

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from virtual import FaultyCluster, until, virtual
 
 from coterie import App, Transaction, step
-from coterie.access import Role, allow
 from coterie.engines.memory.store import MemoryStore
 from coterie.engines.tcp import TcpWire, WireConfig
 from coterie.kernel.members import Member, members_of
@@ -23,7 +22,6 @@ from coterie.node import Node, NodeConfig
 from coterie.ports.context import current
 from coterie.ports.store import Commit, Put
 from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.security.audit import AuditLog
 
 MANY = 12
 """So many nodes that most of them have no chores."""
@@ -83,25 +81,6 @@ async def test_an_idle_node_reads_next_to_nothing_however_much_it_declares() -> 
             await topic.publish(1)
         await topics[0].publish(1, after_s=3600)
         assert await reads_per_s(cluster) < 2
-
-
-@virtual
-async def test_the_audit_log_is_witnessed_without_polls(caplog: pytest.LogCaptureFixture) -> None:
-    app = App("shop")
-    caplog.set_level("INFO", "coterie.audit")
-
-    @app.service
-    class Shop:
-        @allow(Role("clerk"))
-        async def buy(self) -> None: ...
-
-    async with FaultyCluster(app, lease_s=10) as cluster:
-        assert await reads_per_s(cluster) < 0.1
-        await AuditLog.of(cluster.nodes[0].runtime).append("run", "harm", who="mallory")
-        await until(lambda: "mallory" in caplog.text, within_s=1)
-        await asyncio.sleep(5)
-        await cluster.store.commit(Commit((), ("shop/audit/top",)))
-        await until(lambda: "tampered" in caplog.text, within_s=1)
 
 
 def alarms() -> tuple[App, Any, dict[str, list[float]]]:

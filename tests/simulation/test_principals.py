@@ -27,7 +27,7 @@ async def later() -> str:
     return await step(name)
 
 
-@app.service(allow=allow(STAFF, audit=True))
+@app.service(allow=allow(STAFF))
 class Desk:
     @idempotent
     async def who(self) -> str:

@@ -28,7 +28,6 @@ from coterie.engines.memory.engine import MemoryEngine
 from coterie.engines.memory.watches import MemoryWatch
 from coterie.errors import Overloaded, TooLarge
 from coterie.gateway.admin.indexes import drop_index, indexes
-from coterie.kernel.settings.config import MIN_AUDIT_S
 from coterie.node import NodeConfig, opening
 from coterie.node.data import EngineData, export_data, import_data
 from coterie.node.data_file import DataFile
@@ -36,7 +35,6 @@ from coterie.ports.log import Record
 from coterie.ports.queue import Message
 from coterie.ports.store import Batch, Commit, Put, StoreGuarantees, validate_commit
 from coterie.ports.system import SystemClock
-from coterie.security.audit import AuditLog
 from coterie.security.rekey import rekey
 from coterie.state.coordination.inspection import force_release
 from coterie.testing.verify.target import Target
@@ -237,17 +235,6 @@ async def test_messages_of_a_queue_that_come_twice(monkeypatch: pytest.MonkeyPat
         await until(lambda: not waiting)
         await asyncio.sleep(5)
     assert sorted(handled) == NUMBERS
-
-
-@virtual
-async def test_trimming_the_audit_log() -> None:
-    async with FaultyCluster(App("small")) as cluster:
-        log = AuditLog.of(cluster.nodes[0].runtime)
-        for _ in NUMBERS:
-            await log.write([replace(log.event("ada", "put", "seats"), time=1.0)])
-        await log.trim(MIN_AUDIT_S)
-        assert len([link async for link in log.newest_first()]) < 5
-        await log.verify()
 
 
 def seats_app(*keys: str, indexed: bool = True) -> tuple[App, Any, Any]:

@@ -24,7 +24,7 @@ __all__ = ["Roles", "checked_roles", "create", "list_keys", "login", "revoke"]
 
 Roles = Annotated[tuple[str, ...], Cli("--role", help="A role that its credential carries. Repeatable.")]
 _KeyId = Annotated[str, Cli(parse=lambda text: text.removeprefix("ck_")[:16])]
-"""Somebody may give the whole key, which must stay out of the audit log."""
+"""Somebody may give the whole key, which must stay out of the log."""
 _Sessions = Annotated[bool, Cli(help="Work on browser sessions instead of API keys.")]
 
 

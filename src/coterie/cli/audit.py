@@ -1,63 +1,81 @@
-"""`coterie security audit`: shows and verifies the audit log."""
+"""Logs one line for each command that is an operator's action."""
 
 from __future__ import annotations
 
-from typing import Annotated
+import logging
+import os
+import pwd
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
 
-from msgspec import Meta
+from ..gateway.admin.registry import endpoints
+from ..kernel.telemetry.log_output import LogFormatter
+from ..security.audit import AUDIT_LOGGER, log_line, outcome_of
 
-from ..gateway.admin.registry import Cli
-from ..kernel import Runtime
-from ..security.audit import AuditEvent, AuditLog, Checkpoint
-from .generator import Program, command
-from .output import moment, print_json, print_table
+__all__ = ["audited"]
 
-__all__ = ["list_events", "verify"]
-
-
-@command("security audit list")
-def list_events(program: Program, *, who: str = "", last: Annotated[int, Meta(ge=1)] = 50) -> None:
-    """List the latest events, the oldest first. Times are UTC.
-
-    Options:
-        --who: Only principals whose name starts with this.
-        --last: How many events.
-
-    Examples:
-        coterie security audit shop:app --who user:ada --last 10
-    """
-
-    async def read(runtime: Runtime) -> list[AuditEvent]:
-        found: list[AuditEvent] = []
-        async for link in AuditLog.of(runtime).newest_first():
-            found += [event for event in reversed(link.events) if event.who.startswith(who)]
-            if len(found) >= last:
-                break
-        return found[:last][::-1]
-
-    events = program.run(read)
-    if program.json:
-        print_json(events)
-        return
-    rows = [
-        (moment(e.time), e.who, f"{e.action} {e.target}", "" if e.allowed else f"{e.count}x", e.detail)
-        for e in events
-    ]
-    print_table(("time", "who", "what", "denied", "detail"), rows)
+_ACTIONS = {
+    "data export",
+    "data import",
+    "data in-doubt forget",
+    "schedules backfill",
+    "security api-keys create",
+    "security api-keys revoke",
+    "security login",
+    "services call",
+    "topics publish",
+    "topics replay",
+    "workflows export",
+}
+"""The actions that the admin registry does not list, or not as actions."""
+_SHOWN = {
+    *("name", "method", "key", "prefix", "run", "paths", "id", "ids", "group", "roles", "number", "node"),
+    *("levels", "lifetime_s", "file", "replace", "path", "tick", "reminder"),
+}
+"""The arguments that a line shows. Values and URLs are left out, since they may hold secrets."""
 
 
-@command("security audit verify")
-def verify(program: Program, *, texts: Annotated[tuple[str, ...], Cli("--checkpoint")] = ()) -> None:
-    """Check all hashes, and print a checkpoint to keep somewhere else. Exits with 1 if it is broken.
+@contextmanager
+def audited(words: str, app: str, arguments: Mapping[str, Any], log_format: str) -> Iterator[None]:
+    """Log the command `words` with its outcome when the block ends, if the command is an action."""
+    acts = words in _ACTIONS or any(each.acts and each.words == words for each in endpoints().values())
+    failure: BaseException | None = None
+    try:
+        yield
+    except BaseException as error:
+        failure = error
+        raise
+    finally:
+        if acts and not arguments.get("dry_run"):
+            shown = (
+                f"{name}={_text(value)}" for name, value in arguments.items() if value and name in _SHOWN
+            )
+            log_line(_logger(log_format), _operator(), words, " ".join((app, *shown)), outcome_of(failure))
 
-    Only a checkpoint reveals that somebody has cut off the end or computed a whole new log.
 
-    Options:
-        --checkpoint: From an earlier run or a node's log. Repeatable.
+def _text(value: object) -> str:
+    return ",".join(map(str, value)) if isinstance(value, tuple) else str(value)
 
-    Examples:
-        coterie security audit verify shop:app --checkpoint 17:9f86d0...
-    """
-    checkpoints = [Checkpoint.parse(each) for each in texts]
-    head = program.run(lambda runtime: AuditLog.of(runtime).verify(checkpoints))
-    program.report(f"The log is intact. Checkpoint: {head}", links=head.size, checkpoint=str(head))
+
+def _operator() -> str:
+    try:
+        user = pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:  # As in many containers.
+        user = str(os.getuid())
+    return f"operator:{user}@{os.uname().nodename}"
+
+
+def _logger(log_format: str) -> logging.Logger:
+    """Return a logger with the program's handlers except those for standard output, or else for stderr."""
+    logger = logging.Logger(AUDIT_LOGGER.name)
+    for source in (AUDIT_LOGGER, logging.getLogger("coterie"), logging.root):
+        logger.handlers += [
+            each for each in source.handlers if getattr(each, "stream", None) is not sys.stdout
+        ]
+    if not logger.handlers:
+        handler = logging.StreamHandler(sys.stderr)
+        handler.setFormatter(LogFormatter(log_format))
+        logger.addHandler(handler)
+    return logger

@@ -12,10 +12,10 @@ from typing import Annotated
 from ..errors import InvalidArgument
 from ..gateway.admin.registry import Cli
 from ..node import NodeConfig
-from ..node.data import Difference, EngineData, Source, compare, export_data, import_data, open_data
+from ..node.data import Difference, Source, compare, export_data, import_data, open_data
 from ..node.data_file import DataFile
 from .generator import File, Program, command
-from .options import SOURCE_VARIABLE, audit_command, run_async
+from .options import SOURCE_VARIABLE, run_async
 from .output import echo, pick
 
 __all__ = ["compare_", "export", "import_"]
@@ -38,7 +38,6 @@ def export(program: Program, file: File) -> None:
 
     async def body() -> Difference:
         async with open_data(app.name, config, source=True) as data:
-            await audit_command(data.store, app.name)
             return await export_data(data, file, _Progress("exported"))
 
     _report(program, run_async(body()), f"exported to {file}")
@@ -72,14 +71,9 @@ def import_(program: Program, source: _Source, *, running: bool = False, replace
 
     async def body() -> Difference:
         async with _open(source, app.name, config) as data, open_data(app.name, config) as engine:
-            if isinstance(data, EngineData):
-                await audit_command(data.store, app.name)
-            found = await import_data(
+            return await import_data(
                 data, engine, running=running, replace=replace, progress=_Progress("compared")
             )
-            if not running:  # Only now, because the log itself may have come with the data.
-                await audit_command(engine.store, app.name)
-            return found
 
     found = run_async(body())
     _report(program, found, "copied; stop the nodes, and import again to finish" if running else "imported")

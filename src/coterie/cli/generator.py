@@ -32,6 +32,7 @@ from ..kernel.members import members_of
 from ..node import App, NodeConfig
 from ..node.settings import Setting
 from . import options
+from .audit import audited
 from .options import Command, load, no_node, read_json, seconds, with_nodes, with_runtime
 from .output import echo, note, pick, print_json, print_rows, visible
 
@@ -238,7 +239,9 @@ def _build(
             run(Terminal(json_), **given)
             return
         target, arguments = given.pop("target"), {str(each.name): given.pop(str(each.name)) for each in own}
-        run(Program(json_, target, *load(target, given)), **arguments)
+        program = Program(json_, target, *load(target, given))
+        with audited(words, program.app.name, arguments, program.config.log_format):
+            run(program, **arguments)
 
     examples = options.epilog(*map(str.strip, sections.get("Examples", "").splitlines()))
     params = [click.Argument(["target"]), *own] if loads else own

@@ -67,7 +67,7 @@ def _row(id_: str, record: GlobalTransaction) -> Row:
 
 
 @command("data in-doubt forget")
-def forget(program: Program, id: str) -> None:  # noqa: A002 - the audit log names it so
+def forget(program: Program, id: str) -> None:  # noqa: A002 - the log line names it so
     """Forget the transaction ID, which somebody had ended by hand in one database. Mend the data first.
 
     Examples:

@@ -10,7 +10,6 @@ from ..gateway.admin.registry import endpoints
 from . import (
     actors,
     api_keys,
-    audit,
     call,
     can,
     chaos,
@@ -42,7 +41,7 @@ from .options import Group, ListGroup, epilog
 __all__ = ["commands"]
 
 _MODULES = (
-    *(actors, api_keys, audit, call, can, chaos, config, data, doctor, envoy, errors, in_doubt, key),
+    *(actors, api_keys, call, can, chaos, config, data, doctor, envoy, errors, in_doubt, key),
     *(ledger, locks, maps, policies, proto, rekey, replicas, schedules, status, top, topics, trace),
     *(workflow_replays, workflows),
 )
@@ -62,10 +61,9 @@ _GROUPS = {
     "maps": "Read, write and watch the entries of maps, and show their copies and indexes.\n\n"
     "Values are JSON of the map's type. Eventual and causal maps need a running node and have no versions.",
     "schedules": "Show what is scheduled, pause it, and start runs of workflows for past ticks.",
-    "security": "Manage keys and logins, explain permissions, and read the audit log.",
+    "security": "Manage keys and logins, and explain permissions.",
     "security api-keys": "Create, list and revoke the keys with which programs call over HTTP.\n\n"
     "Nodes accept them if coterie.toml has api_keys = true in [gateway].",
-    "security audit": "Show who did what, and check that nobody has changed the record.",
     "services": "Call services, show their policies and breakers, and describe them for gRPC and Envoy.",
     "topics": "Show the lag of groups; follow, publish and replay events; resolve dead letters.",
     "topics dead-letters": "Show, replay or drop the events that groups have given up.",

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import pwd
 import re
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
@@ -26,8 +25,6 @@ from ..node.connection import connect_without_engine
 from ..node.settings import KEYS, Setting, resolve
 from ..ports import Store, mask_url
 from ..ports.ranges import unit_of
-from ..ports.system import SystemClock, SystemEntropy
-from ..security.audit import START, AuditLog
 from .output import note
 from .program import program_error
 from .target import is_target, named_program, omitted_target
@@ -40,7 +37,6 @@ __all__ = [
     "Group",
     "ListGroup",
     "as_json",
-    "audit_command",
     "connected",
     "engine_options",
     "epilog",
@@ -67,34 +63,6 @@ _CONNECT_S = 15.0
 
 _ON_EDGES = ("run", "status", "services call", "config", "top", "trace", "logs")
 """The commands that work on an edge node."""
-_UNAUDITED = {"copies", "doctor", "errors", "list", "status", "verify"}
-"""The last words of the commands that the audit log leaves out."""
-_AUDITED_PARAMETERS = (
-    "levels",
-    "name",
-    "method",
-    "key",
-    "prefix",
-    "run",
-    "paths",
-    "id",
-    "ids",
-    "group",
-    "roles",
-    "number",
-    "node",
-    "side",
-    "other",
-    "tenant",
-    "lifetime_s",
-    "file",
-    "replace",
-    "path",
-    "index",
-    "tick",
-    "reminder",
-)
-"""What the audit log shows of a command. Values and URLs are left out, since they may hold secrets."""
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -361,10 +329,9 @@ async def connected(
             async with asyncio.timeout(_CONNECT_S):
                 connecting = connect(app, config=config, timeout_s=timeout_s)
                 connection = await stack.enter_async_context(connecting)
-                runtime, context = connection.runtime, click.get_current_context(silent=True)
+                context = click.get_current_context(silent=True)
                 if context is not None and (name := context.params.get("tenant")):
-                    stack.enter_context(as_tenant(name))  # First: the log must not get a foreign one's keys.
-                await audit_command(runtime.ports.store, app.name, create=runtime.operations.has_rules)
+                    stack.enter_context(as_tenant(name))
         except TimeoutError:
             raise Unavailable(
                 f"{place_of(app, config)} does not answer",
@@ -372,23 +339,6 @@ async def connected(
                 outcome=Outcome.NOT_APPLIED,
             ) from None
         yield connection
-
-
-async def audit_command(store: Store, app: str, *, create: bool = False) -> None:
-    """Record the running command. Once a log exists, a copy of the program without rules cannot avoid it."""
-    context = click.get_current_context(silent=True)
-    if context is None or context.command.name in _UNAUDITED:
-        return
-    log = AuditLog(store, app, clock=SystemClock(), entropy=SystemEntropy())
-    if not create and await log.head() == START:
-        return
-    try:
-        user = pwd.getpwuid(os.getuid()).pw_name
-    except KeyError:  # As in many containers.
-        user = str(os.getuid())
-    given = {name: value for name in _AUDITED_PARAMETERS if (value := context.params.get(name))}
-    detail = " ".join(f"{k}={','.join(map(str, v)) if isinstance(v, tuple) else v}" for k, v in given.items())
-    await log.append("run", context.command_path, detail, who=f"operator:{user}@{os.uname().nodename}")
 
 
 def with_runtime(

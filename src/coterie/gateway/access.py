@@ -12,6 +12,8 @@ from ..kernel import Runtime
 from ..kernel.regions import Homes
 from ..kernel.rules import Action
 from ..kernel.tenancy import Budgets
+from ..ports.system import SystemClock
+from ..security.audit import AuditLogger
 from .config import LOOPBACK_HOSTS, GatewayConfig
 from .exchange import Exchange
 from .guard import RequestGuard
@@ -56,6 +58,8 @@ class Access:
         """Returns the versions of the node's token, the newest first."""
         self.budgets: Budgets | None = None if runtime is None else runtime.bindings.get(Budgets)
         self.homes: Homes | None = None if runtime is None else runtime.bindings.get(Homes)
+        clock = SystemClock() if runtime is None else runtime.ports.clock
+        self.audit: AuditLogger = AuditLogger(clock.monotonic)
         hosts = config.trusted_hosts
         if hosts is None and not config.secured:
             hosts = LOOPBACK_HOSTS
@@ -75,10 +79,22 @@ class Access:
         headers = exchange.headers
         from_page = b"origin" in headers or b"sec-fetch-site" in headers
         if self._same_site_only and from_page and not self._is_allowed_origin(exchange):
-            check_same_site(exchange.method, headers, "set a token, or add its origin to [gateway] origins")
+            self.require_same_site(exchange, "set a token, or add its origin to [gateway] origins")
         if self._needs_token and exchange.path not in OPEN_PATHS:
             await self.authenticate(exchange)
         return True
+
+    def denied(self, action: str, target: str, reason: str) -> None:
+        """Log that a caller without a principal was refused. `reason` must not quote the request."""
+        self.audit.denial("anonymous", action, target, reason)
+
+    def require_same_site(self, exchange: Exchange, hint: str) -> None:
+        """Do as `check_same_site`, and log a refusal."""
+        try:
+            check_same_site(exchange.method, exchange.headers, hint)
+        except PermissionDenied as error:
+            self.denied("call", "gateway", error.message)
+            raise
 
     def authorize(self, exchange: Exchange, action: Action, target: str, key: str | None = None) -> None:
         """Raise unless the sender may do this. With a `key`, the condition of the rule is checked too.
@@ -132,6 +148,7 @@ class Access:
         host = headers.get(b"host", b"").decode("latin-1").lower()
         name = host[: host.index("]") + 1] if host.startswith("[") and "]" in host else host.partition(":")[0]
         if name not in (self._hosts or ()):
+            self.denied("call", "gateway", "the Host header names no trusted host")
             raise PermissionDenied(
                 f"this node does not answer to the host {name[:100]!r}",
                 hint="use 127.0.0.1 or localhost, or add the name to [gateway] trusted_hosts, or set a token",
@@ -142,8 +159,10 @@ class Access:
         if not self._needs_token:
             return
         if b"authorization" not in exchange.headers:
+            self.denied("authenticate", "gateway", "the request has no token")
             raise unauthorized("this needs a token", b"Bearer")
         if not self._has_token(exchange):
+            self.denied("authenticate", "gateway", "the token is not the one of this node")
             raise unauthorized("the token is not the one of this node", b'Bearer error="invalid_token"')
 
 

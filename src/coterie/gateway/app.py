@@ -149,11 +149,13 @@ class Gateway:
 
     def end_streams(self) -> None:
         """Tell the clients that follow runs to reconnect: this node is shutting down."""
+        self._access.audit.flush()
         if self._workflows is not None:
             self._workflows.dispatcher.cutoff.end()
 
     def cancel_all(self) -> None:
         """Cancel the requests that are being answered; their clients get a 502."""
+        self._access.audit.flush()
         if self._console is not None:
             self._console.close()
         for guard in tuple(self._running):

@@ -38,6 +38,7 @@ class AuthenticatingAccess(Access):
         super().__init__(config, runtime)
         self._runtime = runtime
         self._block = runtime.block(PermissionBlock)
+        self.audit = self._block.audit
         self._keys = ApiKeys(runtime) if config.api_keys else None
         self._issuer: Issuer | None = None
         if config.oidc is not None:
@@ -47,7 +48,7 @@ class AuthenticatingAccess(Access):
                 hint = "pip install 'coterie[security]'"
                 raise InvalidConfiguration(f"[gateway.oidc] needs {error.name}", hint=hint) from None
             self._issuer = oidc.Issuer(config.oidc, runtime.ports.clock)
-        self._login = Login(runtime, config) if config.login else None
+        self._login = Login(runtime, config, self.audit) if config.login else None
         self._recheck_s = config.heartbeat_s
 
     async def check(self, exchange: Exchange) -> bool:
@@ -58,12 +59,12 @@ class AuthenticatingAccess(Access):
             try:
                 await self._login.answer(exchange)
             except PermissionDenied as error:
-                self._block.denied(ANONYMOUS, "log in", "gateway", error.message)
+                self.denied("log in", "gateway", error.message)
                 raise
             return False
         if exchange.path not in OPEN_PATHS:
             if not self._is_allowed_origin(exchange) and b"authorization" not in exchange.headers:
-                check_same_site(exchange.method, exchange.headers, "add its origin to [gateway] origins")
+                self.require_same_site(exchange, "add its origin to [gateway] origins")
             await self.authenticate(exchange)
         return True
 
@@ -75,7 +76,7 @@ class AuthenticatingAccess(Access):
             elif _is_same_site(exchange):
                 await self._by_browser(exchange)
         except PermissionDenied as error:
-            self._block.denied(ANONYMOUS, "authenticate", "gateway", error.message)
+            self.denied("authenticate", "gateway", error.message)
             raise unauthorized(withheld(error) or error.message, b'Bearer error="invalid_token"') from None
         self._check_home(exchange)
 
@@ -111,6 +112,9 @@ class AuthenticatingAccess(Access):
             if self._runtime.ports.clock.time() >= exchange.expires:  # TLS checks that only once.
                 raise PermissionDenied("the client certificate has expired")
             exchange.principal = Principal("cert", _name_in(certificate))
+
+    def denied(self, action: str, target: str, reason: str) -> None:
+        self._block.denied(ANONYMOUS, action, target, reason)
 
     def authorize(self, exchange: Exchange, action: Action, target: str, key: str | None = None) -> None:
         who, permissions = exchange.principal, self._block.permissions

@@ -56,6 +56,7 @@ async def serve_edge(
 ) -> None:
     """Authenticate an edge, and serve it until it leaves or its credential ends. Its key is renewed."""
     if b"origin" in exchange.headers or b"sec-fetch-site" in exchange.headers:
+        access.denied("connect", "as an edge", "the request comes from a web page")
         raise PermissionDenied("only edge nodes connect here, and no web pages")
     if not await access.check(exchange):
         return

@@ -9,7 +9,7 @@ from ..errors import PermissionDenied
 from ..kernel import Runtime
 from ..kernel.regions import check_home
 from ..security.api_keys import ApiKeys
-from ..security.audit import AuditLog
+from ..security.audit import AuditLogger
 from ..security.permission_block import describe
 from .access import check_same_site
 from .config import GatewayConfig
@@ -42,7 +42,8 @@ find("out")?.addEventListener("click", () => post("logout", {}));
 class Login:
     """The routes below `/login`, and `/logout`."""
 
-    def __init__(self, runtime: Runtime, config: GatewayConfig) -> None:
+    def __init__(self, runtime: Runtime, config: GatewayConfig, audit: AuditLogger) -> None:
+        self._audit = audit
         self.sessions: ApiKeys = ApiKeys(runtime, "session")
         self._runtime = runtime
         self._session_s = config.session_s
@@ -79,8 +80,8 @@ class Login:
         link = await ApiKeys(self._runtime, "login link").verify(text, consume=True)
         who = link.principal
         check_home(self._runtime.bindings, who.tenant)
-        await AuditLog.of(self._runtime).append("log in", "gateway", who=describe(who))
         _set_cookie(exchange, await self.sessions.create(who, self._session_s), self._session_s)
+        self._audit.action(describe(who), "log in", "gateway")
         await exchange.respond(204, [], b"")
 
     async def _log_out(self, exchange: Exchange) -> None:

@@ -31,12 +31,11 @@ from ..kernel.executions import OUTAGES
 from ..kernel.questions import TIMEOUT_S
 from ..ports.background import ignore_error
 from ..ports.context import CURRENT, Call
-from ..security.audit import AuditLog
+from ..security.audit import outcome_of
 from ..security.permission_block import PermissionBlock
 from ..security.permissions import Permissions
-from .access import Access, check_same_site
+from .access import Access
 from .admin.about import about
-from .admin.chaos import heal
 from .admin.registry import Endpoint, endpoints
 from .config import LOOPBACK_HOSTS, GatewayConfig
 from .exchange import JSON, OWN_SERVER, Exchange
@@ -61,7 +60,7 @@ _HEADERS = [
 _TYPES = {".html": b"text/html", ".css": b"text/css", ".js": b"text/javascript", ".svg": b"image/svg+xml"}
 _FROM_PROXIES = (b"forwarded", b"x-forwarded-", b"x-real-ip", b"via")
 _VALUES = ("value", "arguments")
-"""Arguments that may hold secrets, and so stay out of the audit log."""
+"""Arguments that may hold secrets, and so stay out of the log."""
 _NODE_TIMEOUT_S = 0.6
 _QUERY_TIMEOUT_S = 15.0
 _FRESH_S = 1.0
@@ -70,7 +69,6 @@ _MAX_QUERIES = 64
 """How many different queries may be running or fresh."""
 _AUDIT_READS_S = 3600.0
 _MAX_READS = 1024
-_MAX_EVENTS = 100
 
 
 class Console:
@@ -83,7 +81,7 @@ class Console:
         self._running: set[asyncio.Task[Any]] = set()
         self._shared: dict[bytes, asyncio.Task[Any]] = {}
         self._reads: dict[tuple[str, bytes], float] = {}
-        """Until when each read of data counts as audited, so that polling does not fill the log."""
+        """Until when each read of data counts as logged, so that polling does not fill the log."""
 
     def close(self) -> None:
         """Cancel what is running."""
@@ -94,7 +92,7 @@ class Console:
         """Answer a request, or raise the error that it gets."""
         exchange.extra += _HEADERS
         if not self._config.has_principals:
-            _require_local(exchange)
+            _require_local(exchange, self._access)
         if not exchange.path.startswith("/console/api/"):
             await _send_file(exchange)
             return
@@ -129,13 +127,14 @@ class Console:
     async def _admit(self, exchange: Exchange, name: str, *, previews: bool) -> Endpoint:
         """Return the query or action called `name` if the sender may use it."""
         # The origins that may call methods get no exception. And no form can send this content type.
-        check_same_site("POST", exchange.headers, "only the console's own page may use its API")
+        self._access.require_same_site(exchange, "only the console's own page may use its API")
         if exchange.headers.get(b"content-type", b"").partition(b";")[0].strip() != b"application/json":
             raise HttpError(415, "the body must be JSON", hint="send `Content-Type: application/json`")
         await self._access.check(exchange)
         self._access.authorize(exchange, "view", "console")
         who = exchange.principal
         if self._config.has_principals and who is None:
+            self._access.denied("view", "console", "the http_token does not open the console")
             raise PermissionDenied(
                 "the http_token does not open the console", hint="use `coterie security login`"
             )
@@ -152,15 +151,17 @@ class Console:
         return endpoint
 
     async def _act(self, endpoint: Endpoint, arguments: dict[str, Any], who: str, reason: str) -> object:
-        """Record an action, and only then do it. It continues if the browser goes away."""
-        unblocks = endpoint.function is heal  # A paused node may block the engine, and with it the log.
-        if not unblocks:
-            await self._audit(endpoint, arguments, who, reason)
+        """Do an action, and log it with its outcome. It continues if the browser goes away."""
         action = self._start(endpoint, arguments, self._config.max_timeout_s)
+
+        def log(_: object) -> None:
+            error = asyncio.CancelledError() if action.cancelled() else action.exception()
+            outcome = "unknown" if isinstance(error, OUTAGES) else outcome_of(error)
+            self._log(endpoint, arguments, who, outcome, reason)
+
+        action.add_done_callback(log)
         try:
             result = await asyncio.shield(action)
-            if unblocks:
-                await self._audit(endpoint, arguments, who, reason)
         except OUTAGES as error:
             error.outcome = Outcome.UNKNOWN  # Only one of its steps is known to have had no effect.
             raise
@@ -174,7 +175,7 @@ class Console:
         key = hashlib.sha256(msgspec.json.encode((endpoint.function.__name__, arguments))).digest()
         is_data = endpoint.data or arguments.get(endpoint.data_if)
         if is_data and self._config.has_principals and self._reads.get((who, key), 0) <= loop.time():
-            await self._audit(endpoint, arguments, who, "")
+            self._log(endpoint, arguments, who, "allowed")
             if len(self._reads) >= _MAX_READS:
                 self._reads.clear()
             self._reads[who, key] = loop.time() + _AUDIT_READS_S
@@ -208,17 +209,13 @@ class Console:
         task.add_done_callback(ignore_error)  # The browser may have left.
         return task
 
-    async def _audit(self, endpoint: Endpoint, arguments: dict[str, Any], who: str, reason: str) -> None:
+    def _log(
+        self, endpoint: Endpoint, arguments: dict[str, Any], who: str, outcome: str, reason: str = ""
+    ) -> None:
         shown = {name: "..." if name in _VALUES else value for name, value in arguments.items()}
         command = endpoint.preview(self._runtime.app.name, shown).command
-        log = AuditLog.of(self._runtime)
-        # An event holds 400 characters, and a command may name hundreds of runs.
-        parts = [command[at : at + 400] for at in range(0, len(command), 400)]
-        if len(parts) > _MAX_EVENTS:
-            raise InvalidArgument(
-                "this is too long for the audit log", hint="name fewer at once, or use a filter"
-            )
-        await log.write([log.event(who, "console", part, reason) for part in parts])
+        target = command.removeprefix(f"coterie {endpoint.words} ")
+        self._access.audit.action(who, endpoint.words, target, outcome, reason)
 
 
 def _decode(endpoint: Endpoint, body: bytes) -> tuple[dict[str, Any], str]:
@@ -231,7 +228,7 @@ def _decode(endpoint: Endpoint, body: bytes) -> tuple[dict[str, Any], str]:
         raise InvalidArgument(f"the arguments of {endpoint.function.__name__} are wrong: {error}") from None
 
 
-def _require_local(exchange: Exchange) -> None:
+def _require_local(exchange: Exchange, access: Access) -> None:
     """Raise `PermissionDenied` unless the request comes straight from this machine, as far as that shows."""
     scope, headers = exchange.scope, exchange.headers
     host = re.sub(r":\d+$", "", headers.get(b"host", b"").decode("latin-1").lower())
@@ -244,6 +241,7 @@ def _require_local(exchange: Exchange) -> None:
     }
     proxied = scope.get("http_version") == "1.0" or any(name.startswith(_FROM_PROXIES) for name in headers)
     if host not in LOOPBACK_HOSTS or not local or proxied:
+        access.denied("view", "console", "the request does not come straight from this machine")
         raise PermissionDenied(
             "without a login, the console answers only a browser on this machine, and no proxy",
             hint="open it at 127.0.0.1; or set login = true in [gateway], and use `coterie security login`",

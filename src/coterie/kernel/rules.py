@@ -92,7 +92,6 @@ class Rule(msgspec.Struct, frozen=True):
 
     who: tuple[str | Role, ...]
     when: Callable[[Question], bool] | None
-    audit: bool
     where: str
 
     def __str__(self) -> str:
@@ -112,12 +111,11 @@ class Rule(msgspec.Struct, frozen=True):
 Who: TypeAlias = str | Role | Rule
 
 
-def allow(*who: str | Role, when: Callable[[Question], bool] | None = None, audit: bool = False) -> Rule:
+def allow(*who: str | Role, when: Callable[[Question], bool] | None = None) -> Rule:
     """Allow the principals that have any of these permissions or roles.
 
     Use it to decorate a method or a workflow, or pass it as `allow=`, `read=`, `write=` and so on.
     `when` narrows the rule: it must be quick, and anything but `True` denies, as does an exception.
-    With `audit`, the audit log records each use, and not only denials.
     """
     if not who:
         raise InvalidConfiguration("allow() needs a permission or a role", hint="or ANYONE")
@@ -125,7 +123,7 @@ def allow(*who: str | Role, when: Callable[[Question], bool] | None = None, audi
         raise InvalidConfiguration("MEMBERS cannot be combined with others in one rule")
     if inspect.iscoroutinefunction(when):
         raise InvalidConfiguration("`when` must be a plain function, not `async def`")
-    return Rule(_checked(who), when, audit, _caller())
+    return Rule(_checked(who), when, _caller())
 
 
 class Grant:

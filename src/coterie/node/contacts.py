@@ -34,12 +34,7 @@ class _Contacts(msgspec.Struct, frozen=True):
 
 def tell_members(runtime: Runtime) -> None:
     """Let the node answer `find_members`."""
-
-    def members(_: None) -> list[Member]:
-        _log.warning("a command without the engine asks for the nodes, so the audit log does not record it")
-        return members_of(runtime)
-
-    _MEMBERS.about(runtime.app.name).answer(runtime, members)
+    _MEMBERS.about(runtime.app.name).answer(runtime, lambda _: members_of(runtime))
 
 
 def leave_contacts(runtime: Runtime) -> None:

@@ -5,7 +5,6 @@ differences. It does so again until there are none. So an interrupted one resume
 began while nodes were running ends with a short round, and all that was written has been read again.
 
 Leases and what nodes hold under them are not data: locks, memberships, and claims of calls under way.
-An import only ever adds to the audit log, and a comparison ignores it.
 """
 
 from __future__ import annotations
@@ -24,7 +23,6 @@ from ..ports import Log, Store, mask_url
 from ..ports.log import Stored
 from ..ports.store import Commit, Entry, Put
 from ..ports.system import SystemClock, SystemEntropy
-from ..security.audit import Checkpoint, audit_keys
 from .blocks import blocks_of
 from .data_file import DataFile, Item, Partition, Writer, check_new, differences
 from .engines import open_engines
@@ -340,13 +338,7 @@ class _Round:
 
     async def run(self) -> Difference:
         """Compare everything once."""
-        audit = audit_keys(self._target.app)
-        extends_audit = self._write and await self._continues_log()
         async for wanted, there in differences(self._wanted(), self._target.entries()):
-            item = wanted or there
-            is_kept = there is not None and (wanted is None or there.key.startswith(audit.links))
-            if item and item.key.startswith(audit.prefix) and (is_kept or not extends_audit):
-                continue
             if wanted is not None:
                 self._found.missing += 1
                 if self._puts and _kind(self._puts[-1]) != _kind(wanted):
@@ -365,19 +357,6 @@ class _Round:
         if self._topics:
             await self._compare_records()
         return self._found
-
-    async def _continues_log(self) -> bool:
-        """Return whether the engine has no audit log, or the source has its newest link."""
-        store, keys = self._target.store, audit_keys(self._target.app)
-        if (head := await store.get(keys.head)) is None:
-            return True
-        if newest := await store.get(
-            keys.link(Checkpoint.parse(head.value.decode(errors="replace")).size - 1)
-        ):
-            async for item in self._source.entries():
-                if item.key >= newest.key:
-                    return (item.key, item.value) == (newest.key, newest.value)
-        return False
 
     async def _wanted(self) -> AsyncIterator[Item]:
         async for item in self._source.entries():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, TypeVar
 
@@ -13,7 +13,7 @@ import msgspec
 
 from ..calls.services import ServiceDeclarations
 from ..calls.services.outcomes import correct_outcome
-from ..errors import CoterieError, NotRunning
+from ..errors import NotRunning
 from ..gateway import Gateway, GatewayConfig, create_asgi
 from ..gateway.problems import PROBLEM_HEADERS, problem_of
 from ..gateway.request import ASGIApp, Receive, Scope, Send
@@ -23,7 +23,6 @@ from ..kernel.sessions.session import Sessions, check_claims
 from ..kernel.telemetry.log_output import configure
 from ..ports.context import CURRENT, Call
 from ..ports.threads import ProgramThreads
-from ..security.permission_block import PermissionBlock
 from .node import Node
 from .settings import resolve
 
@@ -100,7 +99,6 @@ class MountedNode:
         node = self._surrounding()
         gateway = self._gateway or await self._start() if node is None else self._open_gateway(node)
         await (gateway(scope, receive, send) if node is None else _on(node, gateway, scope, receive, send))
-        await self._flush()
 
     @asynccontextmanager
     async def lifespan(self, _outer: object = None) -> AsyncIterator[None]:
@@ -128,7 +126,6 @@ class MountedNode:
                 await (run(scope, receive, send) if node is None else _on(node, run, scope, receive, send))
             finally:
                 CURRENT.reset(token)
-                await self._flush()
 
         return bound
 
@@ -157,12 +154,6 @@ class MountedNode:
             headers = [*PROBLEM_HEADERS, (b"content-length", b"%d" % len(body)), *headers]
             await send({"type": "http.response.start", "status": problem.status, "headers": headers})
             await send({"type": "http.response.body", "body": body})
-
-    async def _flush(self) -> None:
-        """Write the audit log before a sandbox is frozen. It may never wake."""
-        if not self._member and self._gateway is not None:
-            with suppress(LookupError, CoterieError):  # Then the background tries again.
-                await self._node.runtime.block(PermissionBlock).sync()
 
     def _surrounding(self) -> Node | None:
         """Return the node of the `Cluster` that a test is running, if any."""

@@ -61,6 +61,7 @@ class OfflineStart:
         self._prefixes = [f"{app.name}/config/{name}/newest" for name in app.declared(Settings)]
         if "sessions" in app.features:
             self._prefixes.append(f"{app.name}/session-key")
+        self._probe = f"{app.name}/probe"
         self._engines: list[Engine] = []
         self._tried = asyncio.Event()
         self._stack = AsyncExitStack()
@@ -87,6 +88,7 @@ class OfflineStart:
         try:
             async with AsyncExitStack() as stack:
                 opened = await self._connect(stack)
+                await opened.store.get(self._probe)  # Some engines connect only when they are first used.
                 found = {prefix: await read_all(opened.store, prefix) for prefix in self._prefixes}
                 self._stack = stack.pop_all()
         except CoterieError as error:

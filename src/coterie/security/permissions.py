@@ -7,7 +7,7 @@ import logging
 import re
 from collections.abc import Callable, Iterator, Mapping
 from fnmatch import translate
-from typing import Any, NoReturn, Protocol, TypeAlias, get_args
+from typing import Any, NoReturn, TypeAlias, get_args
 
 from ..errors import InvalidConfiguration, PermissionDenied, most_similar
 from ..kernel.declarations import Declarations
@@ -36,23 +36,17 @@ def _expanded(roles: frozenset[Role]) -> Held:
     return frozenset(each for role in roles for each in role.expanded())
 
 
-class Recorder(Protocol):
-    """Learns of decisions. `used` may raise, which refuses the operation."""
-
-    def used(self, who: Principal | None, action: str, target: str, key: str = "") -> None: ...
-
-    def denied(self, who: Principal, action: str, target: str, reason: str) -> None: ...
-
-
 class Permissions:
     """The rules and grants of an app. Raises `InvalidConfiguration` for a rule that nobody can meet."""
 
-    def __init__(self, app: Declarations, recorder: Recorder | None = None) -> None:
+    def __init__(
+        self, app: Declarations, denied: Callable[[Principal, str, str, str], None] | None = None
+    ) -> None:
         self.rules: dict[tuple[Action, str], Rule] = dict(app.rules)
         for page in ("pages", "metrics", "console"):
-            self.rules["view", page] = Rule((f"coterie:{page}",), None, False, "built in")
-        self.rules["manage", "the cluster"] = Rule(("coterie:operate",), None, False, "built in")
-        self.rules["connect", "as an edge"] = Rule(("coterie:edge",), None, False, "built in")
+            self.rules["view", page] = Rule((f"coterie:{page}",), None, "built in")
+        self.rules["manage", "the cluster"] = Rule(("coterie:operate",), None, "built in")
+        self.rules["connect", "as an edge"] = Rule(("coterie:edge",), None, "built in")
         self.roles: dict[str, Role] = {}
         self._by_action = {
             action: {target: rule for (of, target), rule in self.rules.items() if of == action}
@@ -62,7 +56,8 @@ class Permissions:
         self._patterns: list[tuple[re.Pattern[str], tuple[Role, str]]] = []
         for grant in app.grants:
             self._add_grant(grant)
-        self._recorder = recorder
+        self._denied = denied
+        """Is called with the principal, the action, the target and the reason of each denial."""
         self._cache: dict[str, tuple[Principal, Held]] = {}
         """By name, since hashing a whole principal would cost more than the rest of a check."""
         self._broken: set[str] = set()
@@ -121,8 +116,6 @@ class Permissions:
                 rule.when, Question(who, action, target, key or None, arguments())
             ):
                 self._deny(who, action, target, "the condition of its rule is not met")
-        if rule.audit and self._recorder is not None:
-            self._recorder.used(who, action, target, key)
 
     def holds(self, who: Principal, permission: str) -> bool:
         """Return whether one of the roles of `who` holds a permission."""
@@ -187,8 +180,8 @@ class Permissions:
             return False
 
     def _deny(self, who: Principal, action: Action, target: str, reason: str) -> NoReturn:
-        if self._recorder is not None:
-            self._recorder.denied(who, action, target, reason)
+        if self._denied is not None:
+            self._denied(who, action, target, reason)
         raise PermissionDenied(
             f"{who} may not {action} {target}: {reason}", hint="`coterie security can` explains why"
         )

@@ -1,4 +1,4 @@
-"""`Tree`: a Merkle tree whose tiles are in the engine. Ledgers and the audit log stand on it."""
+"""`Tree`: a Merkle tree whose tiles are in the engine. Ledgers stand on it."""
 
 from __future__ import annotations
 

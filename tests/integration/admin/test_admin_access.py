@@ -1,4 +1,4 @@
-"""Who gets into the console, who does not, and what the audit log says."""
+"""Who gets into the console, who does not, and what is logged."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import httpx
 import pytest
 from admin_sample import Api, app, serving, stock
 
-from coterie.errors import Overloaded
+from coterie.errors import Overloaded, PermissionDenied
 from coterie.gateway.admin.registry import endpoints
 from coterie.node import Node, NodeConfig
 from coterie.ports.context import Principal
-from coterie.ports.store import Commit, Put, Store
+from coterie.ports.store import Commit, Store
 from coterie.security.api_keys import ApiKeys
-from coterie.security.audit import AuditLog
+from coterie.security.permissions import Permissions
 
 TOKEN = "t" * 24
 WRITE = {"name": "stock", "key": "tea", "value": "987654"}
@@ -110,7 +110,10 @@ async def test_roles() -> None:
         assert await allowed() == set(endpoints())
 
 
-async def test_actions_and_reads_of_data_are_audited_without_their_values() -> None:
+async def test_actions_and_reads_of_data_are_logged_without_their_values(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level("INFO", "coterie.audit")
     async with serving(api_keys=True) as (node, api):
         await sign_in(node, api, "coterie-operator")
         await api("put_entry", **WRITE, reason="recount")
@@ -118,19 +121,40 @@ async def test_actions_and_reads_of_data_are_audited_without_their_values() -> N
             await api("scan_map", name="stock")
             await api("list_runs")
             await api("list_runs", with_arguments=True)
-        events = [each async for link in AuditLog.of(node.runtime).newest_first() for each in link.events]
-        assert [(each.who, each.target, each.detail) for each in events if each.action == "console"] == [
-            ("service:ada", "coterie workflows list desk --arguments", ""),
-            ("service:ada", "coterie maps scan desk stock", ""),
-            ("service:ada", "coterie maps put desk stock tea ...", "recount"),
+        assert not (await api.post("put_entry", **WRITE | {"name": "absent"})).is_success
+        lines = [vars(each) for each in caplog.records if each.name == "coterie.audit"]
+        assert {each["who"] for each in lines} == {"service:ada"}
+        assert [(each["action"], each["target"], each["outcome"], each.get("reason")) for each in lines] == [
+            ("maps put", "desk stock tea ...", "ok", "recount"),
+            ("maps scan", "desk stock", "allowed", None),
+            ("workflows list", "desk --arguments", "allowed", None),
+            ("maps put", "desk absent tea ...", "failed", None),
         ]
 
 
-async def test_an_action_that_cannot_be_audited_does_not_happen() -> None:
-    async with serving() as (node, api):
-        await node.runtime.ports.store.commit(Commit((Put("desk/audit/top", b""),)))
-        assert not (await api.post("put_entry", **WRITE)).is_success
-        assert await stock.get("tea") is None
+async def test_a_flood_of_denials_is_counted_and_hides_no_action(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "coterie.audit")
+    async with serving(api_keys=True) as (node, api):
+        for number in range(110):
+            with pytest.raises(PermissionDenied):
+                node.runtime.bindings[Permissions].check(Principal("user", str(number)), "view", "console")
+        assert (await api.post("about")).status_code == 401
+        await sign_in(node, api, "coterie-operator")
+        for _ in range(2):
+            await api("put_entry", **WRITE)
+    *lines, report = (vars(each) for each in caplog.records if each.name == "coterie.audit")
+    assert [each["outcome"] for each in lines] == ["denied"] * 100 + ["ok"] * 2
+    assert (report["kind"], report["dropped"]) == ("denials", 11)
+
+
+async def test_a_wrong_token_is_logged_once_and_not_shown(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "coterie.audit")
+    async with serving(TOKEN) as (_, api):
+        for _ in range(3):
+            assert (await api.http.get("/", headers={"authorization": "Bearer guess"})).status_code == 401
+    line, report = (vars(each) for each in caplog.records if each.name == "coterie.audit")
+    assert (line["who"], line["action"], line["outcome"]) == ("anonymous", "authenticate", "denied")
+    assert (report["dropped"], "guess" in repr(line)) == (2, False)
 
 
 async def test_a_node_alone_injects_no_fault() -> None:

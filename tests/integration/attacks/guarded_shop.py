@@ -13,18 +13,19 @@ import httpx
 from coterie import App
 from coterie.access import ANYONE, Role, allow, principal
 from coterie.node import Node, NodeConfig
-from coterie.security.permission_block import PermissionBlock
 
 app = App("shop")
 CLERK = app.grant(Role("clerk", "orders:write"), to=["group:staff", "user:ada", "cert:localhost"])
 orders = app.topic("orders", int, partitions=1, subscribe=CLERK)
 stock = app.map("stock", int)
+bought: list[str] = []
 
 
 @app.service
 class Shop:
-    @allow("orders:write", audit=True)
+    @allow("orders:write")
     async def buy(self) -> str:
+        bought.append(str(principal()))
         return f"{principal()} {principal().tenant}".strip()
 
     @allow(ANYONE)
@@ -67,11 +68,3 @@ async def served(
 
 def bearer(token: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {token}"}
-
-
-async def audited(node: Node) -> list[tuple[str, str, str, int]]:
-    """Return who, action, detail and count of all events so far."""
-    block = node.runtime.block(PermissionBlock)
-    await block.leave()
-    links = [link async for link in block.audit.newest_first()]
-    return [(each.who, each.action, each.detail, each.count) for link in links[::-1] for each in link.events]

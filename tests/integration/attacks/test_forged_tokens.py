@@ -17,7 +17,7 @@ import httpx
 import pytest
 import uvloop
 from aiohttp.test_utils import RawTestServer
-from guarded_shop import audited, bearer, served
+from guarded_shop import bearer, served
 from identity_provider import NEW, OLD, Provider, forgeries
 from joserfc.jwk import RSAKey
 from safeguards import fails_without
@@ -115,7 +115,7 @@ async def test_claims_become_the_principal() -> None:
 
 @pytest.mark.slow
 async def test_keys_rotate_and_the_issuer_may_be_away() -> None:
-    async with trusting() as (provider, node, buy):
+    async with trusting() as (provider, _, buy):
         old, new, brief = provider.token(), provider.token(NEW), provider.token(exp=provider.now + 1)
 
         async def after(seconds: float, *tokens: str) -> list[int]:
@@ -124,7 +124,6 @@ async def test_keys_rotate_and_the_issuer_may_be_away() -> None:
 
         assert await after(0, old, brief, *[new] * 10) == [200, 200, *[401] * 10]
         assert provider.fetches == 1
-        assert [count for _, action, _, count in await audited(node) if action == "authenticate"] == [1, 9]
         provider.keys = [OLD, NEW]
         assert await after(70, brief, new, old) == [401, 200, 200]
         provider.keys = [NEW]

@@ -1,4 +1,4 @@
-"""Attacks on HTTPS, tenants, exports, backups and the audit log, against `coterie run` in a namespace.
+"""Attacks on HTTPS, tenants, exports and backups, against `coterie run` in a namespace.
 
 The other files of this folder try more variants on loopback.
 """
@@ -131,7 +131,7 @@ async def test_forged_old_and_foreign_credentials(site: Site, tmp_path: Path) ->
     assert await site.hosts.logged("one", "HTTPS handshake failed") == 1
     assert (
         await site.hosts.logged("one", "another audience") <= 2
-    )  # The second line counts the repeats of a minute.
+    )  # A repeated denial is logged once a minute.
 
     old, site.provider.keys = site.provider.token(), [NEW]
     assert (await who(old)).is_success
@@ -193,7 +193,7 @@ async def test_another_app_of_the_same_ca(site: Site) -> None:
                 await connection.runtime.channels[at].request("Bank.private", b"\x90", timeout_s=60)
 
 
-async def test_a_stolen_backup_and_wiped_traces(site: Site) -> None:
+async def test_a_stolen_backup(site: Site) -> None:
     hosts, loot = site.hosts, site.hosts.directory / "attacker"
     assert (await site.call("acme", "put", key="lovelace", what="gold bars")).is_success
     loot.mkdir()
@@ -210,8 +210,3 @@ async def test_a_stolen_backup_and_wiped_traces(site: Site) -> None:
     store = site.operator.ports.store
     await store.commit(Commit((Put("bank/map/boxes/acme/lovelace", b"\xa4lead"),)))
     assert (await site.call("acme", "all")).json() == {}  # A scan skips what it cannot read.
-
-    await hosts.coterie("attacker", "security api-keys create", "backdoor", "--role", "customer")
-    await site.hosts.logged("one", "name=backdoor")
-    await store.commit(Commit(deletes=tuple(each.key for each in (await store.scan("bank/audit/")).entries)))
-    await site.hosts.logged("one", "tampered with")

@@ -6,7 +6,7 @@ import asyncio
 
 import httpx
 import pytest
-from guarded_shop import audited, bearer, served
+from guarded_shop import bearer, bought, served
 
 from coterie.access import Principal
 from coterie.security.api_keys import ApiKeys
@@ -20,6 +20,7 @@ def cookie_of(answer: httpx.Response) -> dict[str, str]:
 
 
 async def test_a_session_is_useless_to_other_sites() -> None:
+    bought.clear()
     async with served(login=True, origins=[FRIEND]) as (node, web):
         assert (await web.get("/", headers={"Accept": "text/html"})).headers["location"] == "/login"
         link = bearer(await ApiKeys(node.runtime, "login link").create(ADA, 600))
@@ -41,7 +42,7 @@ async def test_a_session_is_useless_to_other_sites() -> None:
                 answer = await web.post(path, headers=session | page)
                 assert answer.status_code in {401, 403}
                 assert "access-control-allow-credentials" not in answer.headers
-        assert not [event for event in await audited(node) if event[:2] == ("user:ada", "call")]
+        assert not bought
         own = session | {"Origin": node.http_address, "Sec-Fetch-Site": "same-origin"}
         assert (await web.post("/Shop/buy", headers=own)).json() == "user:ada"
         assert (await web.get("/", headers=own)).status_code == 200

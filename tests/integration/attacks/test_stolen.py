@@ -45,7 +45,7 @@ async def test_a_stolen_certificate_is_shut_out_when_it_has_expired(hosts: Hosts
     admitted = asyncio.Event()
     staying = asyncio.ensure_future(intrude(hosts, admitted))
     await admitted.wait()
-    await cancel_and_wait(staying)
+    await cancel_and_wait([staying])
 
     admitted.clear()
     authority.issue_files(loot, "vault", "two", time.time() - DAY_S - 60)

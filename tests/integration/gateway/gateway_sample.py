@@ -16,7 +16,6 @@ from typing import Annotated, Any
 import msgspec
 import pydantic
 
-from coterie import App, Topic
 from coterie.calls.services.registry import ErrorRegistry
 from coterie.calls.services.spec import MethodSpec, ServiceSpec, describe
 from coterie.errors import (
@@ -185,8 +184,6 @@ class SampleBackend:
         self.app_name = "shop"
         self.shop = Shop()
         self.services: Mapping[str, ServiceSpec] = {"Shop": describe(Shop)}
-        self.topics: Mapping[str, Topic[Any]] = {"sales": App("shop").topic("sales", Order)}
-        self.subscriptions: Mapping[str, Any] = {}
         self.errors = ERRORS
         self.entropy = SystemEntropy()
         self.reasons: list[str] = []

@@ -20,7 +20,6 @@ from coterie.errors import InvalidConfiguration
 from coterie.gateway import GatewayConfig, create_asgi
 from coterie.node import Node, NodeConfig
 from coterie.security.api_keys import ApiKeys
-from coterie.security.permission_block import PermissionBlock
 from coterie.testing import Cluster
 
 app = App("shop")
@@ -206,7 +205,10 @@ async def test_only_what_is_named_and_allowed_is_reached(cluster: Cluster) -> No
 
 @pytest.mark.slow
 @on_cluster(app)
-async def test_a_run_is_reached_by_its_owner_and_by_managers(cluster: Cluster) -> None:
+async def test_a_run_is_reached_by_its_owner_and_by_managers(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "coterie.audit")
     ada, bob = await client(cluster, "user:ada"), await client(cluster, "user:bob")
     clerk, foreign = await client(cluster, "service:clerk"), await client(cluster, "service:clerk", "evil")
     of_the_app = {"id": (await checkout.start(Order("rum"))).id}
@@ -217,11 +219,7 @@ async def test_a_run_is_reached_by_its_owner_and_by_managers(cluster: Cluster) -
             assert await outsider.refused("checkout/signal/address", **run, value="mine") == 404
         await clerk.ok("checkout/cancel", **run)
         assert await clerk.refused("checkout/result", **run) == 409
-    block = cluster.nodes[0].runtime.block(PermissionBlock)
-    await block.leave()
-    assert not [
-        each async for link in block.audit.newest_first() for each in link.events if "clerk" in each.who
-    ]
+    assert [each.who for each in caplog.records if each.name == "coterie.audit"] == ["user:bob"]
 
 
 @on_cluster(app)

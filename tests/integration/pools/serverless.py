@@ -41,7 +41,7 @@ class Shop:
     async def places(self) -> list[str]:
         return [await shop.here(), await where()]
 
-    @allow(ANYONE, audit=True)
+    @allow(ANYONE)
     async def here(self) -> str:
         return current().node
 

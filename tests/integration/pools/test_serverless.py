@@ -18,14 +18,11 @@ from test_pools import Site, until
 from coterie.errors import InvalidConfiguration
 from coterie.kernel.membership import MembershipBlock
 from coterie.node import Node, NodeConfig
-from coterie.security.audit import AuditLog
-from coterie.security.permission_block import PermissionBlock
 from coterie.testing import lab
 
 
 @pytest.mark.servers("postgres")
-async def test_it_serves_and_leaves_all_else_to_members(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(PermissionBlock, "_keep_syncing", lambda _: asyncio.sleep(0))  # As if frozen.
+async def test_it_serves_and_leaves_all_else_to_members() -> None:
     async with lab.start("postgres") as server:
         config = NodeConfig(engine=server.engine_url, name="sandbox", http="off", gateway={"api_keys": True})
         served, member = (
@@ -46,8 +43,6 @@ async def test_it_serves_and_leaves_all_else_to_members(monkeypatch: pytest.Monk
                 membership = member.runtime.block(MembershipBlock)
                 await until(lambda: membership.members)
                 assert [each.name for each in membership.members] == ["member"]
-                links = [link async for link in AuditLog.of(member.runtime).newest_first()]
-                assert "Shop.here" in {event.target for link in links for event in link.events}
                 patient = {"coterie-timeout": "60"}
                 places = await client.post("/Shop/places", json={}, headers=patient)
                 assert places.json() == ["sandbox", "member"]

@@ -69,12 +69,13 @@ def shell(line: str, folder: Path) -> subprocess.Popen[str]:
 def check(process: subprocess.Popen[str], printed: list[str]) -> None:
     """Compare what a command prints, pressing Ctrl-C where the page does."""
     assert process.stdout is not None
+    lines = (line for line in process.stdout if " coterie.audit: " not in line)  # The pages leave those out.
     for expected in printed:
         if expected == "^C":
             process.send_signal(signal.SIGINT)
             continue
-        assert plain(process.stdout.readline()) == plain(expected)
-    assert process.stdout.read().strip() == ""
+        assert plain(next(lines, "")) == plain(expected)
+    assert "".join(lines).strip() == ""
     process.wait(PATIENCE_S)
 
 

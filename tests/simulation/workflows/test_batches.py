@@ -279,7 +279,7 @@ async def test_rules_hold_for_each_input_and_for_none() -> None:
 
     async def pay(cents: int) -> None: ...
 
-    plain = program.task(name="plain", allow=allow(staff, audit=True))(pay)
+    plain = program.task(name="plain", allow=allow(staff))(pay)
     small = program.task(name="small", allow=allow(staff, when=lambda q: q.arguments["cents"] < 10))(pay)
     async with FaultyCluster(program):
         for who, task, inputs in (("eve", plain, []), ("eve", small, []), ("ann", small, [1, 50])):

@@ -94,7 +94,7 @@ def test_each_setting_can_be_given_in_each_place(tmp_path: Path, without: tuple[
     values = {
         "name": "n", "engine": "sqlite:///a.db", "store": "sqlite:///b.db", "events": "sqlite:///c.db",
         "certificates": "c", "tls": "always", "tls_peers": "*",
-        "tls_members": "m", "rows": "cassandra://h", "audit_s": 1e7,
+        "tls_members": "m", "rows": "cassandra://h",
         "listen": "127.0.0.1:1", "http": "[::1]:2", "data": "d", "cluster_key": "k" * 16, "http_token": "t",
         "lease_s": 7.0, "gossip_s": 0.25, "drain_s": 8.0, "replies_s": 9.0, "runs_s": 7200.0,
         "queues": "default", "threads": 3, "workers": 2, "pool": "dask://h:1",

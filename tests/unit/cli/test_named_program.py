@@ -91,7 +91,7 @@ def test_what_may_be_another_program_is_not_taken_for_a_name(run: Run, line: str
 @pytest.mark.usefixtures("nothing_is_loaded")
 def test_the_caller_of_main_comes_first_then_coterie_toml_then_pyproject_toml(run: Run) -> None:
     Path("pyproject.toml").write_text('[tool.coterie]\nprogram = "project:api"')
-    assert "chose <given>" in run("security audit", target="given")
+    assert "chose <given>" in run("security api-keys", target="given")
     assert "chose <named.py>" in run("status")
     Path("coterie.toml").write_text("")
     assert "chose <project:api>" in run("status")

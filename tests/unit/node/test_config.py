@@ -72,7 +72,7 @@ def test_no_message_shows_a_secret(tmp_path: Path) -> None:
             "node.lease_s = true",
             "lease_s must be a number, not True .lease_s from .*between 0.2 and 3600 seconds",
         ),
-        ("retention.audit_s = inf", "audit_s must be a finite number, not inf .audit_s from .*30 days"),
+        ("retention.runs_s = inf", "runs_s must be a finite number, not inf .runs_s from .*366 days"),
         ("telemetry.trace_sample = nan", "trace_sample must be a finite number, not nan"),
         (
             "security.tls = 'mash'",

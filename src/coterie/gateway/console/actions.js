@@ -1,5 +1,5 @@
 // Every action shows its consequence and its command, asks for a reason, and reports its outcome.
-// The texts come from the node, which also authorises and audits the action.
+// The texts come from the node, which also authorises and logs the action.
 
 import { ApiError, request } from "./api.js";
 import { closeDialog, isOpen, openDialog } from "./dialog.js";
@@ -120,7 +120,7 @@ function confirm(label, name, initial, { fields = {}, done }) {
       h(
         "label",
         {},
-        "Reason, for the audit log",
+        "Reason, for the log",
         h("input", { name: "reason", maxlength: 200, autocomplete: "off" }),
       ),
       answer.data && command(answer.data.command),

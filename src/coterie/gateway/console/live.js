@@ -71,7 +71,7 @@ class Query {
     const status = this.answer.error?.status;
     // A cluster that answers slowly is asked less often, but a lost connection is tried again soon.
     let pauseMs = status === 0 ? 0 : 4 * (performance.now() - began);
-    if (status === 401 || status === 403) pauseMs = MAX_PAUSE_MS; // Every refusal is audited.
+    if (status === 401 || status === 403) pauseMs = MAX_PAUSE_MS; // Every refusal is logged.
     this.#poll(Math.max(1000 * (this.options.everyS ?? 2), Math.min(pauseMs, MAX_PAUSE_MS)));
   }
 

@@ -21,7 +21,7 @@ export function declares(...kinds) {
 
 export const hasCalls = () => declares("service", "actor");
 
-/** Whether to show the values of runs. With logins each look is audited, so the user has to ask for it. */
+/** Whether to show the values of runs. With logins each look is logged, so the user has to ask for it. */
 export function showsValues() {
   return about().may_act && (!about().principal || !!param("values"));
 }

@@ -25,14 +25,13 @@ from ..telemetry.logs import parse_levels
 from .addresses import parse_advertise
 from .edges import check_centre, parse_sync
 
-__all__ = ["CONFIG_FILE", "DEFAULT_URL", "MIN_AUDIT_S", "OPTIONS", "REMOVED", "NodeConfig", "Option"]
+__all__ = ["CONFIG_FILE", "DEFAULT_URL", "OPTIONS", "REMOVED", "NodeConfig", "Option"]
 
 T = TypeVar("T")
 
 CONFIG_FILE = "coterie.toml"
 DEFAULT_URL = "sqlite:///{data}/{app}.db"
 """The engine of an app when none is named."""
-MIN_AUDIT_S = 30 * DAY_S
 
 REMOVED: dict[str, str] = {
     "log": "the engine for events is now set by events, --events or COTERIE_EVENTS",
@@ -50,7 +49,7 @@ _IN_TABLES = {
     "security": "cluster_key certificates tls tls_members tls_peers",
     "edges": "edge_maps edge sync sync_every_s local_services edge_token edge_ca edge_certificate",
     "work": "queues threads workers pool",
-    "retention": "replies_s runs_s audit_s",
+    "retention": "replies_s runs_s",
     "telemetry": "tracing trace_sample trace_slow_s trace_incoming_per_s log_level log_format",
 }
 """The settings in each table of the file. Those that say where the data is stand above all tables."""
@@ -197,9 +196,6 @@ class NodeConfig:
     )
     runs_s: Annotated[float, Range(3600, 366 * DAY_S)] = _setting(
         7 * 86400.0, "How long the runs of workflows are kept after they end, with their ids and results."
-    )
-    audit_s: Annotated[float, Range(MIN_AUDIT_S)] = _setting(
-        400 * 86400.0, "How long the audit log keeps an event."
     )
     region: str = _setting("", "The cluster's region: a name in `[regions]`.", "NAME", for_clients=True)
     zone: str = _setting("", "The node's rack or site, for callers that prefer what is near.", "NAME")

@@ -69,8 +69,7 @@ class LogFormatter(logging.Formatter):
             "level": record.levelname.lower(),
             "node": self._node,
             "logger": record.name,
-            # The copy of the audit log is evidence, and bounded already.
-            "message": redact(message, 2**30 if record.name == "coterie.audit" else _MAX_MESSAGE),
+            "message": redact(message, _MAX_MESSAGE),
         }
         fields |= {name: value for name in _CONTEXT if (value := getattr(record, f"coterie_{name}", ""))}
         if (error := exception_of(record)) is not None:
@@ -261,8 +260,8 @@ def configure(levels: str, form: str, node: str, *, own_process: bool) -> None:
     In somebody else's process the handler only becomes `logging.lastResort`, which yields to any later one.
     """
     audit = logging.getLogger("coterie.audit")
-    if own_process and not audit.level:
-        audit.setLevel(logging.INFO)  # The copy of the audit log outside the engine.
+    if not audit.level:
+        audit.setLevel(logging.INFO)  # Actions and denials are logged at any root level.
     for name, level in parse_levels(levels).items():
         logging.getLogger(name).setLevel(level)
     if logging.root.handlers:

@@ -214,8 +214,8 @@ class FileCredentials(NodeCredentials):
                 why = f"the key is encrypted, malformed, or not that of the certificate ({error.reason})"
             raise InvalidConfiguration(
                 f"the certificates in {self.directory} cannot be used: {why}",
-                hint=f"it needs {', '.join(_KUBERNETES_FILES)} or {', '.join(_SPIFFE_FILES)} in PEM, for both "
-                "client and server authentication; see docs/tls.md",
+                hint=f"it needs {', '.join(_KUBERNETES_FILES)} or {', '.join(_SPIFFE_FILES)} in PEM, "
+                "for both client and server authentication; see docs/tls.md",
             ) from error
 
 
