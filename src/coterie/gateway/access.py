@@ -9,10 +9,12 @@ from urllib.parse import urlsplit
 from ..errors import PermissionDenied
 from ..kernel import Runtime
 from ..kernel.rules import Action
+from ..ports.system import SystemClock
+from ..security.audit import AuditLogger
 from .config import LOOPBACK_HOSTS, GatewayConfig
 from .exchange import Exchange
 from .guard import RequestGuard
-from .problems import HttpError, ResponseHeaders
+from .problems import HttpError
 from .request import Headers
 
 __all__ = ["OPEN_PATHS", "Access", "check_same_site", "unauthorized"]
@@ -47,10 +49,12 @@ class Access:
 
     def __init__(self, config: GatewayConfig, runtime: Runtime | None = None) -> None:
         rotating = None if runtime is None else runtime.config.secrets.get("http_token")
-        self.tokens: Callable[[], tuple[str, ...]] = (
+        self._tokens: Callable[[], tuple[str, ...]] = (
             rotating.versions if rotating else lambda: (config.token,)
         )
         """Returns the versions of the node's token, the newest first."""
+        clock = SystemClock() if runtime is None else runtime.ports.clock
+        self.audit: AuditLogger = AuditLogger(clock.monotonic)
         hosts = config.trusted_hosts
         if hosts is None and not config.secured:
             hosts = LOOPBACK_HOSTS
@@ -58,7 +62,6 @@ class Access:
         self._same_site_only = not config.token and not config.allow_cross_site
         self._needs_token = bool(config.token)
         self._origins = frozenset(origin.encode() for origin in config.origins)
-        self._topic_origins = self._origins | {origin.encode() for origin in config.topic_origins}
 
     async def check(self, exchange: Exchange) -> bool:
         """Authenticate a request. Return false if this has answered it already.
@@ -71,10 +74,22 @@ class Access:
         headers = exchange.headers
         from_page = b"origin" in headers or b"sec-fetch-site" in headers
         if self._same_site_only and from_page and not self._is_allowed_origin(exchange):
-            check_same_site(exchange.method, headers, "set a token, or add its origin to [gateway] origins")
+            self.require_same_site(exchange, "set a token, or add its origin to [gateway] origins")
         if self._needs_token and exchange.path not in OPEN_PATHS:
             await self.authenticate(exchange)
         return True
+
+    def denied(self, action: str, target: str, reason: str) -> None:
+        """Log that a caller without a principal was refused. `reason` must not quote the request."""
+        self.audit.denial("anonymous", action, target, reason)
+
+    def require_same_site(self, exchange: Exchange, hint: str) -> None:
+        """Do as `check_same_site`, and log a refusal."""
+        try:
+            check_same_site(exchange.method, exchange.headers, hint)
+        except PermissionDenied as error:
+            self.denied("call", "gateway", error.message)
+            raise
 
     def authorize(self, exchange: Exchange, action: Action, target: str, key: str | None = None) -> None:
         """Raise unless the sender may do this. With a `key`, the condition of the rule is checked too.
@@ -90,9 +105,6 @@ class Access:
         """Return whether the sender may learn which methods there are."""
         return exchange.principal is None
 
-    async def check_revocation(self, exchange: Exchange) -> None:
-        """Raise a 401 if the request's API key or session has been revoked."""
-
     def watch_revocation(self, exchange: Exchange, guard: RequestGuard) -> None:
         """End a stream once its API key or session is revoked, or the Store cannot confirm it."""
 
@@ -105,7 +117,7 @@ class Access:
         return scheme.lower() == b"bearer" and bool(given := given.strip()) and self._is_token(given)
 
     def _is_token(self, given: bytes) -> bool:
-        return any(hmac.compare_digest(given, each.encode()) for each in self.tokens())
+        return any(hmac.compare_digest(given, each.encode()) for each in self._tokens())
 
     def _is_allowed_origin(self, exchange: Exchange) -> bool:
         return exchange.headers.get(b"origin") in self._origins
@@ -124,22 +136,11 @@ class Access:
         exchange.extra += _PREFLIGHT if preflight else _EXPOSED
         return preflight
 
-    def check_origin(self, headers: Headers) -> ResponseHeaders:
-        """Raise `PermissionDenied` unless the page may follow topics; return the CORS headers that it needs.
-
-        Browsers let any page open a WebSocket, and send cookies with it. So this applies with a token, too.
-        """
-        if self._hosts is not None:
-            self._check_host(headers)
-        if (origin := headers.get(b"origin", b"")) in self._topic_origins:
-            return [(b"access-control-allow-origin", origin), (b"vary", b"origin")]
-        check_same_site("GET", headers, "add its origin to topic_origins")
-        return []
-
     def _check_host(self, headers: Headers) -> None:
         host = headers.get(b"host", b"").decode("latin-1").lower()
         name = host[: host.index("]") + 1] if host.startswith("[") and "]" in host else host.partition(":")[0]
         if name not in (self._hosts or ()):
+            self.denied("call", "gateway", "the Host header names no trusted host")
             raise PermissionDenied(
                 f"this node does not answer to the host {name[:100]!r}",
                 hint="use 127.0.0.1 or localhost, or add the name to [gateway] trusted_hosts, or set a token",
@@ -150,8 +151,10 @@ class Access:
         if not self._needs_token:
             return
         if b"authorization" not in exchange.headers:
+            self.denied("authenticate", "gateway", "the request has no token")
             raise unauthorized("this needs a token", b"Bearer")
         if not self._has_token(exchange):
+            self.denied("authenticate", "gateway", "the token is not the one of this node")
             raise unauthorized("the token is not the one of this node", b'Bearer error="invalid_token"')
 
 

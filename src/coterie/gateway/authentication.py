@@ -38,6 +38,7 @@ class AuthenticatingAccess(Access):
         super().__init__(config, runtime)
         self._runtime = runtime
         self._block = runtime.block(PermissionBlock)
+        self.audit = self._block.audit
         self._keys = ApiKeys(runtime) if config.api_keys else None
         self._issuer: Issuer | None = None
         if config.oidc is not None:
@@ -47,7 +48,7 @@ class AuthenticatingAccess(Access):
                 hint = "pip install 'coterie[security]'"
                 raise InvalidConfiguration(f"[gateway.oidc] needs {error.name}", hint=hint) from None
             self._issuer = oidc.Issuer(config.oidc, runtime.ports.clock)
-        self._login = Login(runtime, config, self._issuer) if config.login else None
+        self._login = Login(runtime, config, self.audit) if config.login else None
         self._recheck_s = config.heartbeat_s
 
     async def check(self, exchange: Exchange) -> bool:
@@ -58,12 +59,12 @@ class AuthenticatingAccess(Access):
             try:
                 await self._login.answer(exchange)
             except PermissionDenied as error:
-                self._block.denied(ANONYMOUS, "log in", "gateway", error.message)
+                self.denied("log in", "gateway", error.message)
                 raise
             return False
         if exchange.path not in OPEN_PATHS:
             if not self._is_allowed_origin(exchange) and b"authorization" not in exchange.headers:
-                check_same_site(exchange.method, exchange.headers, "add its origin to [gateway] origins")
+                self.require_same_site(exchange, "add its origin to [gateway] origins")
             await self.authenticate(exchange)
         return True
 
@@ -75,7 +76,7 @@ class AuthenticatingAccess(Access):
             elif _is_same_site(exchange):
                 await self._by_browser(exchange)
         except PermissionDenied as error:
-            self._block.denied(ANONYMOUS, "authenticate", "gateway", error.message)
+            self.denied("authenticate", "gateway", error.message)
             raise unauthorized(withheld(error) or error.message, b'Bearer error="invalid_token"') from None
 
     async def _by_header(self, exchange: Exchange) -> None:
@@ -106,6 +107,9 @@ class AuthenticatingAccess(Access):
                 raise PermissionDenied("the client certificate has expired")
             exchange.principal = Principal("cert", _name_in(certificate))
 
+    def denied(self, action: str, target: str, reason: str) -> None:
+        self._block.denied(ANONYMOUS, action, target, reason)
+
     def authorize(self, exchange: Exchange, action: Action, target: str, key: str | None = None) -> None:
         who, permissions = exchange.principal, self._block.permissions
         try:
@@ -131,13 +135,13 @@ class AuthenticatingAccess(Access):
         who = exchange.principal
         return who is None or self._block.permissions.holds(who, "coterie:pages")
 
-    async def check_revocation(self, exchange: Exchange) -> None:
-        if exchange.credential and await self._runtime.ports.store.get(exchange.credential) is None:
+    async def _check_revocation(self, exchange: Exchange) -> None:
+        if await self._runtime.ports.store.get(exchange.credential) is None:
             raise unauthorized("the API key or session was revoked", b'Bearer error="invalid_token"')
 
     def watch_revocation(self, exchange: Exchange, guard: RequestGuard) -> None:
         if exchange.credential:
-            guard.keep_checking(partial(self.check_revocation, exchange), self._recheck_s)
+            guard.keep_checking(partial(self._check_revocation, exchange), self._recheck_s)
 
     def is_the_app(self, exchange: Exchange) -> bool:
         return self._has_token(exchange)

@@ -41,10 +41,6 @@ class OidcConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     algorithms: tuple[str, ...] = ("RS256", "ES256")
     name_claim: str = "sub"
     groups_claim: str = "groups"
-    client_id: str = ""
-    """For browser logins, together with `redirect_url`."""
-    redirect_url: str = ""
-    scope: str = "openid email profile"
 
     def __post_init__(self) -> None:
         if not all(map(is_secure_url, (self.issuer, self.jwks_url or self.issuer))):
@@ -53,10 +49,6 @@ class OidcConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             raise InvalidConfiguration("[gateway.oidc] audience must not be empty")
         if not self.algorithms or set(self.algorithms).difference(_ALGORITHMS):
             raise InvalidConfiguration(f"[gateway.oidc] algorithms must be some of {', '.join(_ALGORITHMS)}")
-        if self.client_id and not self.redirect_url.endswith("/login/callback"):
-            raise InvalidConfiguration(
-                "[gateway.oidc] client_id needs redirect_url = https://HOST/login/callback"
-            )
 
 
 class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -91,14 +83,8 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The PEM file with the authorities whose client certificates are accepted."""
     workflows: dict[str, tuple[str, ...]] = {}
     """The workflows and tasks at `/workflows/NAME`, each with the signals, updates and queries to serve."""
-    topics: tuple[str, ...] = ()
-    """The topics that clients may follow at `/topics/NAME`."""
     ledgers: tuple[str, ...] = ()
     """The ledgers whose checkpoints and tiles are at `/ledgers/NAME/`."""
-    topic_origins: tuple[str, ...] = ()
-    """Other origins whose web pages may follow these topics, such as `https://shop.example`."""
-    max_topic_streams: _Limit = 512
-    """How many clients may follow topics at the same time. They do not count towards `max_requests`."""
     max_edges: _Limit = 512
     """How many edge nodes may be connected at the same time. They count towards `max_connections`."""
     max_edge_bytes: _Limit = 64 * 1024 * 1024
@@ -106,7 +92,7 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     max_edge_writers: _Limit = 10_000
     """How many writers and edge names one principal may ever register. Each stays in the Store."""
     heartbeat_s: _Time = 10.0
-    """How often a client of a quiet topic gets a message, so that proxies keep its connection, in seconds."""
+    """How often the credential of an open stream or of an edge node is checked again, in seconds."""
     timeout_s: Annotated[float, Range(above=0, most="max_timeout_s")] = 5.0
     """The timeout of a call whose request sets none, in seconds."""
     max_timeout_s: _Time = 300.0
@@ -141,10 +127,10 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             raise InvalidConfiguration("token must not hold a space")
         if (self.private_key or self.client_ca) and not self.certificate:
             raise InvalidConfiguration("[gateway] private_key and client_ca need a certificate")
-        for origin in (*self.origins, *self.topic_origins):
+        for origin in self.origins:
             if not re.fullmatch(r"[a-z][a-z0-9+.-]*://[a-z0-9._:\[\]-]+", origin):
                 raise InvalidConfiguration(
-                    f"origins or topic_origins: {origin!r} is not an origin",
+                    f"origins: {origin!r} is not an origin",
                     hint="write scheme://host or scheme://host:port, in lower case and without a path",
                 )
         self.host_and_port()

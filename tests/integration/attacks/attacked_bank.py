@@ -1,5 +1,7 @@
 """A program with rules, encryption and an export, for hosts that are attacked over HTTPS."""
 
+from collections.abc import AsyncIterator
+
 from coterie import App
 from coterie.access import EncryptionKeys, Role, allow, principal
 
@@ -24,5 +26,10 @@ class Bank:
     @allow(CUSTOMER)
     async def all(self) -> dict[str, str]:
         return {item.key: item.value async for item in boxes.scan()}
+
+    @allow(CUSTOMER)
+    async def follow(self) -> AsyncIterator[str]:
+        async for event in visits.read(start="earliest"):
+            yield event.value
 
     async def private(self) -> None: ...

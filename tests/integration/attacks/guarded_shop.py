@@ -13,19 +13,19 @@ import httpx
 from coterie import App
 from coterie.access import ANYONE, Role, allow, principal
 from coterie.node import Node, NodeConfig
-from coterie.security.permission_block import PermissionBlock
 
 app = App("shop")
 CLERK = app.grant(Role("clerk", "orders:write"), to=["group:staff", "user:ada", "cert:localhost"])
-orders = app.topic("orders", int, partitions=1, subscribe=allow(CLERK, when=lambda q: q.key == q.who.name))
-internal = app.topic("internal", int, partitions=1)
+orders = app.topic("orders", int, partitions=1, subscribe=CLERK)
 stock = app.map("stock", int)
+bought: list[str] = []
 
 
 @app.service
 class Shop:
-    @allow("orders:write", audit=True)
+    @allow("orders:write")
     async def buy(self) -> str:
+        bought.append(str(principal()))
         return str(principal())
 
     @allow(ANYONE)
@@ -36,6 +36,15 @@ class Shop:
     async def wait(self) -> AsyncIterator[int]:
         yield 1
         await asyncio.Event().wait()
+
+    @allow(CLERK)
+    async def order(self, number: int) -> None:
+        await orders.publish(number)
+
+    @allow(ANYONE)
+    async def orders(self) -> AsyncIterator[int]:
+        async for event in orders.read(start="earliest"):
+            yield event.value
 
     async def private(self) -> None: ...
 
@@ -59,11 +68,3 @@ async def served(
 
 def bearer(token: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {token}"}
-
-
-async def audited(node: Node) -> list[tuple[str, str, str, int]]:
-    """Return who, action, detail and count of all events so far."""
-    block = node.runtime.block(PermissionBlock)
-    await block.leave()
-    links = [link async for link in block.audit.newest_first()]
-    return [(each.who, each.action, each.detail, each.count) for link in links[::-1] for each in link.events]

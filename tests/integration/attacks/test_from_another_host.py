@@ -1,4 +1,4 @@
-"""Attacks on HTTPS, exports, backups and the audit log, against `coterie run` in a namespace.
+"""Attacks on HTTPS, exports and backups, against `coterie run` in a namespace.
 
 The other files of this folder try more variants on loopback.
 """
@@ -17,6 +17,7 @@ import httpx
 import pytest
 from aiohttp import web as server
 from attack_hosts import HTTP_PORT, PORT, Hosts
+from authority import Authority
 from guarded_shop import bearer
 from identity_provider import NEW, Provider, forgeries
 
@@ -26,10 +27,8 @@ from coterie.errors import CorruptData, PermissionDenied
 from coterie.kernel import Runtime
 from coterie.node import NodeConfig
 from coterie.ports.store import Commit, Put
-from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Failure
 from coterie.security.api_keys import ApiKeys
-from coterie.security.pki.authority import Authority
 from coterie.testing.lab.linux import entered
 from coterie.testing.lab.tls import make_certificates
 
@@ -42,7 +41,6 @@ private_key = "{web.key}"
 client_ca = "{web.ca}"
 api_keys = true
 login = true
-topics = ["visits"]
 heartbeat_s = 0.2
 oidc = {{ issuer = "{issuer}", audience = "shop" }}
 """
@@ -53,7 +51,7 @@ class Site:
 
     def __init__(self, hosts: Hosts, operator: Runtime) -> None:
         self.hosts, self.operator, self.provider = hosts, operator, Provider()
-        self.authority = Authority.create(time.time(), SystemEntropy())
+        self.authority = Authority.create(time.time())
         self.runner = server.ServerRunner(server.Server(self.provider.answer))
 
     async def start(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -80,7 +78,7 @@ class Site:
 
     def issue(self, app: str, host: str) -> str:
         folder = self.hosts.directory / host / app
-        self.authority.issue_files(folder, app, host, time.time(), SystemEntropy())
+        self.authority.issue_files(folder, app, host, time.time())
         return str(folder)
 
     async def key(self, ttl_s: float = 3600) -> str:
@@ -112,11 +110,9 @@ async def test_forged_old_and_foreign_credentials(site: Site, tmp_path: Path) ->
     assert (await who(site.provider.token())).json() == "user:ada"
     assert (await who(site.provider.token(), "private")).status_code == 403
     assert (await who(site.provider.token(sub="eve", roles=["customer"]))).status_code == 403
-    ticket = "ct_" + "0" * 64
-    assert (await site.attacker.get(f"/topics/visits?ticket={ticket}")).status_code == 401
 
     key = await site.key()
-    async with site.attacker.stream("GET", "/topics/visits", headers=bearer(key)) as stream:
+    async with site.attacker.stream("POST", "/Bank/follow", headers=bearer(key)) as stream:
         await ApiKeys(site.operator).revoke(key.split("_")[1])
         assert b"revoked" in await stream.aread()
     assert (await who(key)).status_code == 401
@@ -131,7 +127,7 @@ async def test_forged_old_and_foreign_credentials(site: Site, tmp_path: Path) ->
     assert await site.hosts.logged("one", "HTTPS handshake failed") == 1
     assert (
         await site.hosts.logged("one", "another audience") <= 2
-    )  # The second line counts the repeats of a minute.
+    )  # A repeated denial is logged once a minute.
 
     old, site.provider.keys = site.provider.token(), [NEW]
     assert (await who(old)).is_success
@@ -170,7 +166,7 @@ async def test_another_app_of_the_same_ca(site: Site) -> None:
                 await connection.runtime.channels[at].request("Bank.private", b"\x90", timeout_s=60)
 
 
-async def test_a_stolen_backup_and_wiped_traces(site: Site) -> None:
+async def test_a_stolen_backup(site: Site) -> None:
     hosts, loot = site.hosts, site.hosts.directory / "attacker"
     assert (await site.call("put", key="lovelace", what="gold bars")).is_success
     loot.mkdir()
@@ -187,8 +183,3 @@ async def test_a_stolen_backup_and_wiped_traces(site: Site) -> None:
     store = site.operator.ports.store
     await store.commit(Commit((Put("bank/map/boxes/lovelace", b"\xa4lead"),)))
     assert (await site.call("all")).json() == {}  # A scan skips what it cannot read.
-
-    await hosts.coterie("attacker", "security api-keys create", "backdoor", "--role", "customer")
-    await site.hosts.logged("one", "name=backdoor")
-    await store.commit(Commit(deletes=tuple(each.key for each in (await store.scan("bank/audit/")).entries)))
-    await site.hosts.logged("one", "tampered with")
