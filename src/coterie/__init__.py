@@ -17,7 +17,7 @@ Run it with `coterie run shop:app`. More names are in `coterie.errors`, `coterie
 from typing import TYPE_CHECKING
 
 from . import errors
-from .calls.resilience import Hedge, Policy, Retry, deadline, idempotency_key
+from .calls.resilience import Policy, Retry, deadline, idempotency_key
 from .calls.services import (
     Replicated,
     cacheable,
@@ -59,7 +59,6 @@ __all__ = [
     "CoterieError",
     "Event",
     "Handle",
-    "Hedge",
     "Hopping",
     "Latest",
     "Lease",

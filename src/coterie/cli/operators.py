@@ -25,7 +25,6 @@ from . import (
     ledger,
     locks,
     maps,
-    policies,
     proto,
     rekey,
     replicas,
@@ -44,7 +43,7 @@ __all__ = ["commands"]
 
 _MODULES = (
     *(actors, api_keys, audit, ca, call, can, chaos, config, data, doctor, envoy, errors, in_doubt, key),
-    *(ledger, locks, maps, policies, proto, rekey, replicas, schedules, status, top, topics, trace),
+    *(ledger, locks, maps, proto, rekey, replicas, schedules, status, top, topics, trace),
     *(workflow_replays, workflows),
 )
 _GROUPS = {
@@ -69,7 +68,7 @@ _GROUPS = {
     "security audit": "Show who did what, and check that nobody has changed the record.",
     "security ca": "Run a certificate authority that gives each host a name of its own.\n\n"
     "Begin with `coterie security ca init`. Then `coterie security ca issue` writes the files for each host.",
-    "services": "Call services, show their policies and breakers, and describe them for gRPC and Envoy.",
+    "services": "Call services, show their circuit breakers, and describe them for gRPC and Envoy.",
     "topics": "Show the lag of groups; follow, publish and replay events; resolve dead letters.",
     "topics dead-letters": "Show, replay or drop the events that groups have given up.",
     "workflows": "Show the runs of workflows, and cancel, resume or retry them.\n\n"

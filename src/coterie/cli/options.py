@@ -192,7 +192,7 @@ REMOVED_COMMANDS = {
 }
 """The commands that no longer exist, each with what to use instead."""
 RENAMED_COMMANDS = {
-    **{name: f"services {name}" for name in ("call", "proto", "breakers", "policies", "endpoints")},
+    **{name: f"services {name}" for name in ("call", "proto", "breakers", "endpoints")},
     **{name: f"security {name}" for name in ("api-keys", "audit", "ca", "can", "login", "rekey")},
     "key": "security cluster-key",
     "jobs": "schedules",

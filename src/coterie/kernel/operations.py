@@ -181,7 +181,7 @@ class Observer:
         """It has ended: `outcome`, `error`, `result` and `duration_s` are known."""
 
     def event(self, event: PolicyEvent) -> None:
-        """A policy did something on behalf of a call: a retry, a hedge, a breaker that opens."""
+        """A policy did something on behalf of a call: a retry, a fallback, a breaker that opens."""
 
 
 class _SpanObserver(Observer):

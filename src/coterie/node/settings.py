@@ -30,7 +30,7 @@ KEYS = {key: option.table for option in OPTIONS.values() for key in (option.name
 _PLACES = {**KEYS, "program": ""}
 """The file may also name the program, which is no setting of a node."""
 
-_TABLES = ("policy", "admission", "gateway", "regions")
+_TABLES = ("gateway", "regions")
 """Of the file only; what stands in them is checked when a node starts."""
 
 

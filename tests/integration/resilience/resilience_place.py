@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -18,13 +18,11 @@ __all__ = ["calling", "counted", "eventually", "samples", "waiting"]
 
 
 @asynccontextmanager
-async def calling(
-    app: App, cluster: Cluster, overrides: Mapping[str, Any] | None = None, *, zone: str = ""
-) -> AsyncIterator[Connection]:
+async def calling(app: App, cluster: Cluster, *, zone: str = "") -> AsyncIterator[Connection]:
     """Let the handles of `app` work as in `app.connect()`."""
     wire = cluster.network.wire("caller")
     ports = replace(cluster.nodes[0].runtime.ports, wire=wire)
-    config = NodeConfig(lease_s=1.0, zone=zone, policy=overrides or {})
+    config = NodeConfig(lease_s=1.0, zone=zone)
     try:
         async with connect(app, config=config, ports=ports) as connection:
             yield connection

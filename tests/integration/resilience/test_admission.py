@@ -1,9 +1,8 @@
-"""A node takes on as much as the code and its coterie.toml say, of a service and of each method."""
+"""A node takes on as much as the code says, of a service and of each method."""
 
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
 
 import pytest
 from resilience_place import calling, eventually, samples, waiting
@@ -12,8 +11,6 @@ from virtual import virtual
 from coterie import App, Policy, limit
 from coterie.calls.resilience import QueueConfig
 from coterie.errors import DeadlineExceeded, Outcome, Overloaded
-from coterie.node import Node
-from coterie.node.settings import resolve
 from coterie.testing import Cluster
 
 
@@ -97,58 +94,18 @@ async def test_a_wait_for_the_method_ends_at_the_deadline() -> None:
     assert site.order == ["first", "later"]
 
 
-TOML = """
-[admission]
-limit = 64
+@virtual
+async def test_the_limit_of_the_app_applies_to_services_without_their_own() -> None:
+    app = App("shop", limit=64)
 
-[admission.Work]
-limit = 1
-queue = { length = 9, target_s = 10.0, interval_s = 10.0 }
-
-[admission."Work.heavy"]
-limit = "off"
-priority = 3
-
-[admission."Work.light"]
-priority = 0
-"""
-
-
-async def test_a_node_goes_by_its_file(tmp_path: Path) -> None:
-    site = Site()
-    app, cls = an_app(site)
-    work = app.client(cls)
+    @app.service(limit=1)
+    class Work:
+        async def ask(self) -> None: ...
 
     @app.service
     class Other:
         async def ask(self) -> None: ...
 
-    (tmp_path / "coterie.toml").write_text(TOML)
-    engine = f"sqlite:///{tmp_path}/shop.db"
-    config, _ = resolve({"engine": engine, "http": "off", "name": "one"}, {}, tmp_path)
-    node = Node(app, config)
-    await node.start()
-    try:
-        limits = {each.labels[0]: each.value for each in samples(node, "coterie_service_limit")}
-        assert limits == {"Work": 1, "Other": 64}
-        async with app.connect(config=config):
-            calls = [asyncio.ensure_future(work.heavy("first"))]
-            await eventually(lambda: site.order)
-            for number, call in enumerate((work.heavy("heavy"), work.light("light")), 1):
-                calls.append(asyncio.ensure_future(call))
-                await eventually(lambda number=number: waiting(node)["Work"] == number)
-            site.gate.set()
-            await asyncio.gather(*calls)
-    finally:
-        await node.close()
-    assert site.order == ["first", "light", "heavy"], "in the code none is more important"
-
-
-async def test_a_wrong_file_refuses_the_start(tmp_path: Path) -> None:
-    app, _ = an_app(Site())
-    (tmp_path / "coterie.toml").write_text("[admission.Wrok]\nlimit = 3\n")
-    engine = f"sqlite:///{tmp_path}/shop.db"
-    config, _ = resolve({"engine": engine, "http": "off"}, {}, tmp_path)
-    node = Node(app, config)
-    with pytest.raises(Exception, match="did you mean 'Work'"):
-        await node.start()
+    async with Cluster(app, nodes=1) as cluster:
+        limits = {each.labels[0]: each.value for each in samples(cluster.nodes[0], "coterie_service_limit")}
+    assert limits == {"Work": 1, "Other": 64}

@@ -1,4 +1,4 @@
-"""Policies at work between the nodes of a cluster: fail-over, repeats, ejection, hedges, deadlines."""
+"""Policies at work between the nodes of a cluster: fail-over, repeats, breakers, deadlines."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from resilience_place import calling, counted, eventually
 from virtual import virtual
 
-from coterie import App, Hedge, Policy, Retry, deadline, idempotent, policy
+from coterie import App, Policy, Retry, deadline, idempotent
 from coterie.calls.resilience import (
     BreakerConfig,
     ConsistentHash,
@@ -23,7 +23,6 @@ from coterie.calls.resilience import (
 )
 from coterie.errors import (
     DeadlineExceeded,
-    InvalidConfiguration,
     Outcome,
     Overloaded,
     RateLimited,
@@ -71,11 +70,6 @@ def an_app(faults: Faults, app_policy: Policy | None = None) -> tuple[App, type]
 
         @idempotent(by_nature=True)
         async def again(self, key: str = "") -> str:
-            return await faults.work()
-
-        @idempotent(by_nature=True)
-        @policy(Policy(hedge=Hedge(min_calls=5), retry=GENEROUS))
-        async def hedged(self) -> str:
             return await faults.work()
 
         @idempotent(by_nature=True)
@@ -146,7 +140,7 @@ async def test_a_failing_node_is_left_out_and_others_are_not(faults: Faults) -> 
             for _ in range(30):
                 with pytest.raises(Unavailable):
                     await work.again()
-        assert len(faults.calls) >= 2, "never more than half are left out"
+        assert len(faults.calls) >= 2, "when all breakers are open, no node is avoided"
 
 
 @virtual
@@ -158,18 +152,6 @@ async def test_bugs_count_against_a_node_and_declared_errors_do_not(faults: Faul
             with pytest.raises(RemoteError):
                 await work.bug()
         assert counted(connection)["open"] == 2
-
-
-@virtual
-async def test_a_slow_call_gets_company(faults: Faults) -> None:
-    app, cls = an_app(faults)
-    work = app.client(cls)
-    async with Cluster(app, nodes=3) as cluster, calling(app, cluster):
-        for _ in range(20):
-            await work.hedged()
-        faults.slow = {"1"}
-        assert {await work.hedged() for _ in range(20)} <= {"2", "3"}
-        assert faults.calls["1"] > 0
 
 
 @virtual
@@ -277,17 +259,3 @@ async def test_who_listens_is_told_of_each_attempt(faults: Faults) -> None:
         assert attempts == [1, 2, 3, 4, 5, 6]
         assert faults.calls["1"] == 7
         assert "attempt" not in counted(connection), "what is counted at every call is counted elsewhere"
-
-
-@virtual
-async def test_a_wrong_override_refuses_the_start(faults: Faults) -> None:
-    app, _ = an_app(faults)
-    for table, says in (
-        ({"Wrok": {"timeout_s": 1}}, "did you mean 'Work'"),
-        ({"Work.onze": {"timeout_s": 1}}, "did you mean 'Work.once'"),
-        ({"timeout_s": "soon"}, r"coterie.toml \[policy\]: timeout_s"),
-        ({"Work": {"retry": {"attempts": 0}}}, r"coterie.toml \[policy.Work\]: retry: attempts must be"),
-    ):
-        async with Cluster(app, nodes=1) as cluster:
-            with pytest.raises(InvalidConfiguration, match=says):
-                await calling(app, cluster, table).__aenter__()

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 from simulated_cluster import run_callers
 
-from coterie import App, Hedge, Policy, idempotent
+from coterie import App, idempotent
 from coterie.calls.resilience import Balancer, LeastRequests, PowerOfTwo, RoundRobin
 from coterie.errors import Overloaded
 from coterie.ports.context import current
@@ -27,7 +27,6 @@ def latencies_s(
     slow: dict[str, float],
     *,
     balancer: Balancer,
-    policy: Policy,
     full: str = "",
     calls_of: Counter[str] | None = None,
     seed: int = 1,
@@ -37,7 +36,7 @@ def latencies_s(
     The node `full` turns all calls away. `calls_of` counts what came to each node.
     """
     calls_of = Counter() if calls_of is None else calls_of
-    app = App("prices", policy=policy)
+    app = App("prices")
     took: list[float] = []
 
     @app.service
@@ -78,24 +77,23 @@ HEALTHY: dict[str, float] = {}
 SLOW = {"b": 10.0}
 
 
-@pytest.mark.parametrize("policy", [Policy(), Policy(hedge=Hedge())], ids=["default", "hedged"])
 @pytest.mark.parametrize("slow", [SLOW, {"b": 100.0}], ids=["ten times", "a hundred times"])
-def test_one_slow_node_of_five_costs_less_than_a_tenth(policy: Policy, slow: dict[str, float]) -> None:
-    healthy_s = p99(latencies_s(HEALTHY, balancer=PowerOfTwo(), policy=policy))
-    assert p99(latencies_s(slow, balancer=PowerOfTwo(), policy=policy)) < 1.1 * healthy_s
+def test_one_slow_node_of_five_costs_less_than_a_tenth(slow: dict[str, float]) -> None:
+    healthy_s = p99(latencies_s(HEALTHY, balancer=PowerOfTwo()))
+    assert p99(latencies_s(slow, balancer=PowerOfTwo())) < 1.1 * healthy_s
 
 
 @pytest.mark.parametrize("balancer", [RoundRobin(), LeastRequests()], ids=["round robin", "least requests"])
 def test_balancers_that_do_not_look_at_latency_cost_more(balancer: Balancer) -> None:
     """So the test above can fail."""
-    healthy_s = p99(latencies_s(HEALTHY, balancer=balancer, policy=Policy()))
-    assert p99(latencies_s(SLOW, balancer=balancer, policy=Policy())) > 5 * healthy_s
+    healthy_s = p99(latencies_s(HEALTHY, balancer=balancer))
+    assert p99(latencies_s(SLOW, balancer=balancer)) > 5 * healthy_s
 
 
 def test_a_node_that_turns_all_calls_away_gets_few_and_no_caller_notices() -> None:
     calls_of = Counter[str]()
-    took_s = latencies_s({}, balancer=PowerOfTwo(), policy=Policy(), full="b", calls_of=calls_of)
+    took_s = latencies_s({}, balancer=PowerOfTwo(), full="b", calls_of=calls_of)
     assert calls_of["b"] < 0.02 * calls_of.total(), (
         "though it would answer at once, and has nothing under way"
     )
-    assert p99(took_s) < 2 * p99(latencies_s({}, balancer=PowerOfTwo(), policy=Policy()))
+    assert p99(took_s) < 2 * p99(latencies_s({}, balancer=PowerOfTwo()))

@@ -47,7 +47,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
 
 
 COMMANDS = (
-    "run", "up", "services call", "status", "config", "services policies", "check",
+    "run", "up", "services call", "status", "config", "check",
     "schedules pause", "schedules backfill",
     "maps indexes", "maps reindex", "maps drop-index",
     "maps get", "maps put", "maps delete", "maps scan", "data export", "data import", "data compare",
@@ -130,56 +130,6 @@ def test_a_shell_completes_commands_options_and_files(
     ran = run()
     assert (ran.returncode, ran.stderr) == (0, "")
     assert ran.stdout.split()[:2] == offered.split()
-
-
-def test_policies_say_where_each_value_comes_from(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    program = tmp_path / "quick.py"
-    program.write_text(
-        "from coterie import App, Policy, idempotent, priority\n"
-        "app = App('quick', policy=Policy(timeout_s=2.0))\n"
-        "@app.service(limit=9)\nclass Shop:\n"
-        "    @idempotent\n    @priority(3)\n    async def buy(self) -> None: ...\n"
-        "hasty = app.client(Shop, policy=Policy.none())\n"
-    )
-    (tmp_path / "coterie.toml").write_text('[policy."Shop.buy".retry]\nattempts = 7\n')
-    monkeypatch.chdir(tmp_path)
-    listed = [line.split() for line in run("services", "policies", "quick.py").stdout.splitlines()]
-    assert ["Shop.buy", "yes", "2", "7", "off", "50%", "off", "9", "off", "3", "App(policy=...),"] in [
-        line[:11] for line in listed
-    ]
-    assert ["Shop.buy", "(client", "1)", "yes", "off"] in [line[:5] for line in listed]
-    as_json = json.loads(run("services", "policies", "quick.py", "--json").stdout)["Shop.buy"]
-    assert (as_json["limit_at_a_node"], as_json["priority"], as_json["idempotent"]) == (9, 3, True)
-    assert as_json["admission"]["service"]["limit"] == {
-        "value": 9,
-        "source": "@app.service(limit=...) of Shop",
-    }
-    lines = run("services", "policies", "quick.py", "Shop.buy").stdout.splitlines()
-    told = [line.split(None, 2) for line in lines]
-    assert ["timeout_s", "2", "App(policy=...)"] in told
-    assert ["retry.attempts", "7", 'coterie.toml [policy."Shop.buy"]'] in told
-    assert ["retry.base_s", "0.02"] in [row[:2] for row in told]
-    (tmp_path / "coterie.toml").write_text(
-        "[admission]\nlimit = 7\nqueue.length = 5\n"
-        '[admission."Shop.buy"]\nlimit = { highest = 64 }\npriority = 0\n'
-    )
-    lines = run("services", "policies", "quick.py", "Shop.buy").stdout.splitlines()
-    told = [line.split(None, 2) for line in lines]
-    assert ["service.limit", "7", "coterie.toml [admission]"] in told
-    assert ["service.queue.length", "5", "coterie.toml [admission]"] in told
-    assert ["service.queue.target_s", "0.005", "@app.service(limit=...) of Shop"] in told
-    assert ["method.limit.highest", "64", 'coterie.toml [admission."Shop.buy"]'] in told
-    assert ["method.priority", "0", 'coterie.toml [admission."Shop.buy"]'] in told
-    (tmp_path / "coterie.toml").write_text("[admission.Shop]\nlimit = 0\n")
-    ran = run("services", "policies", "quick.py")
-    assert ran.returncode == 2
-    assert "coterie.toml [admission.Shop]: limit must be between 1 and 1,000,000, not 0" in ran.stderr
-    (tmp_path / "coterie.toml").write_text("[policy.Shpo]\n")
-    ran = run("services", "policies", "quick.py")
-    assert ran.returncode == 2
-    assert "did you mean 'Shop'?" in ran.stderr
 
 
 def test_schedules_are_listed_without_a_node(run: Run, tmp_path: Path) -> None:
@@ -271,8 +221,6 @@ WRONG = [
     ((*CALL, "Sums.add", '{"a": "1"}'), "expected `int`, got `str` at parameter `a`", "it takes"),
     ((*CALL, "Sums.add", '{"a": 1, "c": 1}'), "unknown field `c`", "it takes"),
     ((*CALL, "Sums.add", '{"a": 1}', "--timeout", "0"), "0.0 is not in the range", "--help"),
-    (("services", "policies", "APP", "Sums.ad"), "no service or method 'Sums.ad'", "did you mean Sums.add?"),
-    (("services", "policies", "APP", "qqq"), "no service or method 'qqq'", "there are: Sums, Sums.add"),
     (("maps", "gett"), "no such command 'gett'. Did you mean 'get'?", "coterie maps --help"),
     (("maps", "follow"), "no such command 'follow'. There are: copies, delete", "coterie maps --help"),
     (("lab", "start"), "no such command 'start'. There are: cap, chaos, history,", "coterie lab --help"),

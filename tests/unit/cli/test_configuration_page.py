@@ -68,7 +68,7 @@ def test_the_sample_file_is_right(tmp_path: Path) -> None:
         given |= given.pop(table)
     assert {name: getattr(config, name) for name in given} == given
     from_file = {each.option.name for each in settings if each.source.endswith("coterie.toml")}
-    assert from_file == set(given) - {"policy", "admission"}
+    assert from_file == set(given)
 
 
 def test_the_sample_program_is_right() -> None:

@@ -6,9 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.calls.resilience import Breaker, BreakerConfig, BreakerState, Target
+from coterie.calls.resilience import Breaker, BreakerConfig, BreakerState
 from coterie.calls.resilience.breaker import Window
-from coterie.calls.resilience.ejection import Ejection, EjectionConfig
 from coterie.errors import InvalidConfiguration
 
 CONFIG = BreakerConfig(min_calls=4, open_s=1.0, longest_open_s=3.0, probes=2, slow_s=0.5, window_s=10.0)
@@ -115,46 +114,6 @@ def test_a_window_counts_the_last_ten_slices(calls: list[tuple[float, bool, bool
         assert window.slow == sum(each[2] for each in kept)
 
 
-TARGETS = [Target(f"node-{n}") for n in range(5)]
-
-
-def broken(ejection: Ejection, count: int, now: float) -> None:
-    for target in TARGETS[:count]:
-        for _ in range(20):
-            ejection.record(target.address, now, failed=True, took_s=0.0)
-
-
-@pytest.mark.parametrize(("failing", "left"), [(0, 5), (1, 4), (2, 3), (3, 3), (4, 5), (5, 5)])
-def test_never_more_than_half_is_ejected_and_none_in_a_panic(failing: int, left: int) -> None:
-    ejection = Ejection(config=EjectionConfig(most=0.5, panic=0.3))
-    broken(ejection, failing, 1.0)
-    admitted = ejection.admitted(TARGETS, 1.1)
-    assert len(admitted) == left
-    assert set(TARGETS[failing:]) <= set(admitted)
-
-
-@given(
-    st.lists(st.tuples(st.integers(0, 4), st.booleans(), st.floats(0, 0.4)), max_size=200),
-    st.integers(1, 5),
-)
-def test_ejection_leaves_at_least_half(calls: list[tuple[int, bool, float]], count: int) -> None:
-    ejection, now = Ejection(CONFIG), 0.0
-    targets = TARGETS[:count]
-    for index, failed, gap_s in calls:
-        now += gap_s
-        ejection.record(TARGETS[index].address, now, failed=failed, took_s=0.0)
-        assert 2 * len(ejection.admitted(targets, now)) >= count
-
-
-def test_an_ejected_target_is_probed_when_its_time_is_over() -> None:
-    ejection = Ejection(CONFIG)
-    broken(ejection, 1, 1.0)
-    assert TARGETS[0] not in ejection.admitted(TARGETS, 1.5)
-    assert TARGETS[0] in ejection.admitted(TARGETS, 2.1)
-    ejection.retain(target.address for target in TARGETS[1:])
-    assert ejection.troubled == 0
-
-
 @pytest.mark.parametrize(
     "wrong",
     [
@@ -168,5 +127,3 @@ def test_an_ejected_target_is_probed_when_its_time_is_over() -> None:
 def test_a_wrong_configuration_is_refused(wrong: dict[str, float]) -> None:
     with pytest.raises(InvalidConfiguration):
         BreakerConfig(**wrong)  # type: ignore[arg-type]
-    with pytest.raises(InvalidConfiguration):
-        EjectionConfig(most=0.6)

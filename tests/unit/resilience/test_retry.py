@@ -1,4 +1,4 @@
-"""Retries, their pauses and their budget; rates; quantiles."""
+"""Retries, their pauses and their budget; rates; latency."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.calls.resilience import Gcra, Policy, Rate, Retry, RetryBudget, RetryBudgetConfig
-from coterie.calls.resilience.latency import PeakEwma, Quantiles
+from coterie.calls.resilience.latency import PeakEwma
 from coterie.errors import Conflict, InvalidConfiguration, Outcome, Overloaded, Unavailable
 
 
@@ -94,28 +94,6 @@ def test_coming_back_when_told_works() -> None:
     assert gcra.wait_s(wait_s) == 0
 
 
-@given(st.lists(st.floats(1e-5, 100), min_size=1, max_size=200), st.floats(0.01, 0.99))
-def test_a_quantile_is_within_a_bin(latencies: list[float], quantile: float) -> None:
-    quantiles = Quantiles(window_s=10)
-    for took_s in latencies:
-        quantiles.add(0.0, took_s)
-    exact = sorted(latencies)[max(math.ceil(quantile * len(latencies)) - 1, 0)]
-    answer = quantiles.at(quantile)
-    assert answer is not None
-    assert exact <= answer * (1 + 1e-9)
-    assert answer <= exact * 2 ** (1 / 8) * (1 + 1e-9)
-
-
-def test_quantiles_forget() -> None:
-    quantiles = Quantiles(window_s=10)
-    assert quantiles.at(0.5) is None
-    quantiles.add(0.0, 1.0)
-    quantiles.add(11.0, 0.001)
-    assert quantiles.count == 2
-    quantiles.add(45.0, 0.001)
-    assert quantiles.count == 1
-
-
 def test_a_peak_jumps_up_and_decays() -> None:
     ewma = PeakEwma(decay_s=10)
     ewma.add(0.0, 0.1)
@@ -126,47 +104,6 @@ def test_a_peak_jumps_up_and_decays() -> None:
     assert ewma.at(11.0) == pytest.approx(2.0 / math.e)
     ewma.add(31.0, 0.1)
     assert 0.1 < ewma.seconds < 0.3
-
-
-def test_a_file_overrides_single_fields() -> None:
-    policy = Policy(retry=Retry(also=(OSError,)))
-    changed = policy.overridden({"timeout_s": 2, "retry": {"attempts": 5}, "breaker": "off"}, where="x")
-    assert changed.timeout_s == 2.0
-    assert changed.retry == Retry(attempts=5, also=(OSError,))
-    assert changed.breaker is None
-    assert policy.timeout_s == 5.0
-
-
-@pytest.mark.parametrize(
-    ("values", "says"),
-    [
-        ({"retry": {"attemps": 5}}, "there is no 'retry.attemps' to set (did you mean 'attempts'?)"),
-        (
-            {"retry": {"also": []}},
-            "there is no 'retry.also' to set (there are: attempts, base_s, longest_s, bud",
-        ),
-        ({"timeout_s": "a"}, "timeout_s: expected `float | 'off'`, got `str`"),
-        ({"timeout_s": -1}, "timeout_s must be above 0"),
-        ({"retry": {"attempts": 0}}, "retry: attempts must be between 1 and 100, not 0"),
-        ({"retry": {"attempts": "many"}}, "retry.attempts: expected `int`, got `str`"),
-        ({"queue": "off"}, "queue: expected a table, got `str`"),
-        ({"hedge": {"quantil": 0.9}}, "there is no 'hedge.quantil' to set (did you mean 'quantile'?)"),
-        ({"hedge": {"quantile": 2}}, "hedge: quantile of a hedge must be above 0 and below 1, not 2"),
-        ({"rate": {"per": 3.0}}, "rate: table missing required field `rate`"),
-        ({"limit": "many"}, "limit: expected `int | table | 'off'`, got `str`"),
-    ],
-)
-def test_a_wrong_override_names_its_place(values: dict[str, object], says: str) -> None:
-    with pytest.raises(InvalidConfiguration, match=r"coterie\.toml: ") as raised:
-        Policy().overridden(values, where="coterie.toml")
-    assert says in str(raised.value)
-
-
-def test_a_part_that_was_off_is_checked_as_one_that_is_on() -> None:
-    on = Policy(retry=None).overridden({"retry": {"budget": {"ratio": 0.5}}}, where="coterie.toml")
-    assert on.retry == Retry(budget=RetryBudgetConfig(ratio=0.5))
-    with pytest.raises(InvalidConfiguration, match=r"no 'retry\.budget\.rato' to set .*did you mean 'ratio'"):
-        Policy(retry=None).overridden({"retry": {"budget": {"rato": 0.5}}}, where="coterie.toml")
 
 
 @pytest.mark.parametrize(

@@ -11,14 +11,11 @@ import pytest
 
 from coterie.calls.resilience import (
     AdaptiveLimitConfig,
-    BreakerConfig,
-    Ejection,
     Gcra,
     QueueConfig,
     Rate,
     RetryBudget,
     RetryBudgetConfig,
-    Target,
 )
 from coterie.calls.resilience.limit import AdaptiveLimit
 from coterie.calls.resilience.queue import AdmissionQueue
@@ -83,32 +80,6 @@ def admission_queue() -> Step:
             return "waits" if displaced is None else f"waits, {displaced.item} out"
         taken = queue.expire(now) if words[0] == "expire" else [queue.take(now)]
         return " ".join(each.item for each in taken if each is not None) or "nobody"
-
-    return step
-
-
-@transcript("""
-1.0  a fails x20    -> b c d e
-1.1  look           -> b c d e
-1.1  b fails x20    -> c d e          two of five
-1.2  c fails x20    -> a d e          no more than half: the one that opened first comes back
-1.3  d fails x20    -> a b c d e      fewer than three tenths work: nobody is left out
-2.0  a works x2     -> a b e          enough work again: c and d are left out, b comes first to its probe
-2.1  b works x2     -> a b e
-2.2  c works x2     -> a b c e
-2.3  d works x2     -> a b c d e
-""")
-def ejection() -> Step:
-    config = BreakerConfig(open_s=1.0, probes=2, min_calls=10)
-    machine, targets = Ejection(config), [Target(name) for name in "abcde"]
-
-    def step(now: float, words: list[str]) -> str:
-        if words[0] != "look":
-            for _ in range(int(words[2][1:])):
-                breaker = machine.of(words[0])
-                if breaker.admit(now) or words[1] == "fails":
-                    machine.record(words[0], now, failed=words[1] == "fails", took_s=0.0)
-        return " ".join(target.address for target in machine.admitted(targets, now))
 
     return step
 

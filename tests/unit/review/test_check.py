@@ -144,8 +144,10 @@ def test_the_answers_have_their_evidence(check: Check) -> None:
 
 
 def test_the_answers_follow_the_settings(check: Check) -> None:
-    Path("coterie.toml").write_text('telemetry.tracing = "off"\n[policy.Reports]\ntimeout_s = 1.0\n')
-    said = answers(check(PROGRAMS / "answered.py", "--json")[1])
+    Path("coterie.toml").write_text('telemetry.tracing = "off"\n')
+    source = (PROGRAMS / "answered.py").read_text()
+    Path("quicker.py").write_text(source.replace("timeout_s=30", "timeout_s=1"))
+    said = answers(check("quicker.py", "--json")[1])
     assert (said["on"][0], said["fit"][0]) == ("no", "yes")
 
 

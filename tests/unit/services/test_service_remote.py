@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from coterie.calls.resilience import Breaker, Policy, RetryBudget
+from coterie.calls.resilience import Breaker, Policy
 from coterie.calls.services import ErrorRegistry, describe
 from coterie.calls.services.plans import MethodPlan
 from coterie.calls.services.remote import Pending, Remote
@@ -36,7 +36,7 @@ def calling(names: str) -> tuple[Remote, MethodPlan, list[Breaker]]:
     """Return what calls endpoints of these names. All have failed, and may be tried again by now."""
     directory = Fixed(names)
     policy = Policy()
-    router = Router(policy.breaker, policy.ejection)
+    router = Router(policy.breaker)
     router.update(directory.serving["Reader"], 0.0)
     breakers = [cast("Breaker", router._peers[name].breaker) for name in names]
     for breaker in breakers:
@@ -50,17 +50,6 @@ def calling(names: str) -> tuple[Remote, MethodPlan, list[Breaker]]:
         entropy=SystemEntropy(),
     )
     return remote, plan, breakers
-
-
-async def test_a_hedge_that_the_budget_does_not_allow_is_no_probe() -> None:
-    remote, plan, breakers = calling("ab")
-    now = asyncio.get_running_loop().time()
-    while plan.budget.spend(now):
-        pass
-    assert isinstance(plan.budget, RetryBudget)
-    for _ in range(10):
-        assert remote._other(plan, plan.router._peers["a"]) is None
-    assert all(breaker.would_admit(now) for breaker in breakers)
 
 
 async def test_nodes_that_are_too_few_for_a_quorum_are_not_probed() -> None:

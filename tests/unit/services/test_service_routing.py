@@ -1,4 +1,4 @@
-"""The router: whatever it is told, it chooses among what it may, and leaves out no more than half."""
+"""The router: whatever it is told, it chooses among what it may, and avoids endpoints that fail."""
 
 from __future__ import annotations
 
@@ -56,16 +56,6 @@ def test_it_finds_an_untried_endpoint_if_there_is_one(
     assert (chosen is not None and chosen.address in untried) if untried else (chosen is None)
 
 
-@pytest.mark.slow
-@given(st.lists(addresses, unique=True, min_size=1, max_size=8), ends)
-def test_it_never_leaves_out_more_than_half(names: list[str], calls: list[tuple[str, str, float]]) -> None:
-    routes = router(names, balancer=LeastRequests())
-    now = play(routes, calls)
-    steps = 8 * 7 * 2
-    chosen = {routes.choose((), now=now, chance=step / steps) for step in range(steps)}
-    assert 2 * len(chosen) >= len(names)
-
-
 def test_an_endpoint_that_fails_is_left_out_and_comes_back() -> None:
     told: list[tuple[PolicyEventKind, str]] = []
     routes = router("abc", tell=lambda kind, address: told.append((kind, address)))
@@ -80,7 +70,18 @@ def test_an_endpoint_that_fails_is_left_out_and_comes_back() -> None:
         end(routes, probe, "ok", now)
     assert probe.breaker.state is BreakerState.CLOSED
     kinds = [kind.value for kind, address in told if address == "b"]
-    assert kinds == ["open", "eject", "half_open", "closed"]
+    assert kinds == ["open", "half_open", "closed"]
+
+
+@pytest.mark.parametrize(("failing", "called"), [("ab", "c"), ("abc", "abc")])
+def test_open_breakers_are_avoided_unless_all_are_open(failing: str, called: str) -> None:
+    routes = router("abc", balancer=LeastRequests())
+    play(routes, [(name, "fails", 0.0) for name in failing] * 4)
+    assert routes.tripped() == [(name, BreakerState.OPEN) for name in failing]
+    chosen = {peer.address for n in range(30) if (peer := routes.choose((), now=0.1, chance=n / 30))}
+    assert chosen == set(called)
+    routes.update([], 0.2)
+    assert routes.tripped() == []
 
 
 def test_an_endpoint_that_failed_once_is_not_preferred() -> None:

@@ -15,12 +15,11 @@ from .balance import (
 from .block import LimitBlock
 from .breaker import Breaker, BreakerConfig, BreakerState
 from .deadlines import deadline, remaining_s
-from .ejection import Ejection, EjectionConfig
 from .guard import Guard
 from .keys import idempotency_key
 from .limit import AdaptiveLimitConfig
 from .limiter import Limiter
-from .policy import Hedge, Policy
+from .policy import Policy
 from .queue import Priority, QueueConfig
 from .rate import Gcra, Rate
 from .retry import Retry, RetryBudget, RetryBudgetConfig
@@ -34,11 +33,8 @@ __all__ = [
     "BreakerConfig",
     "BreakerState",
     "ConsistentHash",
-    "Ejection",
-    "EjectionConfig",
     "Gcra",
     "Guard",
-    "Hedge",
     "LeastRequests",
     "LimitBlock",
     "Limiter",

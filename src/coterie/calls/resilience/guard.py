@@ -33,7 +33,6 @@ from ...ports.context import CURRENT, enter, leave
 from ...ports.entropy import Entropy
 from ...ports.system import SystemEntropy
 from .breaker import Breaker, BreakerState
-from .hedging import HedgeDelay, race
 from .limiter import Limiter
 from .policy import Policy
 from .queue import LEVELS, Priority
@@ -73,12 +72,9 @@ class Guard:
         self.name: str = name
         self.breaker: Breaker | None = Breaker(self.policy.breaker) if self.policy.breaker else None
         self.budget: RetryBudget | None = RetryBudget(self.policy.retry.budget) if self.policy.retry else None
-        if self.policy.hedge is not None and self.budget is None:
-            self.budget = RetryBudget()
         self._listener = listener
         self._entropy = entropy or SystemEntropy()
         self._throttle: Throttle | None = None
-        self._hedging = HedgeDelay(self.policy.hedge) if self.policy.hedge else None
         self._time: Callable[[], float] | None = None
 
     def _begin(self) -> Callable[[], float]:
@@ -164,8 +160,6 @@ class Guard:
         attempt, unknown = 1, False  # `unknown`: an attempt may have had an effect.
         while True:
             try:
-                if self._hedging is not None and idempotent:
-                    return await self._hedged(self._hedging, work, until)
                 return await self._attempt(work, until)
             except Exception as error:
                 unknown = unknown or outcome_of(error) is Outcome.UNKNOWN
@@ -195,39 +189,6 @@ class Guard:
             chance=self._entropy.random(),
             tell=self._tell,
         )
-
-    async def _hedged(
-        self,
-        delay: HedgeDelay,
-        work: Callable[[], Awaitable[T]],
-        until: float | None,
-    ) -> T:
-        """Make an attempt, and a second one at the same time when it takes longer than usual."""
-        time, budget = cast("Callable[[], float]", self._time), cast("RetryBudget", self.budget)
-        began, hedged = time(), False
-        after_s = delay.after_s(began)
-
-        def second() -> Coroutine[Any, Any, T] | None:
-            nonlocal hedged
-            if not budget.spend(time()):
-                return None
-            hedged = True
-            self._tell(PolicyEventKind.HEDGE)
-            return self._attempt(work, until)
-
-        first = self._attempt(work, until)
-        try:
-            if after_s is None:
-                result = await first
-            else:
-                result = await race(first, second, after_s, is_answer=_is_answer)
-        except CoterieError as error:
-            if hedged:
-                error.outcome = Outcome.UNKNOWN  # The other attempt may have had its effect.
-            raise
-        now = time()
-        delay.add(now, now - began)
-        return result
 
     async def _attempt(
         self,
@@ -284,10 +245,6 @@ class Guard:
     def _tell(self, kind: PolicyEventKind, *, attempt: int = 0, detail: object = "") -> None:
         if self._listener is not None:
             self._listener(PolicyEvent(kind, self.name, attempt=attempt, detail=str(detail)))
-
-
-def _is_answer(error: BaseException | None) -> bool:
-    return error is None or not is_fault(error)
 
 
 async def _as_coroutine(work: Awaitable[T]) -> T:

@@ -6,45 +6,24 @@ The parts of a policy always apply in this order, from the outside in:
     rate              calls beyond `rate` are refused at once
     limit             when `limit` calls are under way, further ones wait in `queue` or are refused
     retry             failures are retried if that is safe, within a budget
-    hedge             a second attempt begins when the first is slow, from the same budget
-    balance, breaker  each attempt goes to a target that works; `ejection` bounds how many are left out
+    balance, breaker  each attempt goes to a target that works
     attempt           one attempt ends by `attempt_timeout_s`
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 
-from ...ports.ranges import DAY_S, Count, Range, Seconds, check_fields
+from ...ports.ranges import DAY_S, Range, check_fields
 from .breaker import BreakerConfig
-from .ejection import EjectionConfig
 from .limit import AdaptiveLimitConfig, check_limit
-from .overriding import overridden
 from .queue import QueueConfig
 from .rate import Rate
 from .retry import Retry
 
-__all__ = ["Hedge", "Policy"]
-
-
-class Hedge(msgspec.Struct, frozen=True, kw_only=True):
-    """When an idempotent call that is slow gets a second attempt.
-
-    Source: Dean and Barroso, "The Tail at Scale" (2013).
-    """
-
-    quantile: Annotated[float, Range(above=0, below=1)] = 0.95
-    """The second attempt begins after the time in which this part of the calls has ended ..."""
-    least_s: Seconds = 0.001
-    """... but never sooner than this."""
-    min_calls: Count = 50
-    """With fewer calls to learn from, there is no second attempt."""
-
-    def __post_init__(self) -> None:
-        check_fields(self, "a hedge")
+__all__ = ["Policy"]
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,10 +39,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     queue: QueueConfig = msgspec.field(default_factory=QueueConfig)
     """How many calls wait when the limit is reached, and for how long."""
     retry: Retry | None = msgspec.field(default_factory=Retry)
-    hedge: Hedge | None = None
     breaker: BreakerConfig | None = msgspec.field(default_factory=BreakerConfig)
-    ejection: EjectionConfig = msgspec.field(default_factory=EjectionConfig)
-    """How many endpoints may get no calls because their breakers are open."""
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -73,7 +49,3 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     def none(cls) -> Policy:
         """Return the policy that does nothing."""
         return cls(timeout_s=None, retry=None, breaker=None)
-
-    def overridden(self, values: Mapping[str, Any], *, where: str) -> Policy:
-        """Return this policy with fields replaced by `values`, a table of a file; see `overridden`."""
-        return overridden(self, values, where=where)

@@ -104,12 +104,6 @@ class Retry(msgspec.Struct, frozen=True, kw_only=True):
         longest_s = max(base_s, default.longest_s) if self.longest_s is None else self.longest_s
         return RetryPolicy(attempts=self.attempts, base_s=base_s, longest_s=longest_s)
 
-    def of_calls(self) -> Retry:
-        """Return this with the pauses that a call has, also where it sets none."""
-        pauses = self.applied_to(_OF_CALLS)
-        longest_s = pauses.longest_s
-        return msgspec.structs.replace(self, base_s=min(pauses.base_s, longest_s), longest_s=longest_s)
-
     def allows(self, error: BaseException, *, idempotent: bool) -> bool:
         """Return whether another attempt could succeed and would do no harm."""
         if isinstance(error, Unavailable | Overloaded):

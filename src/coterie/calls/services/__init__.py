@@ -8,7 +8,7 @@ bindings[ServiceBinding, spec] = ServiceBinding(...)   # how this node reaches t
 await shop.buy(order)                                  # in process if it is hosted here, else by the wire
 """
 
-from .admission import Admissions, MethodAdmission, limit, priority
+from .admission import limit, priority
 from .binding import ServiceBinding
 from .block import ServiceBlock
 from .client import make_client, quorum
@@ -16,8 +16,7 @@ from .declarations import ServiceDeclarations
 from .dispatch import Dispatcher, Receiver
 from .fallbacks import fallback, last_good
 from .instances import Instance, Instances
-from .overrides import Sourced
-from .policies import Policies, cacheable, idempotent, policy
+from .policies import cacheable, idempotent, policy, policy_of
 from .quorums import Replicated
 from .registry import ErrorRegistry
 from .replies import Replies
@@ -25,15 +24,12 @@ from .spec import Admission, MethodSpec, ParameterSpec, ServiceSpec, describe
 
 __all__ = [
     "Admission",
-    "Admissions",
     "Dispatcher",
     "ErrorRegistry",
     "Instance",
     "Instances",
-    "MethodAdmission",
     "MethodSpec",
     "ParameterSpec",
-    "Policies",
     "Receiver",
     "Replicated",
     "Replies",
@@ -41,7 +37,6 @@ __all__ = [
     "ServiceBlock",
     "ServiceDeclarations",
     "ServiceSpec",
-    "Sourced",
     "cacheable",
     "describe",
     "fallback",
@@ -50,6 +45,7 @@ __all__ = [
     "limit",
     "make_client",
     "policy",
+    "policy_of",
     "priority",
     "quorum",
 ]

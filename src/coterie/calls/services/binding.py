@@ -107,7 +107,7 @@ class ServiceBinding:
         if plan.throttle is None:
             return await send(plan, args, kwargs, here, deadline)
         work = partial(send, plan, args, kwargs, here, deadline)
-        return await plan.throttle.run(work, priority=plan.priority, until=deadline)
+        return await plan.throttle.run(work, priority=plan.method.priority, until=deadline)
 
     async def _call_plainly(
         self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
@@ -174,7 +174,7 @@ class ServiceBinding:
         if plan.throttle is None:
             return await ask_quorum(remote, pending, quorum)
         ask = partial(ask_quorum, remote, pending, quorum)
-        return await plan.throttle.run(ask, priority=plan.priority, until=deadline)
+        return await plan.throttle.run(ask, priority=plan.method.priority, until=deadline)
 
     def _pending(
         self,

@@ -20,7 +20,6 @@ from ...ports.store import Entry
 from ...ports.usage import Usage, queues_of
 from ...ports.wire import Listener
 from ..resilience import Balancer, Limiter, Local
-from .admission import Admissions
 from .binding import Send, ServiceBinding
 from .client import ClientSpec
 from .contracts import Gatekeeper, Route
@@ -29,7 +28,7 @@ from .dispatch import Dispatcher, Receiver
 from .fallbacks import Fallbacks
 from .observed import ObservedBinding, ObservedDispatcher
 from .plans import Plans
-from .policies import Policies
+from .policies import policy_of
 from .replies import Replies, is_retained
 from .routing import Router
 from .spec import MethodSpec, ServiceSpec
@@ -50,7 +49,7 @@ class PolicyMetrics(Observer):
     def __init__(self) -> None:
         self.events: Counter = Counter(
             "coterie_policy_events_total",
-            "Events of policies: retry, hedge, open, eject, shed and so on.",
+            "Events of policies: retry, open, shed and so on.",
             ("name", "event"),
         )
 
@@ -81,8 +80,6 @@ class ServiceBlock(Block):
             claim_s=runtime.lease_s,
             results=runtime.results,
         )
-        self._policies = Policies(app=self.app.policy, overrides=runtime.config.policy)
-        self._admissions = Admissions(app=self.app.admission, overrides=runtime.config.admission)
         self.metrics: PolicyMetrics = runtime.operations.observe(PolicyMetrics())
         self._bindings: list[ServiceBinding] = []
         self._plans: list[tuple[ClientSpec, Plans]] = []
@@ -118,10 +115,6 @@ class ServiceBlock(Block):
         return config.replies_s if kept else 0.0
 
     async def open(self) -> None:
-        app = self.app
-        specs = {**app.clients, **app.services}
-        self._policies.check(specs)
-        self._admissions.check(specs)
         for each in self._clients():
             client = each if isinstance(each, ClientSpec) else ClientSpec(service=each)
             self.runtime.bindings[ServiceBinding, each] = self._binding(client)
@@ -131,8 +124,7 @@ class ServiceBlock(Block):
         operations, delegate = runtime.operations, self._senders.get(spec)
         plans = Plans(
             spec,
-            lambda method: self._policies.of(spec, method, client.policy).value,
-            priority_of=lambda method: self._admissions.of_method(spec, method).value.priority,
+            lambda method: policy_of(spec, method, client=client.policy, app=self.app.policy),
             timeout_s=runtime.timeout_s,
             new_balancer=lambda: _with_zone(copy.deepcopy(client.balancer), runtime.config.zone),
             key=client.key,
@@ -176,7 +168,7 @@ class ServiceBlock(Block):
             clock=runtime.ports.clock,
             replies=self.replies,
             operations=runtime.operations,
-            admissions=self._admissions,
+            admission=self.app.admission,
             answers=runtime.answers,
             receivers=self._receivers,
             failures=runtime.failures,

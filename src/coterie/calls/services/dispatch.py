@@ -36,7 +36,6 @@ from ...ports.context import CURRENT, Call, Metadata
 from ...ports.wire import Failure, Handlers, Request
 from ..resilience import Limiter, Priority
 from ..resilience.stepping import within
-from .admission import Admissions
 from .outcomes import Redirect, StreamCutoff, correct_outcome, count_outage, log_undeclared, too_late
 from .registry import ErrorRegistry
 from .replies import Replies
@@ -119,7 +118,7 @@ class Dispatcher:
         clock: Clock | None = None,
         replies: Replies | None = None,
         operations: Operations | None = None,
-        admissions: Admissions | None = None,
+        admission: Admission | None = None,
         answers: Mapping[str, Callable[[bytes], Awaitable[bytes]]] | None = None,
         receivers: Mapping[str, Receiver] | None = None,
         failures: Failures | None = None,
@@ -140,22 +139,21 @@ class Dispatcher:
         self.limiters: dict[str, Limiter] = {}
         self._methods: dict[str, Hosted] = {}
         for spec in specs.values():
-            self._host(spec, instances[spec.name], admissions or Admissions())
+            self._host(spec, instances[spec.name], spec.admission or admission)
         self._unary: dict[str, Accepted] = {}
         self._streams: dict[str, Accepted] = {}
         self.cutoff: StreamCutoff = StreamCutoff()
 
-    def _host(self, spec: ServiceSpec, instance: object, admissions: Admissions) -> None:
-        of_service = self._limiter(spec.name, admissions.of_service(spec).value)
+    def _host(self, spec: ServiceSpec, instance: object, admission: Admission | None) -> None:
+        of_service = self._limiter(spec.name, admission)
         for method in spec.methods.values():
-            admission = admissions.of_method(spec, method).value
             # The method's limiter is first: a call that waits for it takes no room from the other methods.
-            limiters = (*self._limiter(method.target, admission), *of_service)
+            limiters = (*self._limiter(method.target, method.admission), *of_service)
             receiver = self._receivers.get(method.target)
-            self._methods[method.target] = Hosted(method, instance, receiver, limiters, admission.priority)
+            self._methods[method.target] = Hosted(method, instance, receiver, limiters, method.priority)
 
-    def _limiter(self, name: str, admission: Admission) -> tuple[Limiter, ...]:
-        if admission.limit is None:
+    def _limiter(self, name: str, admission: Admission | None) -> tuple[Limiter, ...]:
+        if admission is None:
             return ()
         limiter = Limiter(admission.limit, admission.queue, name=f"{name} on {self._node}")
         self.limiters[name] = limiter

@@ -16,12 +16,10 @@ from ..resilience import (
     Policy,
     PolicyEvent,
     PolicyEventKind,
-    Priority,
     Retry,
     RetryBudget,
     Throttle,
 )
-from ..resilience.hedging import HedgeDelay
 from .outcomes import too_late
 from .routing import Router
 from .spec import MethodSpec, ServiceSpec
@@ -40,13 +38,11 @@ class MethodPlan:
     __slots__ = (
         "attempt_timeout_s",
         "budget",
-        "hedging",
         "idempotent",
         "key_at",
         "late",
         "method",
         "plain",
-        "priority",
         "retry",
         "router",
         "tell",
@@ -68,10 +64,6 @@ class MethodPlan:
         self.late: Callable[[], DeadlineExceeded] = partial(too_late, method, Outcome.UNKNOWN)
         self.budget: RetryBudget = RetryBudget()
         self.throttle: Throttle | None = None
-        self.priority: Priority = method.priority
-        # If replies are kept, a second attempt would only wait for the reply of the first.
-        may_hedge = method.idempotent and not method.keeps_replies
-        self.hedging: HedgeDelay | None = HedgeDelay(policy.hedge) if policy.hedge and may_hedge else None
         self.plain: bool = False
         """Whether a call to another node is nothing but one request, as long as that succeeds."""
         self.tell: Callable[..., None] = _tell_nobody
@@ -94,7 +86,7 @@ class Plans:
     Methods whose policies have a part in common share its state: one budget, one limit, one rate, and one
     breaker for each endpoint. `timeout_s` replaces the timeout of the policies. The listener gets events of
     attempts only with `attempts`, since they make each call slower. `deduplicated` says that the
-    service recognises every repeated call, so that any may be retried and none is worth a hedge.
+    service recognises every repeated call, so that any may be retried.
     """
 
     def __init__(
@@ -102,7 +94,6 @@ class Plans:
         spec: ServiceSpec,
         policy_of: Callable[[MethodSpec], Policy],
         *,
-        priority_of: Callable[[MethodSpec], Priority],
         timeout_s: float | None,
         new_balancer: Callable[[], Balancer | None],
         key: str | None,
@@ -114,7 +105,6 @@ class Plans:
             Range(above=0, most=_MAX_S).number("timeout_s of a client", timeout_s)
         self._spec = spec
         self._policy_of = policy_of
-        self._priority_of = priority_of
         self._timeout_s = timeout_s
         self._new_balancer = new_balancer
         self._key = key
@@ -133,7 +123,7 @@ class Plans:
 
     def _plan(self, method: MethodSpec) -> MethodPlan:
         policy = self._policy_of(method)
-        router = self._share(("breaker", policy.breaker, policy.ejection), lambda: self._router(policy))
+        router = self._share(("breaker", policy.breaker), lambda: self._router(policy))
         plan = MethodPlan(method, policy, router, timeout_s=self._timeout_s)
         plan.tell = partial(_tell, self._listener, method.target)
         plan.tells_attempts = self._attempts
@@ -142,10 +132,9 @@ class Plans:
             plan.budget = self._share(budget, lambda: RetryBudget(budget))
         if policy.rate is not None or policy.limit is not None:
             plan.throttle = self._throttle(policy, plan)
-            plan.priority = self._priority_of(method)
         if self._deduplicated:
-            plan.idempotent, plan.hedging = True, None
-        extras = (plan.throttle, plan.hedging, policy.attempt_timeout_s, method.keeps_replies)
+            plan.idempotent = True
+        extras = (plan.throttle, policy.attempt_timeout_s, method.keeps_replies)
         plan.plain = not (any(extras) or self._deduplicated or self._attempts)
         if self._key is not None:
             names = [parameter.name for parameter in method.parameters]
@@ -166,7 +155,7 @@ class Plans:
         def tell(kind: PolicyEventKind, target: str) -> None:
             listener(PolicyEvent(kind, name, target))
 
-        return Router(policy.breaker, policy.ejection, balancer=self._new_balancer(), tell=tell)
+        return Router(policy.breaker, balancer=self._new_balancer(), tell=tell)
 
     def _share(self, key: Any, make: Callable[[], T]) -> T:
         if key not in self._shared:

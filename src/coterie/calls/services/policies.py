@@ -1,30 +1,20 @@
-"""Which policy applies to a method, and where each of its values comes from.
-
-One policy of the program applies as a whole: that of the client, else that of the method (`@policy`), of the
-service, of the app, or the default. `coterie.toml` then replaces single values: first for all services
-(`[policy]`), then for one (`[policy.Shop]`), then for one method (`[policy."Shop.buy"]`). `[policy]` does not
-switch on a part that the program has switched off; the other tables do.
-"""
+"""The decorators that say how a method may be called, and the choice of its policy."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from typing import Any, TypeVar, overload
-
-import msgspec
 
 from ...errors import InvalidConfiguration
 from ...ports.ranges import DAY_S, Range
 from ..resilience import Policy
-from .overrides import Sourced, check_tables, place
 from .spec import MethodSpec, ServiceSpec
 
-__all__ = ["Policies", "cacheable", "idempotent", "policy"]
+__all__ = ["cacheable", "idempotent", "policy", "policy_of"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 _DEFAULT = Policy()
-_FIELDS = frozenset(Policy.__struct_fields__)
 
 
 @overload
@@ -37,9 +27,9 @@ def idempotent(function: Any = None, *, by_nature: bool = False, repeatable: boo
     Each call has an idempotency key, a random one unless the caller sets it (`idempotency_key`). All calls
     with the same key have one effect and get the first reply, which is kept in the Store.
 
-    A method that only reads, or that sets a value, is idempotent `by_nature`: it is simply called again, no
-    reply is kept, and it may be hedged. One that is `repeatable` keeps its reply, but no journal: if it is
-    interrupted, it runs again from the top, with all its effects.
+    A method that only reads, or that sets a value, is idempotent `by_nature`: it is simply called again, and
+    no reply is kept. One that is `repeatable` keeps its reply, but no journal: if it is interrupted, it runs
+    again from the top, with all its effects.
     """
 
     def mark(function: F) -> F:
@@ -80,46 +70,6 @@ def policy(policy: Policy) -> Callable[[F], F]:
     return decorate
 
 
-class Policies(msgspec.Struct, frozen=True, kw_only=True):
-    """The policies of an app and of its configuration file."""
-
-    app: Policy | None = None
-    overrides: Mapping[str, Any] = msgspec.field(default_factory=dict)
-    """The table `[policy]`: fields of a policy, and tables of them by service and by `Service.method`."""
-    file: str = "coterie.toml"
-
-    def of(self, spec: ServiceSpec, method: MethodSpec, client: Policy | None = None) -> Sourced[Policy]:
-        """Return the policy for calls of `method`; raise `InvalidConfiguration` if a value is invalid."""
-        declared = (
-            (client, "app.client(policy=...)"),
-            (method.policy, f"@policy of {method.target}"),
-            (spec.policy, f"@app.service(policy=...) of {spec.name}"),
-            (self.app, "App(policy=...)"),
-            (_DEFAULT, "default"),
-        )
-        nearest, source = next((policy, source) for policy, source in declared if policy is not None)
-        return Sourced.declared(nearest, source).overridden(self._layers(spec, method, nearest))
-
-    def check(self, specs: Mapping[str, ServiceSpec]) -> None:
-        """Raise `InvalidConfiguration` if the file has a table for an unknown service or method."""
-        check_tables(self.file, "policy", self.overrides, specs, _FIELDS)
-
-    def _layers(
-        self, spec: ServiceSpec, method: MethodSpec, declared: Policy
-    ) -> Iterator[tuple[str, Mapping[str, Any]]]:
-        general = {
-            name: value
-            for name, value in self.overrides.items()
-            if name in _FIELDS and not (isinstance(value, Mapping) and _switched_off(declared, name))
-        }
-        if general:
-            yield place(self.file, "policy"), general
-        for name in (spec.name, method.target):
-            values = self.overrides.get(name)
-            if isinstance(values, Mapping) and name not in _FIELDS:
-                yield place(self.file, "policy", name), values
-
-
-def _switched_off(policy: Policy, name: str) -> bool:
-    """Return whether the program has switched off a part that is on by default."""
-    return getattr(policy, name) is None and getattr(_DEFAULT, name) is not None
+def policy_of(spec: ServiceSpec, method: MethodSpec, *, client: Policy | None, app: Policy | None) -> Policy:
+    """Return the policy for calls of `method`. The nearest one applies as a whole."""
+    return client or method.policy or spec.policy or app or _DEFAULT

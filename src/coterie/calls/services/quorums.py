@@ -24,7 +24,6 @@ from ...errors import (
 from ...ports.background import cancel_and_wait
 from ...ports.codec import canonical
 from ...ports.wire import Failure
-from ..resilience.hedging import first_done
 from .remote import Pending, Remote, is_answer
 from .routing import Peer
 from .spec import MethodSpec
@@ -114,7 +113,10 @@ async def ask_quorum(remote: Remote, call: Pending, quorum: Quorum) -> Any:
     running = list(tasks)
     try:
         while running and max(count.values(), default=0) + len(running) >= quorum.agreeing:
-            done, running = await first_done(running)
+            await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+            # The sets that `asyncio.wait` returns have no order, so a simulation could not repeat them.
+            done = [task for task in running if task.done()]
+            running = [task for task in running if not task.done()]
             for task in done:
                 vote = votes[tasks[task].address] = task.result()
                 if not vote.answered:
@@ -130,7 +132,7 @@ async def ask_quorum(remote: Remote, call: Pending, quorum: Quorum) -> Any:
 async def _vote(remote: Remote, call: Pending, peer: Peer) -> _Vote:
     method = call.plan.method
     try:
-        value = method.decode_result(await remote.attempt_once(call, peer))
+        value = method.decode_result(await remote.attempt(call, peer))
     except Failure as failure:
         error = remote.error_of(failure)
         if is_answer(failure):

@@ -1,9 +1,9 @@
-"""Calls to a service on other nodes: attempts, hedges and retries."""
+"""Calls to a service on other nodes: attempts and retries."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import takewhile
@@ -29,7 +29,6 @@ from ...ports.codec import UNENCODABLE, fields_with_defaults
 from ...ports.context import Metadata
 from ...ports.entropy import Entropy
 from ...ports.wire import Failure
-from ..resilience.hedging import HedgeDelay, race
 from .plans import MethodPlan
 from .registry import ErrorRegistry
 from .rescue import with_rescue
@@ -160,14 +159,8 @@ class Remote:
         plan = call.plan
         while True:
             peer = await self.find(call)
-            began = self._time()
-            timeout_s = min(call.deadline - began, plan.attempt_timeout_s)
             try:
-                if plan.hedging is None:
-                    attempt = self._attempt(call, peer, call.metadata, timeout_s)
-                else:
-                    attempt = self._hedged(call, peer, plan.hedging, timeout_s)
-                reply = await self.rescued(attempt, plan, peer, lambda: call)
+                reply = await self.rescued(self.attempt(call, peer), plan, peer, lambda: call)
             except Exception as error:  # noqa: BLE001 - raised there if it is final
                 pause_s = self.after(call, peer, error)
             else:
@@ -175,9 +168,10 @@ class Remote:
             if pause_s:
                 await asyncio.sleep(pause_s)
 
-    async def _attempt(self, call: Pending, peer: Peer, metadata: Metadata | None, timeout_s: float) -> Any:
-        """Make one attempt, and count its end for the endpoint."""
+    async def attempt(self, call: Pending, peer: Peer) -> Any:
+        """Make one attempt, count its end for the endpoint, and return the body of the reply."""
         plan, load, began = call.plan, peer.load, self._time()
+        timeout_s, metadata = min(call.deadline - began, plan.attempt_timeout_s), call.metadata
         if plan.tells_attempts:
             plan.tell(PolicyEventKind.ATTEMPT, target=peer.address, attempt=call.attempt)
         load.pending += 1
@@ -209,51 +203,9 @@ class Remote:
         other = plan.router.choose((silent.address,), now=now, chance=self._entropy.random(), key=call.key)
         if other is None:
             raise self._no_endpoint(plan.router.endpoints, "")
-        plan.tell(PolicyEventKind.HEDGE, target=other.address)
+        plan.tell(PolicyEventKind.RETRY, target=silent.address, detail="the node is suspected to be dead")
         call.count_attempt()
-        return await self.attempt_once(call, other)
-
-    async def _hedged(self, call: Pending, peer: Peer, delay: HedgeDelay, timeout_s: float) -> Any:
-        """Make an attempt, and a second one at another endpoint when it takes longer than usual."""
-        plan, began, answered_by = call.plan, self._time(), peer
-        after_s = delay.after_s(began)
-
-        async def second(other: Peer) -> Any:
-            nonlocal answered_by
-            left_s = timeout_s - (self._time() - began)
-            reply = await self._attempt(call, other, call.metadata, left_s)
-            answered_by = other
-            return reply
-
-        def hedge() -> Coroutine[Any, Any, Any] | None:
-            other = self._other(plan, peer)
-            if other is None:
-                return None
-            plan.tell(PolicyEventKind.HEDGE, target=other.address)
-            call.unknown = True
-            call.count_attempt()
-            return second(other)
-
-        first = self._attempt(call, peer, call.metadata, timeout_s)
-        if after_s is None or after_s >= timeout_s:
-            reply = await first
-        else:
-            reply = await race(first, hedge, after_s, is_answer=is_answer)
-        now = self._time()
-        delay.add(now, now - began)
-        if answered_by is not peer:
-            plan.router.outrun(peer, now, now - began)
-        return reply
-
-    def _other(self, plan: MethodPlan, peer: Peer) -> Peer | None:
-        """Return the endpoint of a hedge, or None if there is no other one or the budget is spent."""
-        now = self._time()
-        self.refresh(plan.router, now)
-        other = plan.router.choose((peer.address,), now=now, chance=self._entropy.random())
-        if other is not None and not plan.budget.spend(now):
-            plan.router.unused(other, now, 0.0)
-            return None
-        return other
+        return await self.attempt(call, other)
 
     def note_failure(
         self, plan: MethodPlan, peer: Peer, error: BaseException, began: float, timeout_s: float
@@ -409,11 +361,6 @@ class Remote:
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._directory.wait_changed()
-
-    async def attempt_once(self, call: Pending, peer: Peer) -> Any:
-        """Make one attempt at an endpoint, and return the body of the reply."""
-        timeout_s = min(call.deadline - self._time(), call.plan.attempt_timeout_s)
-        return await self._attempt(call, peer, call.metadata, timeout_s)
 
     def error_of(self, failure: Failure) -> Exception:
         """Return the error that the other node has sent."""

@@ -1,7 +1,7 @@
 """An attempt whose node becomes suspected is made at another node too. The first answer counts.
 
 The first attempt is not given up: the suspicion may be wrong, and the call itself may be what keeps the node
-busy. So this is a hedge, but one that costs no task until it is needed.
+busy. The second attempt costs no task until it is needed.
 """
 
 from __future__ import annotations

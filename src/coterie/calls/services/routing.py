@@ -2,8 +2,8 @@
 inputs.
 
 A `Router` joins the decisions of `resilience`. It leaves out endpoints that are suspected to be dead,
-and those whose breaker is open (`Ejection`). Of the others it chooses the one that is expected to answer
-first (a `Balancer` over `Loads`).
+and those whose breaker is open. Of the others it chooses the one that is expected to answer first
+(a `Balancer` over `Loads`).
 """
 
 from __future__ import annotations
@@ -18,8 +18,6 @@ from ..resilience import (
     Breaker,
     BreakerConfig,
     BreakerState,
-    Ejection,
-    EjectionConfig,
     Loads,
     PolicyEventKind,
     PowerOfTwo,
@@ -31,8 +29,6 @@ __all__ = ["Peer", "Router"]
 
 _POLL_S = 0.01
 """The latency of quick calls that succeed is measured once in this time; the others are only counted."""
-_OUTRUN = 2.0
-"""An attempt that was overtaken by a hedge counts as this many times longer than it ran."""
 _MIN_S, _REFUSED_S = 0.005, 1.0
 """An endpoint that refuses a call counts as twice as slow as before, within these bounds."""
 _PANIC = 0.3
@@ -71,25 +67,25 @@ class Peer:
 class Router:
     """Chooses among the live endpoints of one service.
 
-    `tell` is called when a breaker changes its state, or when an endpoint is ejected.
+    `tell` is called when a breaker changes its state.
     """
 
     def __init__(
         self,
         breaker: BreakerConfig | None = None,
-        ejection: EjectionConfig | None = None,
         *,
         balancer: Balancer | None = None,
         tell: Callable[[PolicyEventKind, str], None] | None = None,
     ) -> None:
         self._balancer: Balancer = balancer or PowerOfTwo()
         self._slow_s = math.inf if breaker is None else breaker.slow_s
-        self._ejection = None if breaker is None else Ejection(breaker, ejection)
+        self._breaker = breaker
         self._loads = Loads()
         self._tell = tell
         self._targets: tuple[Target, ...] = ()
         self._peers: dict[str, Peer] = {}
-        self._ejected: frozenset[str] = frozenset()
+        self._tripped: dict[str, Breaker] = {}
+        """The breakers that are not closed, by address."""
         self._suspected: frozenset[str] = frozenset()
         self.endpoints: Sequence[Endpoint] = ()
         """The endpoints of the last `update`."""
@@ -108,9 +104,8 @@ class Router:
             each.address for each in endpoints if not each.suspected
         )
         self._loads.retain(addresses, now)
-        if self._ejection is not None:
-            self._ejection.retain(addresses)
         self._peers = {address: self._peers.get(address) or self._peer(address) for address in addresses}
+        self._find_tripped()
         self.only = self._peers[addresses[0]] if len(addresses) == 1 else None
 
     def readings(self) -> Iterator[tuple[str, Reading]]:
@@ -121,11 +116,17 @@ class Router:
 
     def tripped(self) -> list[tuple[str, BreakerState]]:
         """Return the address and state of each breaker that is not closed."""
-        states = ((address, peer.breaker.state) for address, peer in self._peers.items() if peer.breaker)
-        return [each for each in states if each[1] is not BreakerState.CLOSED]
+        return [(address, breaker.state) for address, breaker in self._tripped.items()]
+
+    def _find_tripped(self) -> None:
+        self._tripped = {
+            address: peer.breaker
+            for address, peer in self._peers.items()
+            if peer.breaker is not None and peer.breaker.state is not BreakerState.CLOSED
+        }
 
     def _peer(self, address: str) -> Peer:
-        breaker = None if self._ejection is None else self._ejection.of(address)
+        breaker = None if self._breaker is None else Breaker(self._breaker)
         return Peer(address, self._loads.of(address), breaker)
 
     def choose(
@@ -133,18 +134,17 @@ class Router:
     ) -> Peer | None:
         """Return the endpoint to call, or None if all are in `tried`. `chance` is uniform in [0, 1)."""
         targets: Sequence[Target] = self._targets
-        ejection = self._ejection
-        if ejection is not None and ejection.troubled:
-            targets = ejection.admitted(targets, now)
-            if self._tell is not None:
-                self._note_ejected(targets)
+        if self._tripped:
+            refusing = {address for address, breaker in self._tripped.items() if not breaker.would_admit(now)}
+            # If all breakers are open, the fault is probably elsewhere, so no endpoint is avoided.
+            targets = [target for target in targets if target.address not in refusing] or targets
         if self._suspected:
             trusted = [target for target in targets if target.address not in self._suspected]
             if trusted and len(trusted) >= _PANIC * len(self._targets):
                 targets = trusted
         if tried:
             fresh = [target for target in targets if target.address not in tried]
-            # An ejected endpoint is better than none.
+            # An endpoint with an open breaker is better than none.
             targets = fresh or [target for target in self._targets if target.address not in tried]
         if not targets:
             return None
@@ -210,34 +210,19 @@ class Router:
         """
         peer.count(took_s, failed=True)
         usual_s = max(peer.load.latency.seconds, took_s, _MIN_S)
-        self._loads.measured(peer.load, now, min(_OUTRUN * usual_s, _REFUSED_S), failed=False)
+        self._loads.measured(peer.load, now, min(2 * usual_s, _REFUSED_S), failed=False)
         self.unused(peer, now, took_s)
 
-    def outrun(self, peer: Peer, now: float, took_s: float) -> None:
-        """Count an attempt that was cancelled because a hedge at another endpoint has answered first.
-
-        It would have taken longer than `took_s`. If it did not count as much longer, a slow endpoint would
-        seem hardly slower than the others and keep getting calls.
-        """
-        self._loads.measured(peer.load, now, _OUTRUN * took_s, failed=False)
-
     def _record(self, peer: Peer, breaker: Breaker, now: float, took_s: float, *, failed: bool) -> None:
-        assert self._ejection is not None  # noqa: S101 - every breaker comes from it
         if peer.fine:
             breaker.succeeded(now, peer.fine)
             peer.calls += peer.fine
             peer.fine = 0
         if peer is self.only and breaker.state is BreakerState.OPEN:
             breaker.admit(now - took_s)  # Its calls skip `choose`, so its breaker would never close.
-        changed = self._ejection.record(peer.address, now, failed=failed, took_s=took_s, breaker=breaker)
+        changed = breaker.record(now, failed=failed, took_s=took_s)
         if changed is not None:
+            self._find_tripped()
             peer.quiet_until = -math.inf
             if self._tell is not None:
                 self._tell(PolicyEventKind(changed.value), peer.address)
-
-    def _note_ejected(self, admitted: Sequence[Target]) -> None:
-        assert self._tell is not None  # noqa: S101 - the caller has checked
-        ejected = frozenset(self._peers).difference(target.address for target in admitted)
-        for address in sorted(ejected - self._ejected):
-            self._tell(PolicyEventKind.EJECT, address)
-        self._ejected = ejected

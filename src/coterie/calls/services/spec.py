@@ -78,8 +78,8 @@ _SCALARS = (
 class Admission(msgspec.Struct, frozen=True, kw_only=True):
     """How many calls to a service, or to one method, a node answers at the same time."""
 
-    limit: int | AdaptiveLimitConfig | None = None
-    """A number, or learned from latency; None for no limit."""
+    limit: int | AdaptiveLimitConfig
+    """A number, or learned from latency."""
     queue: QueueConfig = msgspec.field(default_factory=QueueConfig)
     """How many calls wait when the limit is reached, and for how long."""
 

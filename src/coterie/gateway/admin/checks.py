@@ -295,7 +295,7 @@ CHECKS: Mapping[str, Check] = {
         "errors are still counted.",
     ),
     "breaker_open": Check(
-        "healing", "services", "coterie services policies TARGET",
+        "healing", "services", "coterie services breakers TARGET",
         "Calls go to other nodes or fail at once. The breaker closes when trial calls succeed.",
     ),
     "index_not_ready": Check(

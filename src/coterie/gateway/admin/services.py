@@ -1,42 +1,33 @@
-"""Services: their methods, calling one, the policies of calls, and the state of circuit breakers."""
+"""Services: their methods, calling one, and the state of circuit breakers."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
-from ...calls.resilience import Policy
 from ...calls.services import (
-    Admission,
-    Admissions,
-    MethodAdmission,
     MethodSpec,
-    Policies,
     ServiceBlock,
     ServiceDeclarations,
-    Sourced,
     make_client,
 )
 from ...calls.services.block import BREAKERS
 from ...errors import InvalidArgument, most_similar
-from ...kernel import NodeConfig, Runtime
+from ...kernel import Runtime
 from ...kernel.members import members_of
 from ...ports.codec import type_name
 from .registry import Table, action, query
 from .values import for_tenant, schema_of
 
 __all__ = [
-    "Applied",
     "breakers",
     "find_method",
     "methods_of",
-    "policies_of",
-    "policy_text",
     "replies",
     "signature_of",
 ]
@@ -144,93 +135,6 @@ async def call(runtime: Runtime, method: str, arguments: str = "{}", *, tenant: 
             if not limit.expired():
                 raise
     return Reply(values, clock.monotonic() - began)
-
-
-class Applied(NamedTuple):
-    """A method, and the policy under which it is called."""
-
-    policy: Sourced[Policy]
-    method: MethodSpec
-    at_a_node: Sourced[Admission]
-    """How much a node takes on of the whole service."""
-    of_method: Sourced[MethodAdmission]
-
-    def values(self) -> Iterator[tuple[str, Any, str]]:
-        """Return name, value and source of each part, first of the policy, then of what a node takes on."""
-        yield from self.policy.fields()
-        for prefix, admission in (("service.", self.at_a_node), ("method.", self.of_method)):
-            for name, value, source in admission.fields():
-                if admission.value.limit is not None or not name.startswith("queue."):
-                    yield prefix + name, value, source
-
-
-def policies_of(
-    app: ServiceDeclarations, config: NodeConfig, method: str | None = None
-) -> dict[str, Applied]:
-    """Return the policies of all methods, or of one service or method. Tuned clients have their own."""
-    specs = {**app.clients, **app.services}
-    declared = Policies(app=app.policy, overrides=config.policy)
-    declared.check(specs)
-    admissions = Admissions(app=app.admission, overrides=config.admission)
-    admissions.check(specs)
-    clients = [(client.service, client.policy) for client in app.tuned if client.policy is not None]
-    found = {
-        each.target + called: Applied(
-            _with_pauses(declared.of(spec, each, client)),
-            each,
-            admissions.of_service(spec),
-            admissions.of_method(spec, each),
-        )
-        for spec, client, called in (
-            *((spec, None, "") for spec in specs.values()),
-            *((*client, f" (client {number})") for number, client in enumerate(clients, 1)),
-        )
-        for each in spec.methods.values()
-        if method in {None, spec.name, each.target}
-    }
-    if method is not None and not found:
-        names = [*specs, *(each.target for spec in specs.values() for each in spec.methods.values())]
-        near = most_similar(method, names)
-        hint = f"did you mean {near}?" if near else f"there are: {', '.join(sorted(names)) or 'none'}"
-        raise InvalidArgument(f"the app {app.name!r} has no service or method {method!r}", hint=hint)
-    return found
-
-
-def _with_pauses(found: Sourced[Policy]) -> Sourced[Policy]:
-    """Spell out the pauses that a retry leaves to their defaults, since None would read as `off`."""
-    retry = found.value.retry
-    return Sourced(msgspec.structs.replace(found.value, retry=retry and retry.of_calls()), found.sources)
-
-
-def policy_text(value: Any) -> str:
-    """Return a value of a policy as people read it."""
-    return "off" if value is None or value == () else f"{value:g}" if isinstance(value, float) else str(value)
-
-
-class PolicyValue(msgspec.Struct, frozen=True):
-    """One value of a policy, and where it was set."""
-
-    name: str
-    value: str
-    source: str
-
-
-class MethodPolicy(msgspec.Struct, frozen=True):
-    """The policy under which a method is called."""
-
-    method: str
-    idempotent: bool
-    values: list[PolicyValue]
-
-
-@query("services policies")
-async def policies(runtime: Runtime) -> list[MethodPolicy]:
-    """Return the policy of each method, as this process is configured."""
-    found = []
-    for method, each in policies_of(runtime.block(ServiceBlock).app, runtime.config).items():
-        values = [PolicyValue(name, policy_text(value), source) for name, value, source in each.values()]
-        found.append(MethodPolicy(method, each.method.idempotent, values))
-    return found
 
 
 class TrippedBreaker(msgspec.Struct, frozen=True):

@@ -1,4 +1,4 @@
-// Services: which method is slow or failing, and which policy applies to it?
+// Services: which method is slow or failing, and which circuit breakers are open?
 
 import { callPanel } from "./call.js";
 import { capitalize, count, duration, list, number, percent } from "./format.js";
@@ -35,8 +35,7 @@ export function services() {
         footer(cli("top")),
       ),
       callPanel(chosen),
-      policyPanel(chosen.method),
-      panel("Circuit breakers", { columns: 5 }, loaded(breakers, breakerTable)),
+      panel("Circuit breakers", {}, loaded(breakers, breakerTable)),
     ];
   });
 }
@@ -73,27 +72,4 @@ function breakerTable(found) {
     ]),
     missingNodes(found.silent),
   ];
-}
-
-/** @param {{ source: string }} a @param {{ source: string }} b */
-const changedFirst = (a, b) => +(a.source === "default") - +(b.source === "default");
-
-/** @param {string} name */
-function policyPanel(name) {
-  return panel(
-    `Policy of ${name}`,
-    { columns: 7 },
-    loaded(live("policies", {}, { everyS: 10 }), (all) =>
-      table(
-        all.find(({ method }) => method === name)?.values.toSorted(changedFirst) ?? [],
-        { key: (each) => each.name, empty: "No policy applies." },
-        [
-          ["Setting", (each) => each.name],
-          ["Value", (each) => String(each.value), "wrap"],
-          ["Source", (each) => each.source, "wrap wide"],
-        ],
-      ),
-    ),
-    footer(cli("services policies", name)),
-  );
 }

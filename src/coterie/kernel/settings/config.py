@@ -227,10 +227,6 @@ class NodeConfig:
         "text", "How lines are written. `text` is coloured on a terminal, and `color` anywhere."
     )
 
-    policy: Mapping[str, Any] = field(default_factory=dict)
-    """The table `[policy]` of the file: what replaces values of the policies that the program declares."""
-    admission: Mapping[str, Any] = field(default_factory=dict)
-    """The table `[admission]` of the file: what replaces the limits of services and methods at a node."""
     gateway: Mapping[str, Any] = field(default_factory=dict)
     """The table `[gateway]` of the file: limits, timeouts and trusted hosts of the HTTP gateway."""
     regions: Mapping[str, str] = field(default_factory=dict)

@@ -13,7 +13,7 @@ from types import MethodType
 from typing import NamedTuple
 
 from ...calls.resilience import Guard, Policy
-from ...calls.services import MethodSpec, Policies
+from ...calls.services import MethodSpec, policy_of
 from ...calls.services.client import ClientSpec, called_by
 from ...calls.services.fallbacks import falls_back
 from ...calls.services.methods import method_of
@@ -159,8 +159,6 @@ class Program:
         self.parts: list[Part] = []
         self.unread: list[Part] = []
         """The parts whose source was not found."""
-        self._policies = Policies(app=app.policy, overrides=config.policy)
-        self._policies.check({**app.clients, **app.services})
         linecache.checkcache()
         for part, function, given in self._declared():
             if (code := code_of(function, *given)) is not None:
@@ -185,7 +183,7 @@ class Program:
             actor = actors.get(service.name)
             instance = Instance((actor or service).cls)
             for name, method in service.methods.items():
-                policy = self._policies.of(service, method).value
+                policy = policy_of(service, method, client=None, app=app.policy)
                 timeout_s = None if method.streaming else policy.timeout_s
                 is_repeatable = method.repeatable or method.is_by_nature or bool(actor and actor.repeatable)
                 part = Part("message" if actor else "method", method.target, timeout_s, is_repeatable)
@@ -245,7 +243,7 @@ class Program:
         if (called := called_by(target)) is not None:
             method, tuned = called.spec, called.client if isinstance(called.client, ClientSpec) else None
             own = tuned.policy if tuned else None
-            policy = self._policies.of(self.app.clients[method.service], method, own).value
+            policy = policy_of(self.app.clients[method.service], method, client=own, app=self.app.policy)
         else:  # A stream, or a call by a quorum, is known by the method that its function wraps.
             wrapped = inspect.unwrap(target.__func__)
             services = (each for each in self.app.clients.values() if target.__name__ in each.methods)
