@@ -1,6 +1,6 @@
 """The shop with customers of its own, and a problem now and then: something to watch in the console.
 
-    coterie up examples/busy_shop.py --chaos --zones a,b,c
+    coterie up examples/busy_shop.py --zones a,b,c
 
 About once in two minutes a receipt becomes a dead letter, and the delivery of an order is parked. Replay the
 one and resume the other: a second try almost always works. Change `Traffic` for more customers.

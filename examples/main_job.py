@@ -434,14 +434,14 @@ async def main(arguments: argparse.Namespace) -> int:
         report(ledger, books[0], complaints, took_s)
         if arguments.serve:
             await asyncio.gather(*(node.stop() for node in nodes))
-            await serve(nodes[0].settings, chaos=":" not in arguments.engine)
+            await serve(nodes[0].settings)
     return 1 if complaints else 0
 
 
-async def serve(settings: dict[str, str], *, chaos: bool) -> None:
+async def serve(settings: dict[str, str]) -> None:
     """Run the busy shop on the same data until Ctrl-C or SIGTERM. `coterie up` restarts nodes that die."""
     program = os.path.relpath(BUSY_SHOP)
-    options = ["--json", "--http", "127.0.0.1:0", "--zones", "a,b,c", *(["--chaos"] if chaos else [])]
+    options = ["--json", "--http", "127.0.0.1:0", "--zones", "a,b,c"]
     up = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "coterie", "up", program, "--console", *options),
         env=os.environ | settings,
@@ -478,7 +478,7 @@ def invite(program: str, settings: dict[str, str], ready: dict[str, Any]) -> Non
         f"\n[bold]The shop has reopened, and is busy.[/] Watch it at [cyan]{first['console']}[/]",
         "A parked run and a dead letter will need you soon. Or try, in another terminal:",
         f"  export {exports}",
-        f"  coterie doctor {program}     # or top, trace, errors",
+        f"  coterie doctor {program}     # or trace, errors",
         f"  coterie workflows {program}",
         f"""  curl -N {third["http"]}/Shop/follow --json '{{"sku": "tea"}}'""",
         f"  kill -9 {second['pid']}     # it comes back",

@@ -55,7 +55,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Too many calls to {{ $labels.service }} are slow."
-          description: "Run `coterie top APP` to see which method, and on which node."
+          description: "The console shows which method is slow."
 
   - name: coterie-work
     rules:
@@ -143,21 +143,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} lost a lease, so other nodes may have taken over its work."
-          description: "It was paused, or could not reach the engine. Run `coterie top APP --history`."
+          description: "It was paused, or could not reach the engine. Run `coterie doctor APP`."
       - alert: CoterieEventLoopBlocked
         expr: rate(coterie_loop_lag_seconds_sum[5m]) > 0.2
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The event loop of {{ $labels.instance }} is behind for over a fifth of the time."
-          description: "Move blocking code to a thread, or add nodes. Run `coterie top APP`."
+          description: "Move blocking code to a thread, or add nodes. The console shows the lag."
       - alert: CoterieQueueSaturated
         expr: avg_over_time(coterie_saturation_ratio{queue!~"consumer|workflow_queue"}[5m]) > 0.9
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.queue }} {{ $labels.name }} on {{ $labels.instance }} is nearly full."
-          description: "When it is full, work waits or is refused with Overloaded. Run `coterie top APP`."
+          description: "When it is full, work waits or is refused with Overloaded. Run `coterie doctor APP`."
       - alert: CoterieTelemetryDropped
         # Spans that a node evicts from its own memory are normal, and do not count.
         expr: |

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -31,7 +32,6 @@ VIEWS = (
     "schedules",
     "config",
     "errors",
-    "chaos",
 )
 
 
@@ -62,6 +62,16 @@ class Shop:
 
     def buy(self, order: str, sku: str = "tea", postcode: str = "10115", node: str = "shop-1") -> None:
         self.call("buy", node, order={"id": order, "sku": sku, "postcode": postcode})
+
+    @contextmanager
+    def paused(self, node: str) -> Iterator[None]:
+        """Stop the process of `node` within the block."""
+        pid = self.starts(node)[-1]["pid"]
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.kill(pid, signal.SIGCONT)
 
     def shell(self, line: str) -> str:
         """Run a command as if a user had pasted it."""
@@ -106,26 +116,6 @@ def chromium() -> Iterator[Browser]:
     expect.set_options(timeout=1000 * PATIENCE_S)
     with sync_playwright() as playwright:
         yield playwright.chromium.launch(executable_path=program("chromium"))
-
-
-@contextmanager
-def running_demo() -> Iterator[tuple[dict[str, str], Callable[[int], None]]]:
-    """Play the first scene of `coterie lab cap`. Yield the consoles, and a function to play more."""
-    command = [sys.executable, "-m", "coterie", "lab", "cap", "--step", "--json"]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as demo:
-
-        def play(scenes: int) -> None:
-            for _ in range(scenes):
-                demo.stdin.write(b"\n")
-                next(events)
-
-        try:
-            events = (each for each in map(json.loads, demo.stdout) if each["event"] in {"ready", "values"})
-            nodes = next(events)["nodes"]
-            next(events)
-            yield {name: f"{node['http']}/console/" for name, node in nodes.items()}, play
-        finally:
-            demo.terminate()
 
 
 def wait_loaded(page: Page) -> None:

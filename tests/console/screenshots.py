@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from console_lab import VIEWS, Shop, chromium, running_demo, running_shop, wait_loaded
+from console_lab import VIEWS, Shop, chromium, running_shop, wait_loaded
 from playwright.sync_api import Page, expect
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
@@ -54,14 +54,6 @@ def shoot_all(url: str, folder: Path | None) -> None:
                 shoot(page, view, folder / f"{view}-{width}.png", full_page=True)
 
 
-def shoot_demo() -> None:
-    with running_demo() as (consoles, play), chromium() as browser:
-        play(3)
-        page = browser.new_page(base_url=consoles["berlin"], viewport={"width": 1280, "height": 860})
-        for view in ("demo", "maps"):
-            shoot(page, view, IMAGES / f"console-{view}.png")
-
-
 def shoot_tasks() -> None:
     with (
         TemporaryDirectory() as data,
@@ -76,12 +68,11 @@ def shoot_tasks() -> None:
 
 def main() -> None:
     if not sys.argv[1:]:
-        shoot_demo()
         shoot_tasks()
     stop = threading.Event()
     with (
         TemporaryDirectory() as data,
-        running_shop(Path(data), 3, "--chaos", "--zones=a,b,c") as shop,
+        running_shop(Path(data), 3, "--zones=a,b,c") as shop,
         ThreadPoolExecutor() as pool,
     ):
         buyer = pool.submit(keep_buying, shop, stop)

@@ -7,13 +7,12 @@ import os
 import re
 import signal
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import httpx
 import pytest
-from console_lab import PATIENCE_S, VIEWS, Shop, chromium, running_demo, running_shop, wait_loaded, wait_until
+from console_lab import PATIENCE_S, VIEWS, Shop, chromium, running_shop, wait_loaded, wait_until
 from playwright.sync_api import Browser, Locator, Page, Route, expect
 
 pytestmark = pytest.mark.servers("browser")
@@ -30,7 +29,7 @@ def browser() -> Iterator[Browser]:
 
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
-    with running_shop(tmp_path_factory.mktemp("shop"), 3, "--chaos", "--zones=a,b") as shop:
+    with running_shop(tmp_path_factory.mktemp("shop"), 3, "--zones=a,b") as shop:
         yield shop
 
 
@@ -150,9 +149,8 @@ def test_a_dead_letter_is_replayed_and_its_markup_stays_text(page: Page, shop: S
 @pytest.mark.exhaustive
 def test_a_killed_node_comes_back(page: Page, shop: Shop) -> None:
     before = shop.starts("shop-3")
-    page.goto("#chaos")
-    act(row(panel(page, "Nodes"), "shop-3"), "Kill")
-    expect(panel(page, "Faults")).to_contain_text("Kill shop-3")
+    page.goto("#schedules")
+    os.kill(before[-1]["pid"], signal.SIGKILL)
     [restarted] = wait_until(lambda: shop.starts("shop-3")[len(before) :])
     with pytest.raises(ProcessLookupError):
         os.kill(before[-1]["pid"], 0)
@@ -163,38 +161,11 @@ def test_a_killed_node_comes_back(page: Page, shop: Shop) -> None:
 
 
 @pytest.mark.exhaustive
-def test_a_partition_shows_in_the_topology_until_it_is_healed(page: Page) -> None:
-    page.goto("#chaos")
-    act(row(panel(page, "Network"), "zone b"), "Partition", Seconds="300")
-    expect(page.locator(".topology .down", has_text="shop-2")).to_be_visible()
-    act(panel(page, "Faults"), "Heal all")
+def test_a_silent_node_shows_in_the_topology_until_it_answers(page: Page, shop: Shop) -> None:
+    page.goto("#overview")
+    with shop.paused("shop-2"):
+        expect(page.locator(".topology .down", has_text="shop-2")).to_be_visible()
     expect(page.locator(".topology .down")).to_have_count(0)
-
-
-@pytest.mark.exhaustive
-def test_a_paused_node_stops_until_it_is_woken(page: Page, shop: Shop) -> None:
-    def stopped() -> bool:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("T")
-
-    pid = shop.starts("shop-3")[-1]["pid"]
-    page.goto("#chaos")
-    node = row(panel(page, "Nodes"), "shop-3")
-    act(node, "Pause", Seconds="300")
-    wait_until(stopped)
-    act(node, "Wake")
-    assert not stopped()
-    expect(row(panel(page, "Faults"), "Pause shop-3")).to_contain_text("Over")
-
-
-@pytest.mark.exhaustive
-def test_a_slow_link_delays_calls_between_nodes(page: Page, shop: Shop) -> None:
-    page.goto("#chaos")
-    act(row(panel(page, "Network"), "shop-1"), "Slow down", Delay="0.25", Seconds="300")
-    began = time.monotonic()
-    shop.call("pay")
-    assert time.monotonic() - began >= 0.5  # A lower bound holds on a machine of any speed.
-    act(panel(page, "Faults"), "Heal all")
-    expect(row(panel(page, "Faults"), "Slow shop-1")).to_contain_text("Over")
 
 
 def test_a_job_is_paused_and_resumed(page: Page, shop: Shop) -> None:
@@ -354,10 +325,11 @@ def test_every_view_is_accessible_and_fits_the_screen(
     page.evaluate(AXE.read_text())
     for view in VIEWS:
         visit(page, view)
-        if view not in {"config", "chaos"}:
+        if view != "config":
             page.locator(".pick").first.click()
         check()
-    for opener in (button(page, "Kill").first, page.get_by_role("button", name="Find")):
+    visit(page, "schedules")
+    for opener in (button(page, "Pause").first, page.get_by_role("button", name="Find")):
         opener.click()
         check()
         page.keyboard.press("Escape")
@@ -438,7 +410,6 @@ def test_an_observer_logs_in_gets_no_buttons_and_is_told_when_the_node_hangs(
             visit(page, view)
             expect(page.locator("[data-action], [role=alert]")).to_have_count(0)
         expect(page.locator("h1")).to_contain_text("No dead letters")
-        expect(page.get_by_role("link", name="Chaos")).to_have_count(0)
         pid = shop.starts("shop-1")[-1]["pid"]
         os.kill(pid, signal.SIGSTOP)
         try:
@@ -449,41 +420,12 @@ def test_an_observer_logs_in_gets_no_buttons_and_is_told_when_the_node_hangs(
         expect(page.locator(".banner")).to_be_hidden()
 
 
-@pytest.mark.exhaustive
-def test_the_demo_shows_each_side_of_its_partition_and_then_agreement(page: Page) -> None:
-    with running_demo() as (consoles, play):
-        page.goto(f"{consoles['berlin']}#demo")
-        expect(page.get_by_role("link", name="CAP demo")).to_be_visible()
-        reads = panel(page, "What each node reads")
-        expect(row(reads, "stock").locator("td")).to_contain_text(["2 left"] * 3)
-        play(3)
-        expect(page.locator("h1")).to_have_text("Causal keeps its order.")
-        expect(row(reads, "stock").locator("td")).to_contain_text(["1 left", "1 left", "Refused"])
-        expect(row(reads, "carts").locator("td")).to_contain_text(["milk", "milk", "honey"])
-        expect(row(page, "Bob reloads")).to_contain_text("refused: not_here_yet")
-        page.goto(f"{consoles['berlin']}#maps")
-        expect(row(panel(page, "Maps"), "carts")).to_contain_text("on 2 of 2 nodes")  # Sydney is no member.
-        page.goto(f"{consoles['sydney']}#maps")  # This node has no engine now.
-        expect(page.locator("h1")).to_have_text("berlin and paris cannot be reached.")
-        sydney = row(panel(page, "Copies of carts"), "sydney")
-        expect(sydney).to_contain_text("Cut off")
-        expect(row(panel(page, "Maps"), "stock")).to_contain_text("Unavailable on sydney")
-        play(1)
-        expect(page.locator("h1")).to_have_text("All copies agree with the engine.")
-        expect(sydney).to_contain_text("Up")
-        expect(row(panel(page, "Maps"), "stock")).to_contain_text("in the engine")
-        page.get_by_role("link", name="CAP demo").click()
-        expect(page.locator("h1")).to_have_text("The link is back. All agree.")
-        expect(reads.locator("ins")).to_have_count(0)
-
-
-def test_an_unreachable_copy_is_shown_until_its_links_are_back(page: Page, shop: Shop) -> None:
+def test_an_unreachable_copy_is_shown_until_its_node_answers(page: Page, shop: Shop) -> None:
     page.goto("#maps")
-    shop.shell("coterie lab chaos partition shop.py shop-2 --for 300")
     cut_off = row(panel(page, "Copies of postcodes"), "shop-2")
-    expect(cut_off).to_contain_text("Unreachable")
-    shop.call("move", user="bob", postcode="75001")
-    shop.shell("coterie lab chaos heal shop.py")
+    with shop.paused("shop-2"):
+        expect(cut_off).to_contain_text("Unreachable")
+        shop.call("move", user="bob", postcode="75001")
     expect(cut_off).to_contain_text("Up")
     expect(page.locator("h1")).to_have_text("All copies agree with the engine.")
 

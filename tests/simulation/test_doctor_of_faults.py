@@ -1,4 +1,4 @@
-"""For each fault that the lab and `coterie lab chaos` inject, the doctor names the cause and no more."""
+"""For each fault that the lab injects, the doctor names the cause and no more."""
 
 from __future__ import annotations
 

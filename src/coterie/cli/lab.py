@@ -1,4 +1,4 @@
-"""`coterie lab`: clusters of real engines on this machine, and the other experiments."""
+"""`coterie lab`: clusters of real engines on this machine, and checks of histories."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from ..errors import InvalidArgument
 from ..gateway.admin.registry import Cli
 from ..testing import lab
 from ..testing.lab.registry import POOLS, PROGRAMS, recipe_of
-from . import check_history, generator, operators
-from .demo.command import cap
+from . import check_history, generator
 from .generator import Terminal
 from .options import Group, as_json, run_async
 from .output import echo, print_json, print_table
@@ -187,6 +186,6 @@ def list_(terminal: Terminal) -> None:
 
 command: Group = Group(
     "lab",
-    [up, install, list_, cap, check_history.command, operators.commands()["lab chaos"]],
-    help="Experiment on this machine: run real engines, inject faults, and check histories.",
+    [up, install, list_, check_history.command],
+    help="Experiment on this machine: run real engines, and check histories.",
 )

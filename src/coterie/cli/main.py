@@ -30,7 +30,7 @@ _NO_ROOM = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 
 _SECTIONS = {
     "Develop": ("init", "run", "up", "sim", "check"),
-    "Look": ("doctor", "status", "top", "trace", "logs"),
+    "Look": ("doctor", "status", "trace", "logs"),
     "Manage": (
         *("services", "workflows", "schedules", "topics", "maps", "actors", "locks"),
         *("config", "security", "ledger"),

@@ -14,7 +14,6 @@ from . import (
     ca,
     call,
     can,
-    chaos,
     config,
     data,
     doctor,
@@ -30,7 +29,6 @@ from . import (
     replicas,
     schedules,
     status,
-    top,
     topics,
     trace,
     workflow_replays,
@@ -42,8 +40,8 @@ from .options import Group, ListGroup, epilog
 __all__ = ["commands"]
 
 _MODULES = (
-    *(actors, api_keys, audit, ca, call, can, chaos, config, data, doctor, envoy, errors, in_doubt, key),
-    *(ledger, locks, maps, proto, rekey, replicas, schedules, status, top, topics, trace),
+    *(actors, api_keys, audit, ca, call, can, config, data, doctor, envoy, errors, in_doubt, key),
+    *(ledger, locks, maps, proto, rekey, replicas, schedules, status, topics, trace),
     *(workflow_replays, workflows),
 )
 _GROUPS = {
@@ -54,8 +52,6 @@ _GROUPS = {
     "calls, and topics. Eventual and causal maps come with the changes that the nodes have delivered to the "
     "engine. Locks and memberships end with the nodes that hold them.",
     "data in-doubt": "Show the transactions over several databases that have yet to end.",
-    "lab chaos": "Inject faults into the nodes of `coterie up --chaos`, and watch them recover.\n\n"
-    "Each fault ends by itself. Name nodes as shop-1, as shop-1,shop-2, or as zone:a.",
     "ledger": "Show ledgers, prove an event, and check that nothing was rewritten.",
     "locks": "Show who holds and waits for locks, and take one away by force.",
     "logs": "Show the errors of all nodes, and change what they log.",
@@ -78,7 +74,7 @@ _GROUPS = {
 
 @functools.cache
 def commands() -> dict[str, click.Command]:
-    """Return the commands and groups that follow `coterie`, and `lab chaos`, which `lab` takes in."""
+    """Return the commands and groups that follow `coterie`."""
     drawn = (each for module in _MODULES for each in vars(module).values() if isinstance(each, Generated))
     found: dict[str, click.Command] = {each.words: each for each in drawn}
     for endpoint in endpoints().values():

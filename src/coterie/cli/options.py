@@ -66,7 +66,7 @@ SOURCE_VARIABLE = "COTERIE_SOURCE"
 _CONNECT_S = 15.0
 """How long a command tries to read which nodes there are. An engine may elect a leader meanwhile."""
 
-_ON_EDGES = ("run", "status", "services call", "config", "top", "trace", "logs")
+_ON_EDGES = ("run", "status", "services call", "config", "trace", "logs")
 """The commands that work on an edge node."""
 _UNAUDITED = {"copies", "doctor", "errors", "list", "status", "verify"}
 """The last words of the commands that the audit log leaves out."""
@@ -202,8 +202,6 @@ RENAMED_COMMANDS = {
     "log-level": "logs level",
     "in-doubt": "data in-doubt",
     "check-history": "lab history",
-    "demo": "lab cap",
-    "chaos": "lab chaos",
 }
 """The words that used to follow `coterie`, each with those that do now."""
 

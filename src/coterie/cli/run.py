@@ -16,7 +16,7 @@ import click
 
 from ..errors import InvalidConfiguration
 from ..kernel.telemetry.log_output import configure
-from ..node import App, Node, NodeConfig, Ports
+from ..node import App, Node, NodeConfig
 from . import generator
 from .generator import Program
 from .options import (
@@ -58,11 +58,9 @@ def command(program: Program, *, until_eof: bool = False, console: bool = False)
     run_async(serve(program.app, config, until_eof=until_eof, as_json=program.json))
 
 
-async def serve(
-    app: App, config: NodeConfig, *, until_eof: bool, as_json: bool, ports: Ports | None = None
-) -> None:
+async def serve(app: App, config: NodeConfig, *, until_eof: bool, as_json: bool) -> None:
     """Run a node until a signal stops it, and print its progress."""
-    node = Node(app, config, ports=ports)
+    node = Node(app, config)
     drain, hurry = asyncio.Event(), asyncio.Event()
 
     def stop() -> None:

@@ -24,7 +24,6 @@ from ..testing.lab import Cluster
 from . import generator
 from .board import Board
 from .engines import find_clusters, keep, running
-from .faults import FaultInjector
 from .generator import Terminal
 from .options import as_json, load, node_options, note_exposed, run_async
 from .output import on_terminal
@@ -50,7 +49,6 @@ def command(
     reload: bool = False,
     members: Literal[1, 3] | None = None,
     zones: str = "",
-    chaos: bool = False,
     console: bool = False,
     **options: Any,
 ) -> None:
@@ -69,7 +67,6 @@ def command(
         --members: How many members of an engine that is started here; by default 3 if they elect a leader,
             else 1.
         --zones A,B,C: Spread the nodes over these zones.
-        --chaos: Let `coterie lab chaos` and the console inject faults.
         --console: Serve the console without a login. Never behind a proxy.
 
     Examples:
@@ -78,7 +75,7 @@ def command(
         coterie up shop:app --nodes 2 --http 127.0.0.1:0          # any free ports
         coterie up examples/shop.py --engine nats                 # starts three members of NATS as well
         coterie up examples/shop.py --engine postgres             # or another of: coterie lab list
-        coterie up examples/shop.py --chaos --zones a,b,c         # kill and partition them in the console
+        coterie up examples/shop.py --zones a,b,c                 # one node in each zone
         coterie up shop:app --json | jq -c 'select(.event == "ready")'
     """
     clusters = find_clusters(options, members)
@@ -93,12 +90,7 @@ def command(
         configs = [
             dataclasses.replace(each, zone=zone) for each, zone in zip(configs, cycle(zones.split(",")))
         ]
-    attended = chaos or sys.stdout.isatty()
-    flags = ["--console"] if console or (attended and not _looks_deployed(app, config)) else []
-    injector = None
-    if chaos:
-        injector = FaultInjector(app.name, configs)
-        configs = injector.configs
+    flags = ["--console"] if console or (sys.stdout.isatty() and not _looks_deployed(app, config)) else []
 
     def children(urls: Urls) -> list[Child]:
         # By environment, where other users of the machine do not see the secrets.
@@ -116,7 +108,7 @@ def command(
             for each in configs
         ]
 
-    up = Up(app, config, children, restart=restart, as_json=terminal.json, injector=injector, sources=sources)
+    up = Up(app, config, children, restart=restart, as_json=terminal.json, sources=sources)
     lost = run_async(up.run(clusters))
     if lost:
         raise Unavailable(
@@ -167,11 +159,9 @@ class Up:
         *,
         restart: bool,
         as_json: bool,
-        injector: FaultInjector | None = None,
         sources: Sources | None = None,
     ) -> None:
         self._sources = sources
-        self._injector = injector
         self._app = app
         self._config = config
         self._children = children
@@ -206,16 +196,10 @@ class Up:
             )
             loop = asyncio.get_running_loop()
             for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-                loop.add_signal_handler(number, self._stop, supervisor)
-            async with nullcontext() if self._injector is None else self._injector.serving(children):
-                return await self._supervise(supervisor, board, clusters)
+                loop.add_signal_handler(number, supervisor.stop)
+            return await self._supervise(supervisor, board, clusters)
         finally:
             board.close()
-
-    def _stop(self, supervisor: Supervisor) -> None:
-        if self._injector is not None:
-            self._injector.stop()
-        supervisor.stop()
 
     async def _supervise(self, supervisor: Supervisor, board: Board, clusters: list[Cluster]) -> list[Child]:
         def tell(event: str, text: str, **facts: Any) -> None:

@@ -36,7 +36,6 @@ from ..security.permission_block import PermissionBlock
 from ..security.permissions import Permissions
 from .access import Access, check_same_site
 from .admin.about import about
-from .admin.chaos import heal
 from .admin.registry import Endpoint, endpoints
 from .config import LOOPBACK_HOSTS, GatewayConfig
 from .exchange import DRAINS, JSON, Exchange
@@ -153,14 +152,10 @@ class Console:
 
     async def _act(self, endpoint: Endpoint, arguments: dict[str, Any], who: str, reason: str) -> object:
         """Record an action, and only then do it. It continues if the browser goes away."""
-        unblocks = endpoint.function is heal  # A paused node may block the engine, and with it the log.
-        if not unblocks:
-            await self._audit(endpoint, arguments, who, reason)
+        await self._audit(endpoint, arguments, who, reason)
         action = self._start(endpoint, arguments, self._config.max_timeout_s)
         try:
             result = await asyncio.shield(action)
-            if unblocks:
-                await self._audit(endpoint, arguments, who, reason)
         except OUTAGES as error:
             error.outcome = Outcome.UNKNOWN  # Only one of its steps is known to have had no effect.
             raise

@@ -133,12 +133,6 @@ async def test_an_action_that_cannot_be_audited_does_not_happen() -> None:
         assert await stock.get("tea") is None
 
 
-async def test_a_node_alone_injects_no_fault() -> None:
-    async with serving() as (_, api):
-        assert not (await api("about"))["chaos"]
-        assert "development only" in (await api.post("kill_node", node="one")).text
-
-
 async def test_the_files_need_no_login_and_no_other_file_is_served() -> None:
     async with serving(login=True) as (_, api):
         page = await api.http.get("/console", follow_redirects=True)

@@ -1,29 +1,19 @@
-"""Real nodes count what they did, and `coterie top` shows it."""
+"""Real nodes count what they did, and the console's queries return it."""
 
 from __future__ import annotations
 
 import asyncio
-import json
-import os
-import pty
-import signal
-import subprocess
-import sys
 import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import httpx
-import measured_shop
 import pytest
 from measured_shop import Shop, SoldOut, app, orders, running, shop, until, value, work
-from msgspec.structs import replace
-from rich.console import Console
 from virtual import simulate
 
 from coterie import App, CoterieError
-from coterie.cli.top import screen
 from coterie.gateway.admin.metrics import history, top
 from coterie.testing import Cluster
 
@@ -110,13 +100,6 @@ async def test_top_adds_up_the_nodes_and_says_who_calls_whom(monkeypatch: Any) -
         silent = (await top(caller.runtime)).silent
         assert silent == ["shop-3"]
 
-    console = Console(width=80)
-    with console.capture() as captured:
-        console.print(screen("shop", replace(now, nodes=now.nodes * 20, silent=silent), past, 80, 24))
-    assert len(captured.get().splitlines()) == 24
-    for text in ("silent", " of 61)", "Shop.buy", "shop-1 > shop-", "stall"):
-        assert text in captured.get()
-
 
 async def test_lag_shows_without_a_scrape_and_idle_partitions_cost_no_reads(monkeypatch: Any) -> None:
     from coterie.events import facts
@@ -144,48 +127,3 @@ def test_a_simulated_node_counts_but_samples_nothing() -> None:
             assert (value(node, "loop_lag_seconds"), value(node, "history_bytes")) == (None, 0)
 
     simulate(main)
-
-
-def watch(command: list[str]) -> bytes:
-    """Run a command on a terminal until it has drawn twice, and interrupt it."""
-    ours, theirs = pty.openpty()
-    seen, environment = b"", {**os.environ, "TERM": "xterm", "LINES": "40", "PYTHONUTF8": "1"}
-    with subprocess.Popen(command, stdout=theirs, env=environment) as process:
-        os.close(theirs)
-        while seen.count(b"Shop.buy") < 2:
-            seen += os.read(ours, 4096)
-        process.send_signal(signal.SIGINT)
-        with suppress(OSError):
-            while more := os.read(ours, 4096):
-                seen += more
-    os.close(ours)
-    assert process.returncode == 0
-    return seen
-
-
-@pytest.mark.slow
-async def test_the_command(tmp_path: Path) -> None:
-    command = [
-        sys.executable,
-        "-m",
-        "coterie",
-        "top",
-        measured_shop.__file__,
-        "--data",
-        str(tmp_path),
-        "--window=300",
-    ]
-
-    async def run(*options: str) -> Any:
-        return await asyncio.to_thread(subprocess.run, [*command, *options], capture_output=True, text=True)
-
-    async with running(tmp_path):
-        await work()
-        assert "shipping/orders" in (await run("--once")).stdout
-        assert json.loads((await run("--json")).stdout)["workflows"][0]["name"] == "checkout"
-        assert " MB" in (await run("--history")).stdout
-        seen = await asyncio.to_thread(watch, command)
-        assert "█".encode() in seen
-        assert b"\x1b[?1049l" in seen  # It restores the screen.
-    assert "no node of shop" in (await run()).stderr
-    assert "nan is not a number" in (await run("--window=nan")).stderr

@@ -86,11 +86,11 @@ def test_the_help_lists_commands_and_exit_codes(run: Run) -> None:
     }
     assert {title: names for title, names in listed.items() if names} == {
         "Develop": "init run up sim check",
-        "Look": "doctor status top trace logs",
+        "Look": "doctor status trace logs",
         "Manage": "services workflows schedules topics maps actors locks config security ledger",
         "Engines": "lab verify data",
     }
-    assert set(commands()) - {"lab chaos"} <= set(" ".join(listed.values()).split())
+    assert set(commands()) <= set(" ".join(listed.values()).split())
 
 
 @pytest.mark.parametrize(("old", "new"), RENAMED_COMMANDS.items())
@@ -223,7 +223,7 @@ WRONG = [
     ((*CALL, "Sums.add", '{"a": 1}', "--timeout", "0"), "0.0 is not in the range", "--help"),
     (("maps", "gett"), "no such command 'gett'. Did you mean 'get'?", "coterie maps --help"),
     (("maps", "follow"), "no such command 'follow'. There are: copies, delete", "coterie maps --help"),
-    (("lab", "start"), "no such command 'start'. There are: cap, chaos, history,", "coterie lab --help"),
+    (("lab", "start"), "no such command 'start'. There are: history,", "coterie lab --help"),
     (("maps", "get", "APP", "number", "x"), "no map 'number'", "did you mean numbers?"),
     (("maps", "get", "APP", "qqq", "x"), "no map 'qqq'", "there are: notes, numbers"),
     (("maps", "put", "APP", "numbers", "x", "ten"), "VALUE is not JSON", "quotes"),

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 import msgspec
 
 from ...calls.services import ServiceBlock
-from ...errors import CoterieError
 from ...kernel import Runtime
 from ...state.coordination.declarations import CoordinationDeclarations
 from ...version import __version__
-from .chaos import faults
-from .demo import demo_progress
 from .registry import query
 from .services import methods_of
 
@@ -27,10 +22,6 @@ class About(msgspec.Struct, frozen=True):
     """How commands name the app."""
     version: str
     node: str
-    chaos: bool
-    """Whether faults can be injected."""
-    demo: bool
-    """Whether `coterie lab cap` started this node."""
     time: float
     declares: list[str]
     """The kinds of things that the program has, such as `topic`. The console has no menu for others."""
@@ -41,13 +32,8 @@ class About(msgspec.Struct, frozen=True):
 @query("status")
 async def about(runtime: Runtime) -> About:
     """Describe the app without asking any other node, or the engine."""
-    chaos = False
-    with suppress(CoterieError):
-        await faults(runtime)
-        chaos = True
-    app, demo = runtime.app, await demo_progress(runtime) is not None
-    now = runtime.ports.clock.time()
-    return About(app.name, app.target, __version__, runtime.name, chaos, demo, now, _kinds(runtime))
+    app, now = runtime.app, runtime.ports.clock.time()
+    return About(app.name, app.target, __version__, runtime.name, now, _kinds(runtime))
 
 
 def _kinds(runtime: Runtime) -> list[str]:

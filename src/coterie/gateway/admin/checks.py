@@ -105,17 +105,17 @@ CHECKS: Mapping[str, Check] = {
         "The code that publishes gets the error. Events of transactions and steps wait, and are not lost.",
     ),
     "engine_was_away": Check(
-        "warning", "engine", "coterie top TARGET --history",
+        "warning", "engine", "coterie logs errors TARGET",
         "Reads and writes waited or failed meanwhile. Unless it was planned, look at the log of the engine's "
         "servers, and at the network.",
     ),
     "node_flapping": Check(
-        "warning", "nodes", "coterie top TARGET --history",
+        "warning", "nodes", "coterie status TARGET",
         "Each time, its work waits or moves to other nodes. Look for a blocked event loop, a machine that "
         "pauses, or a bad network.",
     ),
     "link_flapping": Check(
-        "warning", "nodes", "coterie top TARGET --history",
+        "warning", "nodes", "coterie status TARGET",
         "Each time, the calls between them fail. No majority can tell which side is at fault: look at the "
         "network between them.",
     ),
@@ -124,8 +124,8 @@ CHECKS: Mapping[str, Check] = {
         "Each read and write takes that long. Look at the load of the engine's servers, and at the network.",
     ),
     "node_slow": Check(
-        "warning", "nodes", "coterie top TARGET",
-        "Each call takes that long. If the command shows a stall, code blocks the node's event loop. "
+        "warning", "nodes", "coterie status TARGET",
+        "Each call takes that long. If the console shows loop lag, code blocks the node's event loop. "
         "Otherwise look at the network.",
     ),
     "unchecked": Check(
@@ -240,12 +240,12 @@ CHECKS: Mapping[str, Check] = {
         "That run is not repeated. The schedule continues with its next tick.",
     ),
     "retry_budget": Check(
-        "warning", "services", "coterie top TARGET",
+        "warning", "services", "coterie status TARGET",
         "So many calls failed in the last 5 minutes that some were not retried, and their callers got the "
         "error.",
     ),
     "overload": Check(
-        "warning", "services", "coterie top TARGET",
+        "warning", "services", "coterie status TARGET",
         "In the last 5 minutes, callers had to try another node or got an error. Add nodes, or raise the "
         "limit.",
     ),
@@ -303,7 +303,7 @@ CHECKS: Mapping[str, Check] = {
         "Until it is ready, lookups scan the map, or fail if the map is large.",
     ),
     "node_suspected": Check(
-        "healing", "nodes", "coterie top TARGET",
+        "healing", "nodes", "coterie status TARGET",
         "It gets fewer calls until it answers heartbeats in time. A blocked event loop is a common cause.",
     ),
     "node_restarted": Check(

@@ -114,7 +114,7 @@ class History(msgspec.Struct, frozen=True):
     silent: list[str]
 
 
-@query("top")
+@query("status")
 async def top(
     runtime: Runtime, *, window_s: Annotated[float, Meta(ge=1, le=MAX_WINDOW_S)] = 10, at: float | None = None
 ) -> Top:
@@ -144,7 +144,7 @@ async def top(
     )
 
 
-@query("top --history")
+@query("status")
 async def history(
     runtime: Runtime,
     *,

@@ -4,7 +4,7 @@ import { closeDialog, openDialog } from "./dialog.js";
 import { find, h, redraw } from "./dom.js";
 import { updates } from "./live.js";
 import { address } from "./route.js";
-import { menu, reachable } from "./views.js";
+import { menu, views } from "./views.js";
 import { button, facts, row, withValue } from "./widgets.js";
 
 const MAX_OPTIONS = 12;
@@ -105,7 +105,8 @@ function paletteOptions(text) {
     const subject = element.closest("tr, li, section")?.querySelector("td, h2")?.textContent;
     return { label: `${element.textContent}: ${subject}`, run: () => element.click() };
   });
-  const known = [...reachable().map(({ title, name }) => jump(title, address(name))), ...actions];
+  // Also the views that the menu lacks: code can take a lock that is not declared.
+  const known = [...views().map(({ title, name }) => jump(title, address(name))), ...actions];
   const words = text.toLowerCase().split(" ");
   const options = known.filter(({ label }) => words.every((word) => label.toLowerCase().includes(word)));
   if (/^[\da-f]{32}$/.test(text)) options.push(jump(`Open trace ${text}`, address("traces", { id: text })));

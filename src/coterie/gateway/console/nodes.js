@@ -19,7 +19,7 @@ const seen = new Map();
  * Draw the members, and the nodes that were members a moment ago: a dead node should not just vanish.
  * @param {(nodes: NodeSummary[]) => import("./dom.js").Content} draw
  */
-export function withNodes(draw) {
+function withNodes(draw) {
   return loaded(live("nodes", {}), (members) => {
     const now = about().time;
     for (const node of members) seen.set(node.name, { node, time: now });
@@ -84,7 +84,7 @@ function stateOf(node) {
   return node.state === "gone" ? "gone" : "no answer";
 }
 /** @param {NodeSummary} node */
-export const nodeBadge = (node) => badge(isHealthy(node) ? "ok" : "pause", capitalize(stateOf(node)));
+const nodeBadge = (node) => badge(isHealthy(node) ? "ok" : "pause", capitalize(stateOf(node)));
 /** @param {NodeSummary} node @param {Top} [top] */
 const loadOf = (node, top) => top?.nodes.find(({ name }) => name === node.name);
 

@@ -4,8 +4,7 @@ import { callPanel } from "./call.js";
 import { capitalize, count, duration, list, number, percent } from "./format.js";
 import { live } from "./live.js";
 import { param } from "./route.js";
-import { cli } from "./session.js";
-import { badge, footer, headline, loaded, missingNodes, panel, pick, prose, table } from "./widgets.js";
+import { badge, headline, loaded, missingNodes, panel, pick, prose, table } from "./widgets.js";
 
 /** @import { Breakers, Top } from "coterie-api" */
 
@@ -32,7 +31,6 @@ export function services() {
           ["Median", ({ red }) => duration(red?.p50_s), "numeric wide"],
           ["p99", ({ red }) => duration(red?.p99_s), "numeric"],
         ]),
-        footer(cli("top")),
       ),
       callPanel(chosen),
       panel("Circuit breakers", {}, loaded(breakers, breakerTable)),

@@ -1,9 +1,7 @@
 // The views, in the order of the menu. The keys 1 to 9 and 0 open the first ten.
 
 import { actors } from "./actors.js";
-import { chaos } from "./chaos.js";
 import { config } from "./config.js";
-import { demo } from "./demo.js";
 import { errors } from "./errors.js";
 import { capitalize } from "./format.js";
 import { maps } from "./maps.js";
@@ -11,7 +9,7 @@ import { overview } from "./overview.js";
 import { RUNNABLES, runnables } from "./run.js";
 import { schedules } from "./schedules.js";
 import { services } from "./services.js";
-import { about, declares } from "./session.js";
+import { declares } from "./session.js";
 import { state } from "./state.js";
 import { topics } from "./topics.js";
 import { traces } from "./traces.js";
@@ -35,15 +33,8 @@ export const views = () => [
   },
   { name: "config", title: "Configuration", draw: config, needs: ["configuration"] },
   { name: "errors", title: "Errors", draw: errors },
-  { name: "chaos", title: "Chaos", draw: chaos },
-  { name: "demo", title: "CAP demo", draw: demo },
 ];
 
-/** The views that the palette finds. Code can take a lock that no declaration tells of. */
-export function reachable() {
-  return views().filter(({ name }) => (name !== "chaos" && name !== "demo") || about()[name]);
-}
-
 export function menu() {
-  return reachable().filter(({ needs }) => !needs || declares(...needs));
+  return views().filter(({ needs }) => !needs || declares(...needs));
 }

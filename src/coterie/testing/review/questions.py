@@ -182,7 +182,7 @@ def _monitoring(program: Program) -> _Said:
     is_served, is_pushed, is_traced = config.http != "off", otlp.wanted("METRICS"), config.tracing == "on"
     export = "exported by OTLP" if otlp.wanted("TRACES") else "only the nodes keep them"
     metrics = "metrics are at /metrics of each node; whether anybody scrapes them cannot be seen from here"
-    unserved = "http is off and no OTEL_EXPORTER_OTLP_ENDPOINT is set, so only `coterie top` sees metrics"
+    unserved = "http is off and no OTEL_EXPORTER_OTLP_ENDPOINT is set, so the metrics stay inside the nodes"
     return "yes" if is_traced and (is_served or is_pushed) else "no", [
         f"spans are recorded, and {export}" if is_traced else "tracing is off",
         "metrics are exported by OTLP" if is_pushed else metrics if is_served else unserved,
