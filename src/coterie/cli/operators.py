@@ -12,7 +12,6 @@ from . import (
     api_keys,
     call,
     can,
-    chaos,
     config,
     data,
     doctor,
@@ -23,13 +22,11 @@ from . import (
     ledger,
     locks,
     maps,
-    policies,
     proto,
     rekey,
     replicas,
     schedules,
     status,
-    top,
     topics,
     workflow_replays,
     workflows,
@@ -40,8 +37,8 @@ from .options import Group, ListGroup, epilog
 __all__ = ["commands"]
 
 _MODULES = (
-    *(actors, api_keys, call, can, chaos, config, data, doctor, envoy, errors, in_doubt, key),
-    *(ledger, locks, maps, policies, proto, rekey, replicas, schedules, status, top, topics),
+    *(actors, api_keys, call, can, config, data, doctor, envoy, errors, in_doubt, key),
+    *(ledger, locks, maps, proto, rekey, replicas, schedules, status, topics),
     *(workflow_replays, workflows),
 )
 _GROUPS = {
@@ -52,8 +49,6 @@ _GROUPS = {
     "calls, and topics. Eventual and causal maps come with the changes that the nodes have delivered to the "
     "engine. Locks and memberships end with the nodes that hold them.",
     "data in-doubt": "Show the transactions over several databases that have yet to end.",
-    "lab chaos": "Inject faults into the nodes of `coterie up --chaos`, and watch them recover.\n\n"
-    "Each fault ends by itself. Name nodes as shop-1, as shop-1,shop-2, or as zone:a.",
     "ledger": "Show ledgers, prove an event, and check that nothing was rewritten.",
     "locks": "Show who holds and waits for locks, and take one away by force.",
     "logs": "Show the errors of all nodes, and change what they log.",
@@ -63,7 +58,7 @@ _GROUPS = {
     "security": "Manage keys and logins, and explain permissions.",
     "security api-keys": "Create, list and revoke the keys with which programs call over HTTP.\n\n"
     "Nodes accept them if coterie.toml has api_keys = true in [gateway].",
-    "services": "Call services, show their policies and breakers, and describe them for gRPC and Envoy.",
+    "services": "Call services, show their circuit breakers, and describe them for gRPC and Envoy.",
     "topics": "Show the lag of groups; follow, publish and replay events; resolve dead letters.",
     "topics dead-letters": "Show, replay or drop the events that groups have given up.",
     "workflows": "Show the runs of workflows, and cancel, resume or retry them.\n\n"
@@ -73,7 +68,7 @@ _GROUPS = {
 
 @functools.cache
 def commands() -> dict[str, click.Command]:
-    """Return the commands and groups that follow `coterie`, and `lab chaos`, which `lab` takes in."""
+    """Return the commands and groups that follow `coterie`."""
     drawn = (each for module in _MODULES for each in vars(module).values() if isinstance(each, Generated))
     found: dict[str, click.Command] = {each.words: each for each in drawn}
     for endpoint in endpoints().values():

@@ -60,7 +60,7 @@ COPY_VARIABLE = "COTERIE_COPY_TO"
 _CONNECT_S = 15.0
 """How long a command tries to read which nodes there are. An engine may elect a leader meanwhile."""
 
-_ON_EDGES = ("run", "status", "services call", "config", "top", "logs")
+_ON_EDGES = ("run", "status", "services call", "config", "logs")
 """The commands that work on an edge node."""
 
 T = TypeVar("T")
@@ -153,7 +153,7 @@ REMOVED_COMMANDS = {
 }
 """The commands that no longer exist, each with what to use instead."""
 RENAMED_COMMANDS = {
-    **{name: f"services {name}" for name in ("call", "proto", "breakers", "policies", "endpoints")},
+    **{name: f"services {name}" for name in ("call", "proto", "breakers", "endpoints")},
     **{name: f"security {name}" for name in ("api-keys", "audit", "ca", "can", "login", "rekey")},
     "key": "security cluster-key",
     "jobs": "schedules",
@@ -163,8 +163,6 @@ RENAMED_COMMANDS = {
     "log-level": "logs level",
     "in-doubt": "data in-doubt",
     "check-history": "lab history",
-    "demo": "lab cap",
-    "chaos": "lab chaos",
 }
 """The words that used to follow `coterie`, each with those that do now."""
 

@@ -156,12 +156,6 @@ async def test_a_wrong_token_is_logged_once_and_not_shown(caplog: pytest.LogCapt
     assert (report["dropped"], "guess" in repr(line)) == (2, False)
 
 
-async def test_a_node_alone_injects_no_fault() -> None:
-    async with serving() as (_, api):
-        assert not (await api("about"))["chaos"]
-        assert "development only" in (await api.post("kill_node", node="one")).text
-
-
 async def test_the_files_need_no_login_and_no_other_file_is_served() -> None:
     async with serving(login=True) as (_, api):
         page = await api.http.get("/console", follow_redirects=True)

@@ -1,11 +1,10 @@
-// Services: which method is slow or failing, and which policy applies to it?
+// Services: which method is slow or failing, and which circuit breakers are open?
 
 import { callPanel } from "./call.js";
 import { capitalize, count, duration, list, number, percent } from "./format.js";
 import { live } from "./live.js";
 import { param } from "./route.js";
-import { cli } from "./session.js";
-import { badge, footer, headline, loaded, missingNodes, panel, pick, prose, table } from "./widgets.js";
+import { badge, headline, loaded, missingNodes, panel, pick, prose, table } from "./widgets.js";
 
 /** @import { Breakers, Top } from "coterie-api" */
 
@@ -32,11 +31,9 @@ export function services() {
           ["Median", ({ red }) => duration(red?.p50_s), "numeric wide"],
           ["p99", ({ red }) => duration(red?.p99_s), "numeric"],
         ]),
-        footer(cli("top")),
       ),
       callPanel(chosen),
-      policyPanel(chosen.method),
-      panel("Circuit breakers", { columns: 5 }, loaded(breakers, breakerTable)),
+      panel("Circuit breakers", {}, loaded(breakers, breakerTable)),
     ];
   });
 }
@@ -73,27 +70,4 @@ function breakerTable(found) {
     ]),
     missingNodes(found.silent),
   ];
-}
-
-/** @param {{ source: string }} a @param {{ source: string }} b */
-const changedFirst = (a, b) => +(a.source === "default") - +(b.source === "default");
-
-/** @param {string} name */
-function policyPanel(name) {
-  return panel(
-    `Policy of ${name}`,
-    { columns: 7 },
-    loaded(live("policies", {}, { everyS: 10 }), (all) =>
-      table(
-        all.find(({ method }) => method === name)?.values.toSorted(changedFirst) ?? [],
-        { key: (each) => each.name, empty: "No policy applies." },
-        [
-          ["Setting", (each) => each.name],
-          ["Value", (each) => String(each.value), "wrap"],
-          ["Source", (each) => each.source, "wrap wide"],
-        ],
-      ),
-    ),
-    footer(cli("services policies", name)),
-  );
 }

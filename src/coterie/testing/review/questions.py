@@ -182,7 +182,7 @@ def _monitoring(program: Program) -> _Said:
     config = program.config
     is_served, is_pushed, is_traced = config.http != "off", otlp.wanted(), is_tracing()
     metrics = "metrics are at /metrics of each node; whether anybody scrapes them cannot be seen from here"
-    unserved = "http is off and no OTEL_EXPORTER_OTLP_ENDPOINT is set, so only `coterie top` sees metrics"
+    unserved = "http is off and no OTEL_EXPORTER_OTLP_ENDPOINT is set, so the metrics stay inside the nodes"
     return "yes" if is_traced and (is_served or is_pushed) else "no", [
         "the program sets a TracerProvider" if is_traced else "importing the program sets no TracerProvider",
         "metrics are exported by OTLP" if is_pushed else metrics if is_served else unserved,
