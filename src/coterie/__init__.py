@@ -14,9 +14,6 @@ Run it with `coterie run shop:app`. More names are in `coterie.errors`, `coterie
 `coterie.types` and `coterie.testing`.
 """
 
-from typing import TYPE_CHECKING
-
-from . import errors
 from .calls.resilience import Hedge, Policy, Retry, deadline, idempotency_key
 from .calls.services import (
     Replicated,
@@ -98,22 +95,3 @@ __all__ = [
     "step_key",
     "wait_for",
 ]
-
-_ELSEWHERE = {
-    "access": "ANYONE MEMBERS EncryptionKeys Ledger Principal Question Quota Receipt Role Secret "
-    "acting_as allow as_tenant principal verify_receipt",
-    "crdt": "AddWinsSet Flag Mergeable MultiValue PNCounter Record Register RemoveWinsSet",
-    "errors": " ".join(name for name in errors.__all__ if name[0].isupper()),
-    "types": "Batch Database Index Item MapCache MapChange Query Queue RunStatus Session Signal "
-    "SqlConnection StrongCounter",
-}
-_HOMES = {name: f"coterie.{module}" for module, names in _ELSEWHERE.items() for name in names.split()}
-_RENAMED = {"Counter": "PNCounter", "JobPolicy": "SchedulePolicy"}
-
-if not TYPE_CHECKING:  # A type checker would take any name for granted.
-
-    def __getattr__(name: str) -> object:
-        """Say where a name is. `from coterie import ...` would drop the message of an `AttributeError`."""
-        if (new := _RENAMED.get(name, name)) != name or name in _HOMES:
-            raise ImportError(f"{name} has moved: write `from {_HOMES.get(new, 'coterie')} import {new}`")
-        raise AttributeError(f"module 'coterie' has no attribute {name!r}")

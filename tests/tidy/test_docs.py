@@ -13,7 +13,6 @@ import pytest
 import coterie.errors
 from coterie import access, crdt, types
 from coterie.cli.main import _cli
-from coterie.cli.options import REMOVED_COMMANDS
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
@@ -60,11 +59,7 @@ def test_every_command_that_is_shown_exists() -> None:
         for words in shown.findall(path.read_text())
     }
     assert len(found) > 200
-    assert not [
-        (file, line)
-        for file, line in sorted(found)
-        if not is_command(line.split()[1:]) and not (line in REMOVED_COMMANDS and file.endswith("options.py"))
-    ]
+    assert not [(file, line) for file, line in sorted(found) if not is_command(line.split()[1:])]
 
 
 def test_every_guide_is_in_the_index() -> None:

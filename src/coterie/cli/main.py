@@ -10,7 +10,6 @@ from collections.abc import Sequence
 import click
 
 from ..errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome
-from ..node.settings import refuse_removed
 from .options import Group
 from .output import fail, tolerate_console, usage_error
 from .program import ProgramError, program_error
@@ -47,14 +46,6 @@ def _operators() -> dict[str, click.Command]:
 
 
 class _Root(Group):
-    def invoke(self, ctx: click.Context) -> object:
-        try:
-            return super().invoke(ctx)
-        except click.NoSuchOption as error:
-            flag = error.option_name
-            refuse_removed(flag.removeprefix("--").replace("-", "_"), f"command line ({flag})")
-            raise
-
     def list_commands(self, ctx: click.Context) -> list[str]:
         return [name for names in _SECTIONS.values() for name in names]
 

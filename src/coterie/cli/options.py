@@ -33,8 +33,6 @@ from .program import program_error
 from .target import is_target, named_program, omitted_target
 
 __all__ = [
-    "REMOVED_COMMANDS",
-    "RENAMED_COMMANDS",
     "SOURCE_VARIABLE",
     "Command",
     "Group",
@@ -182,49 +180,19 @@ class Command(click.Command):
             formatter.write(f"\n{self.epilog}\n")
 
 
-_ISSUE_INSTEAD = "run `coterie security ca issue` where the CA is, and copy the files to the host"
-REMOVED_COMMANDS = {
-    "coterie splits": "keep all strong maps in one database, which `coterie maps` shows",
-    "coterie join": _ISSUE_INSTEAD,
-    "coterie security ca token": _ISSUE_INSTEAD,
-    "coterie security ca tokens": _ISSUE_INSTEAD,
-    "coterie security ca revoke": "there are no join tokens; `coterie security ca deny` revokes a host",
-}
-"""The commands that no longer exist, each with what to use instead."""
-RENAMED_COMMANDS = {
-    **{name: f"services {name}" for name in ("call", "proto", "breakers", "policies", "endpoints")},
-    **{name: f"security {name}" for name in ("api-keys", "audit", "ca", "can", "login", "rekey")},
-    "key": "security cluster-key",
-    "jobs": "schedules",
-    "map": "maps",
-    "edges": "maps edges",
-    "errors": "logs errors",
-    "log-level": "logs level",
-    "in-doubt": "data in-doubt",
-    "check-history": "lab history",
-    "demo": "lab cap",
-    "chaos": "lab chaos",
-}
-"""The words that used to follow `coterie`, each with those that do now."""
-
-
 class Group(click.Group, Command):
-    """A group of commands that knows what an old or a mistyped one may have been."""
+    """A group of commands that suggests the nearest name for a mistyped one."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        word, renamed = args[0], {} if ctx.parent else RENAMED_COMMANDS
+        word = args[0]
         if ctx.resilient_parsing or word.startswith("-") or self.get_command(ctx, word):
             return super().resolve_command(ctx, args)
-        if (command := f"{ctx.command_path} {word}") in REMOVED_COMMANDS:
-            raise InvalidArgument(f"`{command}` was removed", hint=REMOVED_COMMANDS[command])
-        if word in renamed:
-            raise InvalidArgument(f"`{command}` was renamed", hint=f"coterie {renamed[word]}")
         names, known = self.list_commands(ctx), dict[str, str]()
         for name in reversed(names):
             known |= {each: f"{name} {each}" for each in getattr(self.get_command(ctx, name), "commands", ())}
-        known |= renamed | {name: name for name in names}
+        known |= {name: name for name in names}
         near = most_similar(word, known)
         hint = f"Did you mean {known[near]!r}?" if near else f"There are: {', '.join(names)}."
         raise click.UsageError(f"No such command {word!r}. {hint}", ctx)

@@ -18,11 +18,11 @@ import msgspec
 from ..engines import find_engine
 from ..errors import InvalidConfiguration
 from ..kernel.secrets import Secret
-from ..kernel.settings.config import CONFIG_FILE, OPTIONS, REMOVED, NodeConfig, Option
+from ..kernel.settings.config import CONFIG_FILE, OPTIONS, NodeConfig, Option
 from ..ports.engine import RotatingUrl
 from ..ports.ranges import check_known
 
-__all__ = ["KEYS", "Setting", "read_file", "refuse_removed", "resolve"]
+__all__ = ["KEYS", "Setting", "read_file", "resolve"]
 
 KEYS = {key: option.table for option in OPTIONS.values() for key in (option.name, *option.indirect_keys)}
 """What may be set in the file, with its table, and in capitals after `COTERIE_` in the environment."""
@@ -52,9 +52,6 @@ def resolve(
     """
     path = (directory or Path()) / CONFIG_FILE
     file = read_file(path)
-    for variable, text in environ.items():
-        if variable.startswith("COTERIE_") and text:
-            refuse_removed(variable.removeprefix("COTERIE_").lower(), f"environment ({variable})")
     settings: dict[str, Setting] = {}
     secrets: dict[str, Secret] = {}
     for name, option in OPTIONS.items():
@@ -87,13 +84,6 @@ def _with_sources(error: InvalidConfiguration, settings: Mapping[str, Setting]) 
     given = {name: each.source for name, each in settings.items() if each.source != "default"}
     sources = "; ".join(f"{name} from {source}" for name, source in given.items() if name in words)
     return InvalidConfiguration(f"{error.message} [{sources}]" if sources else error.message, hint=error.hint)
-
-
-def refuse_removed(key: str, source: str) -> None:
-    """Raise `InvalidConfiguration` if `key` sets, or says where to get, a setting that no longer exists."""
-    name = key if key in REMOVED else key.removesuffix("_file").removesuffix("_command")
-    if name in REMOVED:
-        raise InvalidConfiguration(f"the setting {name} was removed [{source}]", hint=REMOVED[name])
 
 
 def _secret(option: Option, environ: Mapping[str, str], file: Mapping[str, Any], path: Path) -> Secret | None:
@@ -160,7 +150,7 @@ def read_file(path: Path) -> Mapping[str, Any]:
     for name in filter(None, dict.fromkeys(KEYS.values())):
         table = content[name] = dict(_table(content, name, path))
         for key in list(table):
-            if key in _PLACES or key in REMOVED or name not in _TABLES:
+            if key in _PLACES or name not in _TABLES:
                 _check_place(key, name, (), path)
                 content[key] = table.pop(key)
     return content
@@ -168,7 +158,6 @@ def read_file(path: Path) -> Mapping[str, Any]:
 
 def _check_place(key: str, table: str, others: tuple[str, ...], path: Path) -> None:
     """Raise `InvalidConfiguration` unless `key` is a setting of `table`, or one of the `others`."""
-    refuse_removed(key, str(path))
     where = f"under [{table}]" if table else "above all tables"
     check_known(key, (*others, *_PLACES), f"{path} has an unknown key {key!r} {where}")
     if (home := _PLACES.get(key, table)) != table:

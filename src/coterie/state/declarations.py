@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Concatenate, Literal, Never, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
 from ..errors import InvalidConfiguration
 from ..kernel.declarations import Declarations, checked_function, checked_name
@@ -13,7 +13,6 @@ from ..ports.guarantees import Durability
 from .crdt import Mergeable
 from .large.maps import LargeMap
 from .merged.maps import MergedMap
-from .merged.spec import refuse_removed
 from .strong.counters import StrongCounter
 from .strong.maps import StrongMap
 from .strong.scanning import Scanning, scans
@@ -83,7 +82,6 @@ class StateDeclarations(Declarations):
         write: Who | None = None,
         encrypt: EncryptionKeys | None = None,
         per_tenant: bool = False,
-        **removed: Never,
     ) -> StrongMap[Any] | MergedMap[Any]:
         """Declare a map of values of type `tp`.
 
@@ -96,7 +94,6 @@ class StateDeclarations(Declarations):
         on an engine that gives less. `read` and `write` say which principals the app's code may do that for.
         With `encrypt`, values are stored encrypted. With `per_tenant`, each tenant has its own entries.
         """
-        refuse_removed(removed)
         self.restrict("read", name, read)
         self.restrict("write", name, write)
         self.declare("map", _MapName(checked_name("a map", name)))

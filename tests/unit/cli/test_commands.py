@@ -13,7 +13,6 @@ import pytest
 from commands import Ran, coterie
 
 from coterie.cli.operators import commands
-from coterie.cli.options import RENAMED_COMMANDS
 from coterie.engines.sqlite.lock import WriterLock
 
 PROGRAM = '''
@@ -91,13 +90,6 @@ def test_the_help_lists_commands_and_exit_codes(run: Run) -> None:
         "Engines": "lab verify data",
     }
     assert set(commands()) - {"lab chaos"} <= set(" ".join(listed.values()).split())
-
-
-@pytest.mark.parametrize(("old", "new"), RENAMED_COMMANDS.items())
-def test_an_old_command_is_refused_with_its_new_name(run: Run, old: str, new: str) -> None:
-    ran = run(old, "APP", "--json")
-    assert (ran.returncode, ran.json["error"]["hint"]) == (2, f"coterie {new}")
-    assert run(*new.split(), "--help").stdout.startswith(f"Usage: coterie {new} ")
 
 
 def test_an_edge_takes_only_some_commands_of_a_group(run: Run) -> None:

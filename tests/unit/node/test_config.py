@@ -104,7 +104,6 @@ def test_a_wrong_file_is_explained(tmp_path: Path, content: str, message: str) -
     [
         ({"listen": "localhost"}, "listen must be HOST:PORT"),
         ({"listen": "h:99999"}, "listen must be"),
-        ({"listen": "tunnel:0"}, "tunnels were removed.*edge node"),
         ({"http": "unix:/x"}, "http must be"),
         ({"engine": "sqlite"}, "engine must be a URL"),
         ({"name": "a b"}, "no space"),

@@ -25,7 +25,7 @@ from ..telemetry.logs import parse_levels
 from .addresses import parse_advertise
 from .edges import check_centre, parse_sync
 
-__all__ = ["CONFIG_FILE", "DEFAULT_URL", "MIN_AUDIT_S", "OPTIONS", "REMOVED", "NodeConfig", "Option"]
+__all__ = ["CONFIG_FILE", "DEFAULT_URL", "MIN_AUDIT_S", "OPTIONS", "NodeConfig", "Option"]
 
 T = TypeVar("T")
 
@@ -33,16 +33,6 @@ CONFIG_FILE = "coterie.toml"
 DEFAULT_URL = "sqlite:///{data}/{app}.db"
 """The engine of an app when none is named."""
 MIN_AUDIT_S = 30 * DAY_S
-
-REMOVED: dict[str, str] = {
-    "log": "the engine for events is now set by events, --events or COTERIE_EVENTS",
-    "wire": "nodes call each other directly, at their --listen addresses; see docs/deploy.md#behind-nat",
-    "tunnel": "connect the hosts by a VPN, or run the one behind NAT as an edge node, with --edge",
-    "ca": "nodes do not issue certificates: run `coterie security ca issue --ca FILE`, "
-    "and copy the files to the host",
-    "join_token": "run `coterie security ca issue` where the CA is, and copy the files to this host",
-}
-"""The settings that no longer exist, each with what to use instead."""
 
 _IN_TABLES = {
     "node": "name listen advertise lease_s gossip_s drain_s shutdown_delay_s region zone release weight",
@@ -54,9 +44,6 @@ _IN_TABLES = {
     "telemetry": "tracing trace_sample trace_slow_s trace_incoming_per_s log_level log_format",
 }
 """The settings in each table of the file. Those that say where the data is stand above all tables."""
-
-_SPLIT = re.compile(r"(?:^|\s)[A-Za-z][\w-]*=\w+:|,\s*(?:postgres|postgresql|sqlite)://")
-"""Finds `NAME=URL`, or a second database after a comma."""
 
 
 class Option(msgspec.Struct, frozen=True, kw_only=True):
@@ -279,8 +266,6 @@ class NodeConfig:
             )
 
     def _check_addresses(self) -> None:
-        if self.listen == "tunnel:0":
-            raise InvalidConfiguration("listen is tunnel:0, but tunnels were removed", hint=REMOVED["tunnel"])
         on_tcp = not self.listen.startswith(("unix:", "memory:"))
         if on_tcp:
             _check_address("listen", self.listen, "unix:/path")
@@ -298,11 +283,6 @@ class NodeConfig:
                 raise InvalidConfiguration("advertise only applies to nodes that listen on a TCP port")
 
     def _check_urls(self) -> None:
-        if _SPLIT.search(self.store):
-            raise InvalidConfiguration(
-                "store names the databases of a split, but splits were removed",
-                hint="give store the URL of one database; topics and actors still shard",
-            )
         for name, url in {
             "engine": self.engine,
             "store": self.store,

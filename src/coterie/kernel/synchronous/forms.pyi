@@ -13,7 +13,7 @@ from collections.abc import (
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import datetime
 from types import TracebackType
-from typing import Any, Generic, Never, NoReturn, ParamSpec, Self, TypeVar, TypeVarTuple, overload
+from typing import Any, Generic, NoReturn, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
 from coterie.calls.resilience.shared_rate import RateLimit
 from coterie.events.events import Event
@@ -396,21 +396,15 @@ class BlockingQuery(_Form, Generic[_R]):
 class BlockingMergedMap(_Form, Generic[_Mergeable]):
     @property
     def name(self) -> str: ...
-    def get(self, key: str, *, fresh: bool = False, **removed: Never) -> _Mergeable:
+    def get(self, key: str, *, fresh: bool = False) -> _Mergeable:
         """Return a snapshot of the value of `key`."""
     def update(
-        self,
-        key: str,
-        fn: Callable[[_Mergeable], object],
-        *,
-        durable: bool = False,
-        once: bool = True,
-        **removed: Never,
+        self, key: str, fn: Callable[[_Mergeable], object], *, durable: bool = False, once: bool = True
     ) -> _Mergeable:
         """Call `fn` with a draft of the value, store what it does as one change, and return the new value."""
-    def put(self, key: str, value: object, *, durable: bool = False, **removed: Never) -> None:
+    def put(self, key: str, value: object, *, durable: bool = False) -> None:
         """Make `key` read as `value`: elements for a set, a number for a counter, a dict for a record."""
-    def delete(self, key: str, *, durable: bool = False, **removed: Never) -> None:
+    def delete(self, key: str, *, durable: bool = False) -> None:
         """Remove all that its node has seen of `key`. Concurrent changes survive."""
     def scan(
         self, prefix: str = "", *, limit: int | None = None, fresh: bool = False

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from typing import Literal, Never, TypeVar
+from typing import Literal, TypeVar
 
 from ...errors import (
     InvalidArgument,
@@ -38,7 +38,7 @@ from ..strong import Item, MapChange
 from .access import Access
 from .changes import NO_DOT
 from .skew import CheckedClock
-from .spec import MapSpec, refuse_removed
+from .spec import MapSpec
 
 __all__ = ["MergedMap"]
 
@@ -66,9 +66,9 @@ class MergedMap(MapSpec[M], Synchronous):
     def __repr__(self) -> str:
         return f"MergedMap({self.name!r}, {self.kind.name})"
 
-    async def get(self, key: str, *, fresh: bool = False, **removed: Never) -> M:
+    async def get(self, key: str, *, fresh: bool = False) -> M:
         """Return a snapshot of the value of `key`."""
-        access, stored = self._locate(key, "read", removed, fresh=fresh)
+        access, stored = self._locate(key, "read", fresh=fresh)
 
         async def live() -> Entries:
             with access.operations.begin("get", self.name, stored):
@@ -84,13 +84,7 @@ class MergedMap(MapSpec[M], Synchronous):
         )
 
     async def update(
-        self,
-        key: str,
-        fn: Callable[[M], object],
-        *,
-        durable: bool = False,
-        once: bool = True,
-        **removed: Never,
+        self, key: str, fn: Callable[[M], object], *, durable: bool = False, once: bool = True
     ) -> M:
         """Call `fn` with a draft of the value, store what it does as one change, and return the new value.
 
@@ -99,21 +93,21 @@ class MergedMap(MapSpec[M], Synchronous):
         512 KiB raises `TooLarge`. Where code may run again, `once=False` makes a change that does no harm
         twice without a commit in the Store.
         """
-        access, stored = self._locate(key, "write", removed, durable=durable, once=once)
+        access, stored = self._locate(key, "write", durable=durable, once=once)
         access.operations.authorize("read", self.name, key)  # `fn` sees the value.
         return self.kind.view(await self._write(access, stored, fn, durable=durable, once=once))
 
-    async def put(self, key: str, value: object, *, durable: bool = False, **removed: Never) -> None:
+    async def put(self, key: str, value: object, *, durable: bool = False) -> None:
         """Make `key` read as `value`: elements for a set, a number for a counter, a dict for a record.
 
         It replaces what its node has seen. Concurrent changes still merge in. Errors are as for `update`.
         """
-        access, stored = self._locate(key, "write", removed, durable=durable)
+        access, stored = self._locate(key, "write", durable=durable)
         await self._write(access, stored, lambda draft: self.kind.assign(draft, value), durable=durable)
 
-    async def delete(self, key: str, *, durable: bool = False, **removed: Never) -> None:
+    async def delete(self, key: str, *, durable: bool = False) -> None:
         """Remove all that its node has seen of `key`. Concurrent changes survive."""
-        access, stored = self._locate(key, "write", removed, durable=durable)
+        access, stored = self._locate(key, "write", durable=durable)
         await self._write(access, stored, None, durable=durable)
 
     def _digest(self, edit: Callable[[M], object] | None, captured: bytes) -> bytes:
@@ -237,12 +231,9 @@ class MergedMap(MapSpec[M], Synchronous):
         access = bound(Access, self)
         return access, f"{self.name}/{tenant_prefix(self) if self.per_tenant else ''}"
 
-    def _locate(
-        self, key: str, action: Literal["read", "write"], removed: Mapping[str, object], **flags: object
-    ) -> tuple[Access, str]:
+    def _locate(self, key: str, action: Literal["read", "write"], **flags: object) -> tuple[Access, str]:
         if not self._checked(key):
             raise InvalidArgument(f"a key of the map {self.name!r} must not be empty")
-        refuse_removed(removed)
         _check_flags(**flags)
         access, base = self._bound()
         if access.operations.has_rules:

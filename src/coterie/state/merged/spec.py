@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Generic, TypeVar
 
 from ...errors import InvalidArgument, InvalidConfiguration
@@ -11,18 +10,12 @@ from ...ports.ranges import DAY_S, Range
 from ..crdt import EMPTY, Entries, Kind, Mergeable, kind_of
 from ..crdt.deadlines import has_expired
 
-__all__ = ["CAUSAL", "MapSpec", "describe_log", "prefix_of", "refuse_removed", "topic_of"]
+__all__ = ["CAUSAL", "MapSpec", "describe_log", "prefix_of", "topic_of"]
 
 M = TypeVar("M", bound=Mergeable)
 
 CAUSAL = "_causal"
 """The name of the log that all causal maps share. An eventual map has a log of its own name."""
-
-_REMOVED = {
-    "replicas": "every node has a copy. Use copied=False for a map that is too large for that",
-    "read": "use fresh=True, which first reads all that the engine has",
-    "write": "use durable=True, which waits until the engine has the change",
-}
 
 
 class MapSpec(Generic[M]):
@@ -63,13 +56,6 @@ class MapSpec(Generic[M]):
             f"the {self.consistency} map {self.name!r} cannot be part of a transaction",
             hint="update it after the transaction, or in the handler of an event that it publishes",
         )
-
-
-def refuse_removed(options: Iterable[str]) -> None:
-    """Raise `TypeError` for any of these keyword arguments, and say what replaces one that was removed."""
-    for name in options:
-        remedy = f" any more: {_REMOVED[name]}" if name in _REMOVED else ""
-        raise TypeError(f"maps take no argument {name}={remedy}")
 
 
 def describe_log(log: str) -> str:
