@@ -41,8 +41,11 @@ class Sale(msgspec.Struct):
 def with_ledger() -> tuple[App, Topic[Sale], Ledger[Sale]]:
     app = App("shop")
     sales = app.topic("sales", Sale, partitions=1)
-    key = app.secret("ledger")
-    return app, sales, app.ledger(sales, origin=SIGNER.verifier.name, key=key, id=attrgetter("id"))
+    return (
+        app,
+        sales,
+        app.ledger(sales, origin=SIGNER.verifier.name, key_env="LEDGER_KEY", id=attrgetter("id")),
+    )
 
 
 def only_storing() -> tuple[App, Topic[Sale]]:
@@ -90,7 +93,7 @@ async def proofs(size: int) -> list[Row]:
 
 def run(quick: bool = False) -> list[Row]:
     """Measure the two groups in turns, and then the proofs."""
-    count, secrets = 10_000 if quick else 40_000, {"COTERIE_SECRET_LEDGER": SIGNER.reveal()}
+    count, secrets = 10_000 if quick else 40_000, {"LEDGER_KEY": SIGNER.reveal()}
     with asyncio.Runner(loop_factory=loop_factory) as runner, patch.dict(os.environ, secrets):
         turns = {
             "raw": lambda: runner.run(rate(*only_storing(), count)),

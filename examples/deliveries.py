@@ -35,7 +35,7 @@ class Delivery:
 
 app = App("mill")
 deliveries = app.topic("deliveries", Delivery, partitions=1, format=Json())
-ledger = app.ledger(deliveries, origin=ORIGIN, key=app.secret("ledger"))
+ledger = app.ledger(deliveries, origin=ORIGIN, key_env="LEDGER_KEY")
 
 
 @app.service
@@ -97,6 +97,8 @@ async def main(policy: str) -> None:
 
 if __name__ == "__main__":
     with TemporaryDirectory() as folder:
-        key = os.environ["COTERIE_SECRET_LEDGER_FILE"] = str(Path(folder, "ledger.key"))
+        key = str(Path(folder, "ledger.key"))
         make_key = [sys.executable, "-m", "coterie", "ledger", "key", ORIGIN, key]
-        asyncio.run(main(subprocess.check_output(make_key, text=True)))  # noqa: S603
+        public_policy = subprocess.check_output(make_key, text=True)  # noqa: S603
+        os.environ["LEDGER_KEY"] = Path(key).read_text()
+        asyncio.run(main(public_policy))

@@ -2,7 +2,8 @@
 
     pip install 'coterie[security]' opentimestamps
     coterie ledger key shop.example/records records.key
-    COTERIE_SECRET_LEDGER_FILE=records.key coterie run examples/timestamps.py
+    export LEDGER_KEY=$(cat records.key)
+    coterie run examples/timestamps.py
     coterie services call examples/timestamps.py Books.write '{"record": "sold: 1 bicycle"}'
     coterie workflows examples/timestamps.py         checkpoints that wait for a block
 
@@ -48,7 +49,7 @@ class Stamp:
 
 
 records = app.topic("records", str, partitions=1)
-ledger = app.ledger(records, origin="shop.example/records", key=app.secret("ledger"))
+ledger = app.ledger(records, origin="shop.example/records", key_env="LEDGER_KEY")
 stamps = app.map("stamps", Stamp)
 """By the size of the ledger, in 16 digits."""
 

@@ -1,7 +1,6 @@
-"""Who may do what: principals, roles, tenants, secrets and keys, and receipts of what was done."""
+"""Who may do what: principals, roles, tenants, keys, and receipts of what was done."""
 
 from .kernel.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
-from .kernel.secrets import Secret
 from .kernel.tenancy import Quota, as_tenant
 from .ports.codec import EncryptionKeys
 from .ports.context import Principal
@@ -17,7 +16,6 @@ __all__ = [
     "Quota",
     "Receipt",
     "Role",
-    "Secret",
     "acting_as",
     "allow",
     "as_tenant",

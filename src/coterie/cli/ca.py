@@ -107,7 +107,7 @@ def init(
             )
     if from_key and (not config.cluster_key or cluster != DEFAULT_CLUSTER):
         raise InvalidArgument("--from-key needs COTERIE_CLUSTER_KEY, and cannot be combined with --cluster")
-    now, entropy, key = time.time(), SystemEntropy(), config.cluster_key if from_key else ""
+    now, entropy, key = time.time(), SystemEntropy(), config.lines("cluster_key")[0] if from_key else ""
     authority = Authority.create(now, entropy, cluster=cluster, cluster_key=key)
     authority.issue_files(
         directory, app.name, host or socket.gethostname(), now, entropy, lifetime_s=lifetime_s

@@ -18,7 +18,6 @@ from click.shell_completion import CompletionItem
 from ..errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable, most_similar
 from ..kernel import Runtime
 from ..kernel.executions import OUTAGES
-from ..kernel.secrets import Secret
 from ..kernel.settings.config import OPTIONS, Option
 from ..kernel.tenancy import as_tenant
 from ..node import App, Connection, NodeConfig, connect, load_app
@@ -260,9 +259,6 @@ def note_unknown_variables(app: App, *, only_misspelt: bool = False) -> None:
     """Warn about environment variables that look like settings and are none."""
     known = [SOURCE_VARIABLE, *(f"COTERIE_{key.upper()}" for key in KEYS)]
     known += [database.variable for database in app.databases.values()]
-    known += [
-        each.variable + end for each in app.declared(Secret).values() for end in ("", "_FILE", "_COMMAND")
-    ]
     endings = [name.removeprefix("COTERIE_") for name in known]  # With the prefix, all would be similar.
     for name in sorted(os.environ):
         if name.startswith("COTERIE_") and name not in known and not name.startswith("COTERIE_LAB_"):

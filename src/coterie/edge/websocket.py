@@ -27,9 +27,9 @@ _MAX_PROBLEM_BYTES = 4096
 async def dial(config: NodeConfig, url: str) -> AsyncGenerator[Link, None]:
     """Connect to the gateway at `url`. Raises `PermissionDenied` or `Unavailable`.
 
-    Each connection reads the token and the certificates again, so they can be rotated without a restart.
+    Each connection reads the certificates again, so they can be rotated without a restart.
     """
-    token = config.versions("edge_token")[0]
+    token = config.lines("edge_token")[0]
 
     async def handshake(
         request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hmac
-from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from urllib.parse import urlsplit
 
@@ -49,11 +48,8 @@ class Access:
     """
 
     def __init__(self, config: GatewayConfig, runtime: Runtime | None = None) -> None:
-        rotating = None if runtime is None else runtime.config.secrets.get("http_token")
-        self.tokens: Callable[[], tuple[str, ...]] = (
-            rotating.versions if rotating else lambda: (config.token,)
-        )
-        """Returns the versions of the node's token, the newest first."""
+        self.tokens: tuple[str, ...] = tuple(config.token.splitlines()) or ("",)
+        """The lines of the node's token, each of which is accepted."""
         self.budgets: Budgets | None = None if runtime is None else runtime.bindings.get(Budgets)
         self.homes: Homes | None = None if runtime is None else runtime.bindings.get(Homes)
         hosts = config.trusted_hosts
@@ -113,7 +109,7 @@ class Access:
         return scheme.lower() == b"bearer" and bool(given := given.strip()) and self._is_token(given)
 
     def _is_token(self, given: bytes) -> bool:
-        return any(hmac.compare_digest(given, each.encode()) for each in self.tokens())
+        return any(hmac.compare_digest(given, each.encode()) for each in self.tokens)
 
     def _is_allowed_origin(self, exchange: Exchange) -> bool:
         return exchange.headers.get(b"origin") in self._origins

@@ -133,7 +133,9 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
     def __post_init__(self) -> None:
         check_fields(self)
-        if self.token and (len(self.token) < 16 or not self.token.isascii() or not self.token.isprintable()):
+        if any(
+            len(each) < 16 or not each.isascii() or not each.isprintable() for each in self.token.splitlines()
+        ):
             raise InvalidConfiguration(
                 "token must have at least 16 printable ASCII characters",
                 hint="make one: python -c 'import secrets; print(secrets.token_urlsafe(32))'",

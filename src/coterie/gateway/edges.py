@@ -88,5 +88,5 @@ async def serve_edge(
     with block.admit(session, guard.close, config.max_edges), suppress(OSError):
         guard.keep_checking(check_credential, config.heartbeat_s)
         await exchange.start_stream(NDJSON)
-        async with asyncio.timeout(DAY_S):  # A new handshake picks up rotated tokens and certificates.
+        async with asyncio.timeout(DAY_S):  # A new handshake picks up rotated certificates.
             await session.serve()

@@ -48,7 +48,7 @@ class Tickets:
     async def issue(self, ticket: Ticket, ttl_s: float) -> str:
         """Store a ticket that expires in `ttl_s`, and return its text. Nobody can look that up later."""
         text = f"ct_{tenant_tag(ticket.tenant)}{self._entropy.secret(24).hex()}"
-        key = _key(text, self._tokens()[0])
+        key = _key(text, self._tokens[0])
         if ticket.tenant and self._budgets is not None:
             (put,) = self._table.put(key, ticket).puts
             self._budgets.charge(ticket.tenant, len(put.key) + len(put.value))
@@ -58,7 +58,7 @@ class Tickets:
 
     async def verify(self, text: str, topic: str, now: float) -> Ticket:
         """Return the ticket with this text; raise a 401 unless there is one, for `topic`, and valid `now`."""
-        for token in self._tokens() if _FORMAT.fullmatch(text) else ():
+        for token in self._tokens if _FORMAT.fullmatch(text) else ():
             if (row := await self._table.get(_key(text, token))) is not None:
                 break
         else:

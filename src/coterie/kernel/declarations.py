@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
-from pathlib import Path
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from ..errors import InvalidConfiguration
@@ -13,7 +12,6 @@ from ..ports.annotations import signature_of
 from ..ports.codec import EncryptionKeys
 from .operations import Observer
 from .rules import Action, Grant, Role, Rule, Who, allow
-from .secrets import Secret
 from .sessions.session import Session, open_session
 from .synchronous import Presence, Synchronous, is_async
 from .tenancy import Quota, Quotas
@@ -70,7 +68,7 @@ class Declarations:
         self.target: str = "TARGET"
         """How the command line has named this app, for the commands that the console shows."""
         self.features: set[str] = set()
-        """Which optional blocks its nodes have to load, such as `topics` or `secrets`."""
+        """Which optional blocks its nodes have to load, such as `topics`."""
         self.everything: list[tuple[str, Any]] = []
         """Pairs of what messages call a declaration, and the declaration."""
         self.presence: Presence = Presence(self.connect)
@@ -118,26 +116,6 @@ class Declarations:
         """
         self.grants.append(Grant(role, to))
         return role
-
-    def secret(
-        self,
-        name: str,
-        *,
-        env: str = "",
-        file: str | Path = "",
-        command: str | Sequence[str] = (),
-        refresh_s: float | None = None,
-    ) -> Secret:
-        """Declare a secret. A node does not start without it, and notices when it changes.
-
-        It comes from the variable `env`, by default `COTERIE_SECRET_<NAME>`, or from what that variable names
-        with `_FILE` or `_COMMAND` appended. Failing that, from `file` or the output of `command`. Failing
-        that, from the file `name` in `$CREDENTIALS_DIRECTORY` or `/run/secrets`. By default, a file is read
-        again every second, and a command runs every minute.
-        """
-        self.features.add("secrets")
-        checked_name("a secret", name)
-        return self.declare("secret", Secret(name, env=env, file=file, command=command, refresh_s=refresh_s))
 
     def encrypt_results(self, keys: EncryptionKeys) -> None:
         """Encrypt the results that Coterie stores in order to return them again.

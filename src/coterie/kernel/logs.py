@@ -60,9 +60,8 @@ class LogBlock(Block):
         self._timer: asyncio.TimerHandle | None = None
         self._until: float | None = None
         add_context()
-        conceal(
-            "(settings)", runtime.config.cluster_key, runtime.config.http_token, runtime.config.edge_token
-        )
+        for name in ("cluster_key", "http_token", "edge_token"):
+            conceal(*runtime.config.lines(name))
         ERRORS.answer(runtime, self._errors)
         SET_LEVELS.answer(runtime, self._change)
         LEVELS.answer(runtime, lambda _: self._levels())

@@ -19,7 +19,6 @@ from ..kernel.stalls import StallBlock
 from ..security.exports import ExportBlock
 from ..security.ledger.declarations import LedgerBlock
 from ..security.permission_block import PermissionBlock
-from ..security.secret_block import SecretBlock
 from ..security.tenant_block import TenantBlock
 from ..state.coordination import CoordinationBlock
 from ..state.large.block import LargeMapBlock
@@ -74,7 +73,7 @@ def blocks_of_process(
     serves: bool,
 ) -> Iterator[type[Block]]:
     """Yield all blocks of a node or a caller: those of its app, `extra`, and those that its settings need."""
-    yield from _credentials(app, config, ports)
+    yield from _credentials(ports)
     if config.tracing == "on":
         yield TracingBlock
     if serves and "lifespans" in app.features:  # It opens before the app's work, and closes after it.
@@ -91,9 +90,7 @@ def blocks_of_process(
         yield from (LogBlock, HealthBlock, StallBlock)
 
 
-def _credentials(app: Declarations, config: NodeConfig, ports: Ports) -> Iterator[type[Block]]:
-    if "secrets" in app.features or config.secrets:
-        yield SecretBlock
+def _credentials(ports: Ports) -> Iterator[type[Block]]:
     if ports.credentials is not None and ports.credentials.from_key:
         yield TlsBlock
     elif ports.credentials is not None:

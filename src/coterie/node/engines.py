@@ -9,7 +9,6 @@ import os
 import socket
 from collections.abc import Iterable, Sequence
 from contextlib import AsyncExitStack
-from functools import partial
 from typing import NamedTuple
 
 from ..engines import engines_that_outlive, find_engine, find_storage, load
@@ -86,7 +85,6 @@ def open_wire(config: NodeConfig, *, entropy: Entropy, credentials: Credentials 
     only_tls = credentials is not None and (config.tls == "always" or not credentials.from_key)
     wire_config = WireConfig(
         cluster_key="" if only_tls else config.cluster_key,
-        rotated_keys=partial(config.versions, "cluster_key"),
         credentials=credentials,
         mesh=config.tls == "mesh",
     )

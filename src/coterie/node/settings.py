@@ -9,22 +9,19 @@ from __future__ import annotations
 import codecs
 import re
 from collections.abc import Mapping
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from ..engines import find_engine
 from ..errors import InvalidConfiguration
-from ..kernel.secrets import Secret
-from ..kernel.settings.config import CONFIG_FILE, OPTIONS, NodeConfig, Option
-from ..ports.engine import RotatingUrl
+from ..kernel.secrets import read_secret
+from ..kernel.settings.config import CONFIG_FILE, OPTIONS, NodeConfig, Option, check_lines
 from ..ports.ranges import check_known
 
 __all__ = ["KEYS", "Setting", "read_file", "resolve"]
 
-KEYS = {key: option.table for option in OPTIONS.values() for key in (option.name, *option.indirect_keys)}
+KEYS = {key: option.table for option in OPTIONS.values() for key in (option.name, option.file_key) if key}
 """What may be set in the file, with its table, and in capitals after `COTERIE_` in the environment."""
 
 _PLACES = {**KEYS, "program": ""}
@@ -53,13 +50,11 @@ def resolve(
     path = (directory or Path()) / CONFIG_FILE
     file = read_file(path)
     settings: dict[str, Setting] = {}
-    secrets: dict[str, Secret] = {}
     for name, option in OPTIONS.items():
         if command_line.get(name) is not None:
             value, source = command_line[name], f"command line ({option.flag})"
-        elif secret := _secret(option, environ, file, path):
-            secrets[name] = secret
-            value, source = secret.versions()[0], secret.source
+        elif secret_file := _secret_file(option, environ, file, path):
+            value, source = _read_setting(option, secret_file), f"the file {secret_file}"
         elif option.environment in environ:
             value, source = environ[option.environment], f"environment ({option.environment})"
         elif name in file:
@@ -70,10 +65,9 @@ def resolve(
     if settings["edge"].value and settings["http"].source == "default":  # An edge opens no port unasked.
         settings["http"] = Setting(OPTIONS["http"], "off", "default")
     values = {name: setting.value for name, setting in settings.items()}
-    values |= {name: RotatingUrl(secret.versions) for name, secret in secrets.items() if OPTIONS[name].url}
     values |= {name: _table(file, name, path) for name in _TABLES}
     try:
-        return NodeConfig(**values, secrets=secrets), list(settings.values())
+        return NodeConfig(**values), list(settings.values())
     except InvalidConfiguration as error:
         raise _with_sources(error, settings) from error
 
@@ -86,37 +80,31 @@ def _with_sources(error: InvalidConfiguration, settings: Mapping[str, Setting]) 
     return InvalidConfiguration(f"{error.message} [{sources}]" if sources else error.message, hint=error.hint)
 
 
-def _secret(option: Option, environ: Mapping[str, str], file: Mapping[str, Any], path: Path) -> Secret | None:
-    """Return where a setting comes from, if that is a file or a command."""
-    if not option.indirect_keys:
+def _secret_file(
+    option: Option, environ: Mapping[str, str], file: Mapping[str, Any], path: Path
+) -> Path | None:
+    """Return the file that holds a setting, if it comes from one."""
+    if not option.file_key:
         return None
-    name, keys = option.name, (option.name, *option.indirect_keys)
+    keys = (option.name, option.file_key)
     given = {key: environ[variable] for key in keys if (variable := f"COTERIE_{key.upper()}") in environ}
     given = given or {key: file[key] for key in keys if key in file}
     if len(given) > 1:
         raise InvalidConfiguration(f"{' and '.join(given)} are both set", hint="keep one")
-    if not given or name in given:
+    if option.file_key not in given:
         return None
-    ((key, source),) = given.items()
-    if type(source) is not str or not source:
-        raise InvalidConfiguration(f"{key} must be text, and not empty")
-    if key.endswith("_file"):
-        secret = Secret(name, env=option.environment, file=(path.parent / source).absolute())
-    else:
-        secret = Secret(name, env=option.environment, command=source)
-    secret.require(_check_lines if option.secret else partial(_check_new_url, secret.versions()[0]))
-    return secret
+    if type(source := given[option.file_key]) is not str or not source:
+        raise InvalidConfiguration(f"{option.file_key} must be text, and not empty")
+    return (path.parent / source).absolute()
 
 
-def _check_lines(versions: tuple[str, ...]) -> None:
-    if len(versions) > 4 or any(len(each) < 16 or " " in each or each[0] == "#" for each in versions):
-        raise InvalidConfiguration("it must have 1 to 4 lines of at least 16 characters, without spaces")
-
-
-def _check_new_url(first: str, versions: tuple[str, ...]) -> None:
-    places = {(url.partition(":")[0], url.partition("@")[2] or url) for url in (first, versions[0])}
-    if versions[0] != first and (len(places) > 1 or not find_engine(first).rotates_login):
-        raise InvalidConfiguration("this change of the URL needs a restart of the node")
+def _read_setting(option: Option, file: Path) -> str:
+    """Return all lines of a key or a token, or the first line of a URL."""
+    lines = read_secret(option.name, file=file)
+    if option.url:
+        return lines[0]
+    check_lines(f"{option.name} from the file {file}", lines)
+    return "\n".join(lines)
 
 
 def _parsed(option: Option, value: object, source: str) -> object:

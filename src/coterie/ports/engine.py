@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol, Self
+from collections.abc import Mapping
+from typing import Protocol
 
 import msgspec
 
@@ -24,7 +24,6 @@ __all__ = [
     "Guarantees",
     "OpenEngine",
     "OpenTopic",
-    "RotatingUrl",
     "mask_url",
 ]
 
@@ -38,18 +37,6 @@ The third alternative finds a login after a mistyped `://`, such as `postgresql:
 _SECRET_OPTION = re.compile(
     r"([?&;][^=&;]*(?:pass|pwd|secret|token|key|cred)[^=&;]*=)[^&;#\s]+", re.IGNORECASE
 )
-
-
-class RotatingUrl(str):
-    """An engine's URL from a file or a command. `versions()[0]` is the same URL with the latest login."""
-
-    __slots__ = ("versions",)
-    versions: Callable[[], Sequence[str]]
-
-    def __new__(cls, versions: Callable[[], Sequence[str]]) -> Self:
-        url = super().__new__(cls, versions()[0])
-        url.versions = versions
-        return url
 
 
 def mask_url(text: str) -> str:
@@ -137,8 +124,6 @@ class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
     """Reference to the function that opens topics of other programs: an `OpenTopic`. Empty if it has none."""
     open_rows: str = ""
     """Reference to what opens the rows of large maps: an `OpenRows`. Empty if it has none."""
-    rotates_login: bool = False
-    """Whether it takes the latest user and password of a `RotatingUrl` each time it logs in."""
     cloudevents_prefix: str = "ce-"
     """What the headers with the attributes of a CloudEvent begin with in those topics."""
     guarantees: str = ""

@@ -16,6 +16,7 @@ from guarded_shop import bearer, served
 from coterie import App
 from coterie.access import ANYONE, Principal, acting_as, allow, as_tenant, principal
 from coterie.errors import PermissionDenied
+from coterie.kernel.secrets import read_secret
 from coterie.node import Node, NodeConfig
 from coterie.node.mount import asgi
 from coterie.security.api_keys import ApiKeys
@@ -85,7 +86,7 @@ async def test_a_stream_keeps_its_principal_to_the_end(remote: bool, tmp_path: P
 
 def test_a_comment_in_a_secret_is_no_key(tmp_path: Path) -> None:
     (tmp_path / "keys").write_text("# The keys of the production cluster\nnew\n#leaked\n")
-    assert App("notes").secret("keys", file=tmp_path / "keys").versions() == ("new",)
+    assert read_secret("the key", file=tmp_path / "keys") == ("new",)
 
 
 def test_git_ignores_keys_in_the_default_directory(tmp_path: Path) -> None:

@@ -1,9 +1,8 @@
-"""An attacker has the engine's files. Also: how keys are rotated, so that a leaked one becomes useless."""
+"""An attacker has the engine's files."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
@@ -11,8 +10,7 @@ from pathlib import Path
 import pytest
 
 from coterie import App, Retry, Transaction, idempotency_key, idempotent, step
-from coterie.access import EncryptionKeys, as_tenant
-from coterie.cli import main
+from coterie.access import EncryptionKeys
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration, Unavailable
 from coterie.kernel.results import EncryptedResults
 from coterie.node.compatibility import compare
@@ -23,27 +21,21 @@ from coterie.testing import Cluster
 
 pytestmark = pytest.mark.exhaustive
 
-OLD, NEW, OWN = "o" * 32, "n" * 32, "t" * 32
+OLD = "o" * 32
 
 
 class Clinic:
-    """An app whose keys are in a file."""
+    """An app with encrypted values."""
 
     def __init__(self, folder: Path) -> None:
-        self.file, self.url = folder / "keys", f"sqlite:///{folder}/clinic.db"
-        self.file.write_text(OLD)
+        self.folder, self.url = folder, f"sqlite:///{folder}/clinic.db"
         self.app = App("clinic")
-        self.secret = self.app.secret("keys", file=self.file, refresh_s=3600)
-        self.keys = EncryptionKeys(self.secret)
+        self.keys = EncryptionKeys(OLD)
         self.notes = self.app.map("notes", str, encrypt=self.keys)
         self.visits = self.app.topic("visits", str, partitions=1, encrypt=self.keys)
 
-    def use(self, *lines: str) -> None:
-        self.file.write_text("\n".join(lines))
-        self.secret.reload()
-
     def stolen(self) -> bytes:
-        return b"".join(each.read_bytes() for each in self.file.parent.glob("clinic.db*") if each.is_file())
+        return b"".join(each.read_bytes() for each in self.folder.glob("clinic.db*") if each.is_file())
 
 
 @pytest.fixture
@@ -174,71 +166,6 @@ async def test_plaintext_in_the_engine_is_refused(clinic: Clinic) -> None:
         assert not (await real.runs().read("treat/due")).began
 
 
-async def test_rekey_loses_no_write(clinic: Clinic) -> None:
-    notes = clinic.notes
-    async with clinic.app.connect("memory:") as connection:
-        for number in range(250):
-            await notes.put(f"{number:03}", "before")
-        clinic.use(NEW, OLD)
-        rekeying = asyncio.create_task(rekey(connection.runtime))
-        await asyncio.sleep(0)  # It has now read its first page.
-        await notes.put("000", "meanwhile")
-        await notes.delete("001")
-        await rekeying
-        clinic.use(NEW)
-        assert [item.value async for item in notes.scan()] == ["meanwhile"] + ["before"] * 248
-
-
-async def test_rekey_reports_what_it_cannot_rewrite(clinic: Clinic) -> None:
-    @clinic.app.workflow(encrypt=clinic.keys)
-    async def treat(illness: str) -> None: ...
-
-    async with clinic.app.connect("memory:") as connection:
-        await treat.start("measles")
-        await clinic.visits.publish("measles")
-        await clinic.visits.publish("measles", after_s=3600)
-        assert not await rekey(connection.runtime)
-        clinic.use(NEW, OLD)
-        found = {each.place: (each.state, each.values) for each in await rekey(connection.runtime)}
-    assert found == dict.fromkeys(("topic visits", "topic records", "workflow records"), ("remaining", 1))
-
-
-async def test_a_missing_key_loses_nothing(clinic: Clinic, caplog: pytest.LogCaptureFixture) -> None:
-    handled: asyncio.Queue[str] = asyncio.Queue()
-
-    @clinic.visits.subscribe(group="filing", retry=Retry(attempts=1), start="earliest")
-    async def file(illness: str) -> None:
-        handled.put_nowait(illness)
-
-    async with clinic.app.connect(clinic.url):
-        await clinic.notes.put("ada", "measles")
-        await clinic.visits.publish("measles")
-    clinic.use(NEW)
-    async with Cluster(clinic.app, nodes=1, engine=clinic.url, lease_s=60):
-        while "does not have" not in caplog.text:
-            await asyncio.sleep(0.01)
-        assert "visits-dead" not in caplog.text
-        with pytest.raises(CorruptData, match="does not have"):
-            await anext(clinic.notes.scan())
-        clinic.use(NEW, OLD)
-        assert await handled.get() == "measles"
-
-
-async def test_a_tenant_s_data_goes_with_its_key(clinic: Clinic) -> None:
-    files = clinic.app.map("files", str, encrypt=clinic.keys, per_tenant=True)
-    async with clinic.app.connect("memory:") as connection:
-        for tenant in ("acme", "globex"):
-            with as_tenant(tenant):
-                await files.put("a", tenant)
-        clinic.use(f"tenant:acme {OWN}", OLD)
-        assert [each.values for each in await rekey(connection.runtime)] == [1]
-        clinic.use(OLD)
-        with as_tenant("globex"):
-            assert await files.get("a") == "globex"
-        with as_tenant("acme"), pytest.raises(CorruptData):
-            await files.get("a")
-
-
 async def test_encryption_is_turned_on_and_off_in_steps(clinic: Clinic) -> None:
     apps = [App("clinic") for _ in range(4)]
     between = EncryptionKeys(OLD, decrypt_only=True), EncryptionKeys(OLD, accept_plaintext=True)
@@ -258,26 +185,3 @@ async def test_encryption_is_turned_on_and_off_in_steps(clinic: Clinic) -> None:
 def test_what_would_store_plaintext_is_refused(clinic: Clinic) -> None:
     with pytest.raises(InvalidConfiguration, match="neither encrypted"):
         clinic.app.view(clinic.visits, into=clinic.app.map("last", str), fold=max, initial="", key=str)
-
-
-def test_the_command(
-    clinic: Clinic, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    def run(line: str) -> tuple[object, str]:
-        try:
-            main([*line.split(), "--engine", clinic.url])
-        except SystemExit as ended:
-            return ended.code or 0, capsys.readouterr().out
-        return 0, capsys.readouterr().out
-
-    monkeypatch.setattr("coterie.cli.options.load_app", lambda _: clinic.app)
-    clinic.app.map("ages", int, encrypt=clinic.keys, per_tenant=True)
-    assert run("maps put clinic ages ada 36")[0] == 1
-    assert run("maps put clinic ages ada 36 --tenant acme")[0] == 0
-    clinic.use(NEW, OLD)
-    code, out = run("security rekey clinic --dry-run --json")
-    assert (code, json.loads(out)[0]["state"]) == (1, "remaining")
-    code, out = run("security rekey clinic")
-    assert (code, "rewritten" in out) == (0, True)
-    clinic.use(NEW)
-    assert run("maps get clinic ages ada --tenant acme") == (0, "36\n")

@@ -40,7 +40,6 @@ from coterie.edge.websocket import dial
 from coterie.engines.common.calls import Datagram, Request
 from coterie.engines.tcp.links import TcpLinks
 from coterie.errors import Overloaded, PermissionDenied, TooLarge, Unavailable
-from coterie.gateway.access import Access
 from coterie.gateway.admin.doctor import doctor
 from coterie.node import NodeConfig
 from coterie.ports.background import cancel_and_wait
@@ -263,15 +262,6 @@ async def test_being_an_edge_is_a_permission() -> None:
                 pass
         async with raw(c, await keys.create(Principal("user", "eve", roles=("coterie-edge",)), 600)):
             pass
-
-
-async def test_a_rotated_http_token_ends_its_connections() -> None:
-    async with Halls(heartbeat_s=0.05, api_keys=True) as c:
-        with patch.object(Access, "_is_token", return_value=True) as accepted:
-            edge = await c.again(await c.add_edge("a", ""), edge_token="old")
-            assert edge.edge.status().centre
-            accepted.return_value = False
-            await until(lambda: "401" in edge.edge.status().problem)
 
 
 async def test_an_edge_that_contradicts_itself_cannot_split_the_centre() -> None:

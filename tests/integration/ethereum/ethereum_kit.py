@@ -76,16 +76,13 @@ class Anvil:
         finally:
             task.cancel()
 
-    def write(self, secret: str, *lines: str) -> Path:
-        (self.folder / "new").write_text("\n".join(lines))
-        return (self.folder / "new").replace(self.folder / secret)
-
-    def chain(self, app: App, *, url: str = "", **options: Any) -> Ethereum:
+    def chain(self, app: App, *, url: str = "", keys: tuple[str, ...] = (KEY,), **options: Any) -> Ethereum:
+        (self.folder / "wallet").write_text("\n".join(keys))
         return Ethereum(
             app,
             "main",
-            url=app.secret("rpc", file=self.write("rpc", url or self.url), refresh_s=0.05),
-            key=app.secret("wallet", file=self.write("wallet", KEY), refresh_s=0.05),
+            url=url or self.url,
+            key_file=self.folder / "wallet",
             **{"chain_id": CHAIN_ID, "poll_s": 0.03} | options,
         )
 

@@ -25,6 +25,7 @@ from ethereum_kit import (
     until,
 )
 from ledger_kit import Sale, shop
+from virtual import deploy
 
 from coterie import App, step
 from coterie.errors import Conflict, Parked
@@ -257,14 +258,16 @@ async def test_a_foreign_transaction_with_our_nonce_parks_the_run(anvil: Anvil) 
 
 async def test_a_run_keeps_its_account_when_the_key_changes(anvil: Anvil) -> None:
     chain = anvil.chain(app := App("shop"))
-    async with Cluster(app, nodes=1):
-        run = await chain.send.start(Call(BOB, 1))
+    async with Cluster(app, nodes=1) as cluster:
+        await chain.send.options(id="first").start(Call(BOB, 1))
         await until(anvil.pool)
-        anvil.write("wallet", NEW_KEY)
+        chain = anvil.chain(app := App("shop"), keys=(NEW_KEY,))
+        await deploy(cluster, app)
         with pytest.raises(Parked, match=f"lost the key of {ACCOUNT}"):
-            await run.result()  # When it raises its fee.
-        anvil.write("wallet", NEW_KEY, KEY)
-        await until(lambda: len(chain._sender._key.versions()) == 2)
+            await chain.send.handle("first").result()  # When it raises its fee.
+        chain = anvil.chain(app := App("shop"), keys=(NEW_KEY, KEY))
+        await deploy(cluster, app)
+        run = chain.send.handle("first")
         await anvil.ask("anvil_dropAllTransactions")
         await run.resume()
         await anvil.mining(asyncio.gather(run.result(), chain.send(Call(BOB, 10))))

@@ -11,6 +11,7 @@ import pytest
 from aiohttp import web
 from ethereum_kit import BOB, EMITTER, KEY, Anvil, until
 from free_ports import free_ports
+from virtual import deploy
 
 from coterie import App
 from coterie.errors import InvalidConfiguration
@@ -107,13 +108,14 @@ async def test_outages_only_delay_and_reveal_nothing(
 async def test_a_url_that_leads_nowhere_is_not_revealed(
     anvil: Anvil, host: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    chain = anvil.chain(app := App("shop"), url=(url := f"http://ann:{PASSWORD}@{host}/{TOKEN}"))
-    async with Cluster(app, nodes=1):
+    chain = anvil.chain(app := App("shop"), url=f"http://ann:{PASSWORD}@{host}/{TOKEN}")
+    async with Cluster(app, nodes=1) as cluster:
         caplog.set_level(logging.DEBUG)
-        run = await chain.send.start(Call(BOB, 1))
+        await chain.send.options(id="first").start(Call(BOB, 1))
         await until(lambda: "will be retried" in caplog.text)
-        anvil.write("rpc", anvil.url, url)  # The first line counts, as in any secret.
-        await anvil.mining(run.result())
+        chain = anvil.chain(app := App("shop"))
+        await deploy(cluster, app)
+        await anvil.mining(chain.send.handle("first").result())
     assert_discreet(caplog.text)
 
 

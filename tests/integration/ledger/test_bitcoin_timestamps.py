@@ -99,7 +99,7 @@ async def calendar(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Calendar]:
     await (runner := web.AppRunner(served, access_log=None)).setup()
     await web.TCPSite(runner, "127.0.0.1", it.port).start()
     monkeypatch.setenv("no_proxy", "127.0.0.1")
-    monkeypatch.setenv("COTERIE_SECRET_LEDGER", SIGNER.reveal())
+    monkeypatch.setenv("LEDGER_KEY", SIGNER.reveal())
     monkeypatch.setattr(timestamps, "CALENDARS", [f"http://127.0.0.1:{free_ports()}", it.url])  # One is down.
     monkeypatch.setattr(timestamps, "PAUSE_S", 0.25)
     yield it

@@ -24,10 +24,11 @@ from coterie import App
 from coterie.access import ANYONE
 
 app = App("shop")
-key = app.secret("ledger", file="sales.key")
 sales, hidden = (app.topic(name, int, partitions=1) for name in ("sales", "hidden"))
-ledger = app.ledger(sales, origin="shop.example/sales", key=key, policy="sales.policy", id=str, allow=ANYONE)
-app.ledger(hidden, origin="shop.example/hidden", key=app.secret("other", file="hidden.key"))
+ledger = app.ledger(
+    sales, origin="shop.example/sales", key_file="sales.key", policy="sales.policy", id=str, allow=ANYONE
+)
+app.ledger(hidden, origin="shop.example/hidden", key_file="hidden.key")
 """
 
 

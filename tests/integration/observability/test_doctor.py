@@ -30,6 +30,7 @@ from coterie.kernel.detection import DetectionBlock, health
 from coterie.kernel.members import members_of
 from coterie.kernel.membership import MembershipBlock
 from coterie.kernel.questions import TIMEOUT_S
+from coterie.kernel.secrets import read_secret
 from coterie.node import Node, NodeConfig, connect
 from coterie.ports.background import cancel_and_wait
 from coterie.ports.system import SystemClock
@@ -265,12 +266,12 @@ async def test_calls_that_fail() -> None:
 
 async def test_errors_that_are_sent_or_stored_hold_no_secret(monkeypatch: pytest.MonkeyPatch) -> None:
     """The doctor may run on a machine that does not know the secrets, and so cannot mask them."""
-    monkeypatch.setenv("COTERIE_SECRET_LEAKY", "leaky-password")
+    monkeypatch.setenv("LEAKY", "leaky-password")
     app = App("a")
-    secret, orders = app.secret("leaky"), app.topic("orders", int, partitions=1)
+    secret, orders = read_secret("a key", env="LEAKY")[0], app.topic("orders", int, partitions=1)
 
     async def leak(_: int) -> None:
-        raise ValueError(secret.reveal())
+        raise ValueError(secret)
 
     orders.subscribe(group="g", retry=Retry(attempts=1))(leak)
     app.every(0.1, policy=SchedulePolicy(tries=1))(leak)
@@ -281,18 +282,8 @@ async def test_errors_that_are_sent_or_stored_hold_no_secret(monkeypatch: pytest
         for check in ("dead_letters", "parked_workflows", "schedule_failed"):
             await clinic.finds(check)
         facts = await gather(clinic.nodes[0].runtime)
-    failure = app.errors.to_failure(ValueError(secret.reveal()))
-    assert secret.reveal() not in repr(facts) + failure.message + failure.traceback
-
-
-async def test_a_secret_that_cannot_be_read_any_more(tmp_path: Path) -> None:
-    app, file = App("a"), tmp_path / "key"
-    file.write_text("only-the-doctor-knows")
-    app.secret("key", file=file, refresh_s=0.02)
-    async with Clinic(app) as clinic:
-        assert "stale_secret" not in await clinic.checks()
-        file.unlink()
-        await clinic.finds("stale_secret", "cannot be read")
+    failure = app.errors.to_failure(ValueError(secret))
+    assert secret not in repr(facts) + failure.message + failure.traceback
 
 
 async def test_runs_wait_in_a_queue_that_no_node_serves(tmp_path: Path) -> None:

@@ -298,14 +298,8 @@ async def test_operators_see_a_hot_actor_and_can_edit_its_state() -> None:
 
 @virtual
 async def test_tenants_rules_and_encryption_apply() -> None:
-    class Secret:
-        def versions(self) -> tuple[str, ...]:
-            return ("k" * 32,)
-
-        def require(self, check: object) -> None: ...
-
     writer = Role("writer")
-    c = Pads(2, per_tenant=True, encrypt=EncryptionKeys(Secret()), allow=writer)
+    c = Pads(2, per_tenant=True, encrypt=EncryptionKeys("k" * 32), allow=writer)
     c.app.grant(writer, to=["user:ann"])
     async with c:
         for tenant in ("a/b", "globex"):

@@ -162,13 +162,7 @@ async def test_a_parked_message_and_its_parked_caller_charge_once() -> None:
 
 @virtual
 async def test_the_reply_of_an_encrypted_actor_cannot_be_read_in_the_journal_of_its_caller() -> None:
-    class Secret:
-        def versions(self) -> tuple[str, ...]:
-            return ("k" * 32,)
-
-        def require(self, check: object) -> None: ...
-
-    async with Till(encrypt=EncryptionKeys(Secret())) as c:
+    async with Till(encrypt=EncryptionKeys("k" * 32)) as c:
         c.handler_fails = True
         await c.orders.publish(1)
         await asyncio.sleep(5)

@@ -155,7 +155,5 @@ def shop(
     (folder / "key").write_text(signer.reveal())
     (folder / "policy").write_text(policy)
     sales = app.topic("sales", Sale, partitions=1, **(topic or {}))
-    key = app.secret("ledger", file=folder / "key")
-    return Shop(
-        app, sales, app.ledger(sales, origin=origin, key=key, policy=folder / "policy", **options), policy
-    )
+    ledger = app.ledger(sales, origin=origin, key_file=folder / "key", policy=folder / "policy", **options)
+    return Shop(app, sales, ledger, policy)

@@ -460,7 +460,7 @@ async def test_the_events_of_added_partitions_wait_and_are_not_skipped(tmp_path:
 def test_two_ledgers_cannot_share_an_origin(tmp_path: Path) -> None:
     app = shop(tmp_path).app
     with pytest.raises(InvalidConfiguration, match="two ledgers"):
-        app.ledger(app.topic("other", Sale, partitions=1), origin=ORIGIN, key=app.secret("other"))
+        app.ledger(app.topic("other", Sale, partitions=1), origin=ORIGIN, key_env="OTHER")
 
 
 @virtual
@@ -483,7 +483,9 @@ async def test_only_a_kept_checkpoint_reveals_a_new_tree(tmp_path: Path) -> None
         ({"per_tenant": True}, {}, "per tenant"),
         ({"at": "kafka://host/sales"}, {}, "external"),
         ({}, {"origin": "my shop"}, "without spaces"),
-        ({}, {"key": "PRIVATE+KEY+"}, "must be a secret"),
+        ({}, {"key_env": "PRIVATE+KEY+"}, "must say where the key is"),
+        ({}, {"key_env": ""}, "exactly one of key_file and key_env"),
+        ({}, {"key_file": "key"}, "exactly one of key_file and key_env"),
         ({}, {"id": "id"}, "must be a function"),
     ],
 )
@@ -491,7 +493,7 @@ def test_a_wrong_declaration_is_refused(topic: Any, options: Any, complaint: str
     app = App("shop")
     sales = app.topic("sales", Sale, **{"partitions": 1, **topic})
     with pytest.raises(InvalidConfiguration, match=complaint):
-        app.ledger(sales, **{"origin": ORIGIN, "key": app.secret("key"), **options})
+        app.ledger(sales, **{"origin": ORIGIN, "key_env": "KEY", **options})
 
 
 @pytest.mark.parametrize(

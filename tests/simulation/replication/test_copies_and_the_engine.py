@@ -208,16 +208,6 @@ async def test_a_map_that_changes_its_consistency_is_refused(site: Site, begins_
     await site.start("a", strong if begins_strong else spread)
 
 
-async def test_the_errors_for_removed_options_name_their_replacements() -> None:
-    removed: Any = {"replicas": 3}
-    with pytest.raises(TypeError, match="Use copied=False"):
-        App("old").map("likes", PNCounter, consistency="eventual", **removed)
-    with pytest.raises(TypeError, match="use fresh=True"):
-        await likes.get("k", read=2)  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match="use durable=True"):
-        await likes.delete("k", write=2)  # type: ignore[arg-type]
-
-
 @pytest.mark.parametrize("running", [True, False])
 @simulated
 async def test_a_restored_engine_wins_and_the_nodes_say_so(

@@ -19,15 +19,16 @@ BOB = "0x" + "b0" * 20
 
 
 def declared(app: App, name: str = "main", **options: Any) -> Ethereum:
-    return Ethereum(app, name, **{"url": app.secret(f"rpc-{name.strip()}"), "chain_id": 1} | options)
+    return Ethereum(app, name, **{"url": "https://rpc.example/t0ken", "chain_id": 1} | options)
 
 
 @pytest.mark.parametrize(
     "options",
     [
-        {"url": "https://rpc.example/t0ken"},
-        {"key": "t0ken"},
-        {"key": ""},
+        {"url": b"https://rpc.example/t0ken"},
+        {"key_env": b"t0ken"},
+        {"key_env": f"0x{'ab' * 32} t0ken"},
+        {"key_file": "wallet.key", "key_env": "WALLET"},
         {"chain_id": 0},
         {"chain_id": "1"},
         {"max_fee_gwei": 0},
@@ -60,8 +61,8 @@ def test_sending_needs_a_key() -> None:
 
 
 def test_an_app_may_use_several_chains() -> None:
-    key = (app := App("shop")).secret("wallet")
-    assert declared(app, "main", key=key).send is not declared(app, "side", key=key).send
+    app = App("shop")
+    assert declared(app, "main", key_env="WALLET").send is not declared(app, "side", key_env="WALLET").send
 
 
 @pytest.mark.parametrize(
@@ -93,10 +94,8 @@ def test_a_bad_call_is_refused(arguments: tuple[Any, ...]) -> None:
 )
 async def test_a_node_does_not_start_with_a_bad_secret(tmp_path: Path, url: str, key: str) -> None:
     app = App("shop")
-    (tmp_path / "url").write_text(url)
     (tmp_path / "key").write_text(key)
-    declared_secrets = {name: app.secret(name, file=tmp_path / name) for name in ("url", "key")}
-    Ethereum(app, "main", chain_id=1, **declared_secrets)
+    Ethereum(app, "main", chain_id=1, url=url, key_file=tmp_path / "key")
     with pytest.raises(InvalidConfiguration, match=r"must begin with|key of an account") as refused:
         async with Cluster(app, nodes=1):
             pass

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import pickle
+import logging
 import traceback
 from pathlib import Path
 from typing import Any
@@ -11,107 +10,134 @@ from typing import Any
 import pytest
 
 from coterie import App
-from coterie.access import EncryptionKeys
+from coterie.access import Ledger, verify_receipt
+from coterie.cli.main import main
 from coterie.cli.options import note_exposed
-from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie.errors import InvalidConfiguration
+from coterie.events import Topic
+from coterie.integrations.ethereum import Ethereum
+from coterie.kernel.telemetry.log_output import LogFormatter
 from coterie.node.settings import resolve
+from coterie.security.ledger.notes import Signer
 from coterie.testing import Cluster
 
-pytestmark = pytest.mark.exhaustive
-
 WORD = "hunter2-" * 4
+SIGNER = Signer("shop.example/sales", bytes(range(32)))
+POLICY = f"log {SIGNER.verifier}\nquorum none"
 
 
-def test_the_order_of_sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def found(**source: Any) -> str:
-        return App("a").secret("api-key", **source).reveal()
-
-    (tmp_path / "api-key").write_text("mounted\n")
-    (tmp_path / "pem").write_text("two\nlines\n")
-    monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path))
-    assert found() == "mounted"
-    assert found(file=tmp_path / "pem") == "two\nlines"
-    assert found(command="echo 'no $SHELL'") == "no $SHELL"
-    monkeypatch.setenv("COTERIE_SECRET_API_KEY_FILE", str(tmp_path / "api-key"))
-    assert found(command=["false"]) == "mounted"
-    monkeypatch.setenv("COTERIE_SECRET_API_KEY", "direct")
-    with pytest.raises(InvalidConfiguration, match="both set"):
-        found()
-    monkeypatch.delenv("COTERIE_SECRET_API_KEY_FILE")
-    assert found() == "direct"
+def shop(**options: Any) -> tuple[App, Topic[int], Ledger[int]]:
+    app = App("shop")
+    sales = app.topic("sales", int, partitions=1)
+    return app, sales, app.ledger(sales, origin="shop.example/sales", id=str, **options)
 
 
 @pytest.mark.parametrize(
-    ("source", "problem"),
+    ("source", "content", "problem"),
     [
-        ({}, "set COTERIE_SECRET_ABSENT"),
-        ({"file": "/dev/null"}, "is empty"),
-        ({"file": "/dev/zero"}, "at most 1 MiB"),
-        ({"command": ["printf", rf"{WORD}\377"]}, "not UTF-8"),
-        ({"command": ["sh", "-c", f"echo {WORD}; echo {WORD} >&2; exit 3"]}, "exited with 3"),
-        ({"command": ["sh", "-c", f"echo {WORD}; exec sleep 60"]}, "did not end"),
-        ({"command": ["no-such-program", WORD]}, "No such file"),
-        ({"command": f"TOKEN={WORD} vault"}, "No such file"),
-        ({"command": f"echo '{WORD}"}, "quotation"),
+        ({"key_env": "ABSENT_KEY"}, b"", "from the variable ABSENT_KEY is not set"),
+        ({"key_env": "EMPTY_KEY"}, b"", "from the variable EMPTY_KEY is empty"),
+        ({"key_file": "absent"}, b"", "from the file absent cannot be read: No such file"),
+        ({"key_file": "key"}, b"\n", "from the file key is empty"),
+        ({"key_file": "key"}, b"# paste the key here\n", "is empty"),
+        ({"key_file": "/dev/zero"}, b"", "at most 1 MiB"),
+        ({"key_file": "key"}, WORD.encode() + b"\xff", "not UTF-8"),
+        ({"key_file": "key"}, WORD.encode(), "no private key"),
     ],
 )
-async def test_a_node_does_not_start_without_its_secret(
-    source: dict[str, Any], problem: str, monkeypatch: pytest.MonkeyPatch
+async def test_a_node_does_not_start_without_its_key(
+    source: dict[str, str], content: bytes, problem: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if problem == "did not end":
-        monkeypatch.setattr("coterie.kernel.secrets.COMMAND_TIMEOUT_S", 0.1)
-    app = App("a")
-    app.secret("absent", **source)
-    async with app.connect("memory:"):
-        pass  # A caller that does not use it needs none.
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("EMPTY_KEY", "")
+    (tmp_path / "key").write_bytes(content)
     with pytest.raises(InvalidConfiguration, match=problem) as raised:
-        async with Cluster(app, nodes=1):
+        async with Cluster(shop(**source)[0], nodes=1):
             pass
     assert WORD not in "".join(traceback.format_exception(raised.value))
 
 
-async def test_a_bad_rotation_keeps_the_old_value(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level("DEBUG", "coterie")
-    app, file = App("a"), tmp_path / "keys"
-    file.write_text(WORD)
-    secret = app.secret("keys", file=file, refresh_s=0.01)
-    anything = app.map("anything", dict[str, Any], encrypt=EncryptionKeys(secret))
+async def test_a_process_that_only_reads_and_verifies_needs_no_key(tmp_path: Path) -> None:
+    key, policy, engine = tmp_path / "key", tmp_path / "policy", f"sqlite:///{tmp_path}/shop.db"
+    key.write_text(SIGNER.reveal())
+    policy.write_text(POLICY)
+    app, sales, ledger = shop(key_file=key, policy=policy)
+    async with Cluster(app, nodes=1, engine=engine):
+        await sales.publish(7)
+        await ledger.prove("7")
+    key.unlink()
+    app, _, ledger = shop(key_file=key, policy=policy)
+    Ethereum(app, "main", url="http://127.0.0.1:1", chain_id=1, key_env="ABSENT_KEY")
+    async with app.connect(engine):
+        assert verify_receipt(await ledger.prove("7"), POLICY).position == 0
+        assert await ledger.verify() == 1
+
+
+@pytest.mark.slow
+async def test_keys_appear_in_no_log_line_status_or_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    wallet, url = "a1b2" * 16, "http://127.0.0.1:1/v3/k3y0fThePr0vider"
+    (tmp_path / "key").write_text(SIGNER.reveal())
+    monkeypatch.setenv("WALLET", wallet)
+    app, sales, ledger = shop(key_file=tmp_path / "key")
+    Ethereum(app, "main", url=url, chain_id=1, key_env="WALLET")
+    leak = f"leaked {SIGNER.reveal()} {wallet} {url}"
+
+    @app.service
+    class Careless:
+        async def fail(self) -> None:
+            raise ValueError(leak)
+
+    caplog.set_level(logging.DEBUG)
     async with Cluster(app, nodes=1) as cluster:
-        status = cluster.nodes[0].runtime.status
-        file.write_text("hunter2")
-        while "at least 32" not in status()["secrets"]["keys"]:
-            await asyncio.sleep(0.05)
-        assert secret.reveal() == WORD
-        shown = f"{status()} {secret} {secret!r} {anything.encrypt}"
-        file.write_text(f"{WORD}new\n{WORD}\n")
-        while status()["secrets"]["keys"] != f"from the file {file}":
-            await asyncio.sleep(0.01)
-        assert [secret.matches(each) for each in (WORD, f"{WORD}new", "", "\udc80")] == [1, 1, 0, 0]
-        with pytest.raises(InvalidArgument):
-            await anything.put("leak", {"it": secret})
-    with pytest.raises(TypeError):
-        pickle.dumps(secret)
-    assert caplog.text.count("at least 32") == 1
-    assert "hunter2" not in shown + caplog.text
+        await sales.publish(7)
+        await ledger.prove("7")
+        shown = f"{caplog.text} {ledger!r}"  # These records are not masked yet.
+        with pytest.raises(Exception, match="leaked") as raised:
+            await app.client(Careless).fail()
+        shown += f"{raised.value} {cluster.nodes[0].runtime.status()}"
+    logged = "".join(map(LogFormatter("text").format, caplog.records))
+    assert "leaked (secret) (secret) (secret)" in logged
+    for secret in (SIGNER.reveal()[-30:], wallet, "k3y0fThePr0vider"):
+        assert secret not in shown + logged
 
 
-def test_settings_from_files_and_commands(tmp_path: Path) -> None:
-    (tmp_path / "key").write_text(f"{WORD}1\n{WORD}2\n")
+def test_settings_from_files(tmp_path: Path) -> None:
+    (tmp_path / "key").write_text(f"{WORD}1\n# the old one\n{WORD}2\n")
+    (tmp_path / "url").write_text(f"redis://:{WORD}@db\n")
+    (tmp_path / "short").write_text(f"{WORD}\nshort")
+    (tmp_path / "prose").write_text("paste the token here")
     (tmp_path / "coterie.toml").write_text('security.cluster_key_file = "key"\nengine = "memory:"')
-    config, settings = resolve({}, {"COTERIE_ENGINE_COMMAND": f"echo redis://:{WORD}@db"}, tmp_path)
-    assert (config.cluster_key, config.engine) == (f"{WORD}1", f"redis://:{WORD}@db")
-    assert config.versions("cluster_key") == (f"{WORD}1", f"{WORD}2")
+    config, settings = resolve({}, {"COTERIE_ENGINE_FILE": "url"}, tmp_path)
+    assert (config.lines("cluster_key"), config.engine) == ((f"{WORD}1", f"{WORD}2"), f"redis://:{WORD}@db")
     assert WORD not in f"{config} {[each.source for each in settings]}"
-    assert resolve({}, {"COTERIE_CLUSTER_KEY": WORD}, tmp_path)[0].versions("cluster_key") == (WORD,)
+    direct = resolve({}, {"COTERIE_CLUSTER_KEY": f"{WORD}3\n{WORD}4"}, tmp_path)[0]
+    assert direct.lines("cluster_key") == (f"{WORD}3", f"{WORD}4")
     for environ, problem in (
         ({"COTERIE_HTTP_TOKEN": WORD, "COTERIE_HTTP_TOKEN_FILE": "key"}, "both set"),
         ({"COTERIE_HTTP_TOKEN_FILE": "/dev/null"}, "is empty"),
         ({"COTERIE_HTTP_TOKEN_FILE": ""}, "not empty"),
-        ({"COTERIE_HTTP_TOKEN_COMMAND": rf"printf '{WORD}\nshort'"}, "at least 16"),
-        ({"COTERIE_HTTP_TOKEN_COMMAND": rf"printf '{WORD}\nthis is the old token'"}, "without spaces"),
+        ({"COTERIE_HTTP_TOKEN_FILE": "short"}, "at least 16"),
+        ({"COTERIE_HTTP_TOKEN_FILE": "prose"}, "without spaces"),
+        ({"COTERIE_CLUSTER_KEY": f"{WORD}\n\n{WORD}"}, "at least 16"),
     ):
         with pytest.raises(InvalidConfiguration, match=problem):
             resolve({}, environ, tmp_path)
+
+
+def test_the_command_config_masks_settings_from_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("coterie.cli.options.load_app", lambda _: App("shop"))
+    Path("key").write_text(f"{WORD}1\n{WORD}2\n")
+    Path("url").write_text(f"redis://:{WORD}@db\n")
+    Path("coterie.toml").write_text('security.cluster_key_file = "key"\nengine_file = "url"')
+    main(["config", "shop:app"])
+    printed = capsys.readouterr().out
+    assert "redis://:(secret)@db" in printed
+    assert WORD not in printed
 
 
 def test_credentials_on_a_command_line_get_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
@@ -123,19 +149,3 @@ def test_credentials_on_a_command_line_get_a_warning(capsys: pytest.CaptureFixtu
         "COTERIE_HTTP_TOKEN_FILE",
     ]
     assert WORD not in said
-
-
-@pytest.mark.parametrize("urls", [("redis://:a@db", "redis://:a@other"), ("sqlite:a@db", "sqlite:b@db")])
-def test_a_url_that_needs_a_restart_says_so(tmp_path: Path, urls: tuple[str, str]) -> None:
-    (tmp_path / "url").write_text(urls[0])
-    secret = resolve({}, {"COTERIE_ENGINE_FILE": "url"}, tmp_path)[0].secrets["engine"]
-    (tmp_path / "url").write_text(urls[1])
-    with pytest.raises(InvalidConfiguration, match="restart"):
-        secret.reload()
-    assert secret.reveal() == urls[0]
-
-
-def test_a_file_with_only_a_comment_holds_no_secret(tmp_path: Path) -> None:
-    (tmp_path / "key").write_text("# paste the cluster key here\n")
-    with pytest.raises(InvalidConfiguration, match="is empty"):
-        App("shop").secret("key", file=tmp_path / "key").reveal()

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie import App
 from coterie.errors import InvalidConfiguration
+from coterie.kernel.secrets import read_secret
 from coterie.kernel.telemetry.log_output import LogFormatter, LogHandler
 from coterie.kernel.telemetry.logs import MAX_GROUPS, ErrorGroups
 from coterie.node.settings import resolve
@@ -73,11 +73,10 @@ def test_no_text_can_forge_a_line_or_steer_a_terminal(text: str) -> None:
     assert json.loads(line)["message"] == text.encode(errors="backslashreplace").decode()
 
 
-def test_secrets_are_masked_everywhere_even_after_a_rotation(monkeypatch: pytest.MonkeyPatch) -> None:
-    secret, sink = App("masked").secret("logged"), Sink()
-    for value in ("old\\swordfish", "new-swordfish"):
-        monkeypatch.setenv("COTERIE_SECRET_LOGGED", value)
-        secret.reload()
+def test_secrets_are_masked_everywhere(monkeypatch: pytest.MonkeyPatch) -> None:
+    sink = Sink()
+    monkeypatch.setenv("LOGGED", "old\\swordfish\nnew-swordfish")
+    read_secret("a key", env="LOGGED")
     text = "old\\swordfish new-swordfish redis://ada:swordfish@db/0 Bearer swordfish.abc"
     sink.log.error("%r", text, exc_info=KeyError(text), extra={"config": {"key": text}})
     sink.log.error("%d", text)

@@ -37,7 +37,6 @@ class CassandraConfig(ClientConfig):
             )
         options = options_of(parts, ("datacenter", "replicas", "timeout_s", *CERTIFICATES))
         return cls(
-            url=url,
             servers=servers_of(parts, 9042),
             keyspace=parts.path.removeprefix("/") or "coterie",
             tls=parts.scheme == "cassandras",

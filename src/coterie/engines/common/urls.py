@@ -6,11 +6,10 @@ import re
 import ssl
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, Any, Protocol, Self, TypeVar
+from typing import Annotated, Any
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 from ...errors import InvalidConfiguration
-from ...ports.engine import RotatingUrl
 from ...ports.ranges import Form, check_fields, check_known, fields_of
 from ...ports.tls import strict
 
@@ -19,12 +18,10 @@ __all__ = [
     "ClientConfig",
     "Prefix",
     "as_fields",
-    "latest_url",
     "login_of",
     "options_of",
     "servers_of",
     "split_url",
-    "with_latest_login",
 ]
 
 CERTIFICATES = ("ca_file", "cert_file", "key_file")
@@ -47,8 +44,6 @@ class ClientConfig:
     cert_file: str = ""
     """The client's certificate, with `key_file`, for servers that ask for one."""
     key_file: str = ""
-    url: str = field(default="", repr=False, compare=False)
-    """What `from_url` was given."""
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -70,27 +65,6 @@ class ClientConfig:
         except (OSError, ssl.SSLError) as error:
             raise InvalidConfiguration(f"the certificates cannot be read: {error}") from error
         return context
-
-
-class _Config(Protocol):
-    @property
-    def url(self) -> str: ...
-
-    @classmethod
-    def from_url(cls, url: str) -> Self: ...
-
-
-C = TypeVar("C", bound=_Config)
-
-
-def latest_url(url: str) -> str:
-    """Return `url` with its latest login."""
-    return url.versions()[0] if isinstance(url, RotatingUrl) else url
-
-
-def with_latest_login(config: C) -> C:
-    """Return the configuration to log in with now: the password may have been rotated."""
-    return config if (url := latest_url(config.url)) == config.url else config.from_url(url)
 
 
 def split_url(url: str) -> SplitResult:

@@ -10,7 +10,6 @@ ENGINE = EngineDescriptor(
     name="etcd",
     aliases=("etcds",),
     open="coterie.engines.etcd.engine:open_engine",
-    rotates_login=True,
     guarantees="coterie.engines.etcd.guarantees:CONFIGURATIONS",
     requirement="coterie[etcd]",
     servers={"etcd": "coterie.testing.lab.etcd:Etcd"},

@@ -20,7 +20,6 @@ from ...errors import (
 from ...ports.background import Background, wait_at_most
 from ...ports.entropy import Entropy
 from ..common.shared import engine_closed
-from ..common.urls import with_latest_login
 from .config import EtcdConfig
 from .messages import RANGE, credentials, first_text, range_request
 from .refusals import FailedCall, failed_call
@@ -241,8 +240,7 @@ class Client:
         await asyncio.shield(self._logging_in)
 
     async def _authenticate(self, member: int) -> None:
-        login = with_latest_login(self.config)
-        request = credentials(login.user, login.password)
+        request = credentials(self.config.user, self.config.password)
         try:
             response = await self._method(member, _AUTHENTICATE)(
                 request, timeout=self.config.attempt_timeout_s

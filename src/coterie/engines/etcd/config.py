@@ -58,7 +58,7 @@ class EtcdConfig(ClientConfig):
         options = options_of(parts, ("prefix", "timeout_s", *CERTIFICATES))
         tls = parts.scheme == "etcds" or any(name in options for name in CERTIFICATES)
         endpoints = servers_of(parts, 2379)
-        return cls(url=url, endpoints=endpoints, tls=tls, **login_of(parts), **as_fields(cls, options))
+        return cls(endpoints=endpoints, tls=tls, **login_of(parts), **as_fields(cls, options))
 
     @property
     def server_name(self) -> str:

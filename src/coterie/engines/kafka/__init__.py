@@ -12,7 +12,6 @@ ENGINE = EngineDescriptor(
     open="coterie.engines.kafka.engine:open_engine",
     open_topic="coterie.engines.kafka.external:open_topic",
     cloudevents_prefix="ce_",
-    rotates_login=True,
     guarantees="coterie.engines.kafka.guarantees:CONFIGURATIONS",
     requirement="coterie[kafka]",
     servers={"kafka": "coterie.testing.lab.kafka:Kafka"},

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Sequence
 from operator import methodcaller
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 from msgspec.structs import astuple
@@ -13,11 +13,10 @@ from msgspec.structs import astuple
 from ...errors import Outcome, Unavailable
 from ...ports.external import TOMBSTONE, as_bytes, as_text
 from ...ports.log import Bounds, Record, Segment, Stored
-from ..common.urls import latest_url, with_latest_login
 from .config import KafkaConfig, Options
 from .errors import END_OF_PARTITION, translated
 
-__all__ = ["MAX_BATCH_BYTES", "Appender", "Login", "Place", "Reader", "new_consumer", "stored_of"]
+__all__ = ["MAX_BATCH_BYTES", "Appender", "Place", "Reader", "new_consumer", "stored_of"]
 
 MAX_BATCH_BYTES = 8 * 1024 * 1024
 """The limit of what is appended together, as Kafka counts it."""
@@ -28,19 +27,6 @@ _text = methodcaller("decode", "utf-8", "replace")
 
 Place = tuple[str, int]
 """A topic, as Kafka calls it, and the number of a partition."""
-
-
-class Login:
-    """Passes a rotated password on to one long-lived client, which uses it for its next connections."""
-
-    def __init__(self, config: KafkaConfig) -> None:
-        self._config = config
-        self._url = ""
-
-    def update(self, client: Any) -> None:
-        if self._config.user and (url := latest_url(self._config.url)) != self._url:
-            self._url, latest = url, with_latest_login(self._config)
-            client.set_sasl_credentials(latest.user, latest.password)
 
 
 class Appender:

@@ -16,7 +16,6 @@ from ..common.urls import (
     options_of,
     servers_of,
     split_url,
-    with_latest_login,
 )
 
 __all__ = ["KafkaConfig", "Options"]
@@ -74,14 +73,13 @@ class KafkaConfig(ClientConfig):
         own = ("assignor",) if external else ("prefix", "replicas", "sync")
         given = login_of(parts) | as_fields(cls, options_of(parts, ("mechanism", *CERTIFICATES, *own)))
         servers = servers_of(parts, 9092)
-        return cls(url=url, servers=servers, tls=parts.scheme == "kafkas", external=external, **given)
+        return cls(servers=servers, tls=parts.scheme == "kafkas", external=external, **given)
 
     @property
     def options(self) -> Options:
         """What all clients of librdkafka have in common."""
         security = ("SASL_SSL" if self.tls else "SASL_PLAINTEXT") if self.user else "SSL" if self.tls else ""
-        now = with_latest_login(self)
-        login = {"sasl.mechanism": self.mechanism, "sasl.username": now.user, "sasl.password": now.password}
+        login = {"sasl.mechanism": self.mechanism, "sasl.username": self.user, "sasl.password": self.password}
         files = {
             "ssl.ca.location": self.ca_file,
             "ssl.certificate.location": self.cert_file,

@@ -72,8 +72,8 @@ class KafkaLog(BaseLog):
         self._known: dict[str, int] = {}
         """The partitions of topics that this client has seen. Some may have been deleted since."""
         limits = {"most": _MAX_CLIENTS, "max_waiting": config.max_waiting}
-        self.appenders: Pool[Appender] = Pool(lambda: Appender(config), config.url, **limits)
-        self.readers: Pool[Reader] = Pool(lambda: Reader(config), config.url, **limits)
+        self.appenders: Pool[Appender] = Pool(lambda: Appender(config), **limits)
+        self.readers: Pool[Reader] = Pool(lambda: Reader(config), **limits)
         self._appends: dict[Place, Batcher[Sequence[Record], int]] = {}
         self._prefetcher = Prefetcher(config)
         self._leases: dict[Place, _PartitionFacts] = {}

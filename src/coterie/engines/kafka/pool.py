@@ -11,7 +11,6 @@ from ...errors import Overloaded
 from ...ports.threads import aside
 from ...ports.usage import Usage
 from ..common.shared import engine_closed
-from ..common.urls import latest_url
 
 __all__ = ["Pool"]
 
@@ -30,18 +29,13 @@ R = TypeVar("R")
 
 
 class Pool(Generic[C]):
-    """Clients, made when they are needed. One thread at a time uses each.
+    """Clients, made when they are needed. One thread at a time uses each, and none after an error."""
 
-    None is used after an error, or after the login in `url` has changed.
-    """
-
-    def __init__(self, make: Callable[[], C], url: str, *, most: int, max_waiting: int) -> None:
+    def __init__(self, make: Callable[[], C], *, most: int, max_waiting: int) -> None:
         self._make = make
-        self._url = url
         self._threads = ThreadPoolExecutor(most, thread_name_prefix="kafka")
         self._idle: list[C] = []
-        self._clients: dict[C, str] = {}
-        """Each with the URL that it logs in with."""
+        self._clients: set[C] = set()
         self._max_waiting = max_waiting
         self._waiting = 0
         self._closed = False
@@ -82,17 +76,15 @@ class Pool(Generic[C]):
 
     def _take(self) -> C:
         """Return the client that was used last, whose connections are open, or else a new one."""
-        url = latest_url(self._url)
         try:
-            while self._clients[client := self._idle.pop()] != url:
-                self._discard(client)
+            client = self._idle.pop()
         except IndexError:
             client = self._make()
-            self._clients[client] = url
+            self._clients.add(client)
         return client
 
     def _discard(self, client: C) -> None:
-        del self._clients[client]
+        self._clients.remove(client)
         client.close()
 
     async def close(self) -> None:

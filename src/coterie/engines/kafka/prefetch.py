@@ -22,7 +22,7 @@ from confluent_kafka import Consumer, Message, TopicPartition
 from ...ports.background import wait_at_most
 from ...ports.log import Segment, Stored
 from ...ports.threads import aside
-from .clients import Login, Place, new_consumer, stored_of
+from .clients import Place, new_consumer, stored_of
 from .config import KafkaConfig
 from .errors import END_OF_PARTITION
 
@@ -106,11 +106,9 @@ class _Fetcher:
             window.wake()
 
     def _run(self) -> None:
-        login = Login(self._config)
         # A newly assigned partition has to wait for the fetch that is under way.
         with closing(new_consumer(self._config, wait_ms=100)) as consumer:
             while not self.stopped:
-                login.update(consumer)
                 self._assign(consumer)
                 if (first := consumer.poll(_POLL_S)) is None:
                     continue

@@ -23,7 +23,7 @@ from ...errors import (
     Unavailable,
 )
 from ...ports.threads import aside
-from .clients import MAX_BATCH_BYTES, Login, Place
+from .clients import MAX_BATCH_BYTES, Place
 from .config import KafkaConfig
 from .errors import GONE, translated
 
@@ -75,18 +75,12 @@ class Topics:
         self._errors: deque[KafkaError] = deque(maxlen=16)
         """Why the latest attempts to connect have failed."""
         try:
-            self._client = AdminClient(config.options, error_cb=self._errors.append)
+            self._admin = AdminClient(config.options, error_cb=self._errors.append)
         except KafkaException as error:
             raise InvalidConfiguration(f"Kafka at {self._server}: {error.args[0].str()}") from error
-        self._login = Login(config)
         self._refreshing: asyncio.Future[None] | None = None
         self._settings: dict[str, str] = {}
         self.replicas: int = config.replicas
-
-    @property
-    def _admin(self) -> AdminClient:
-        self._login.update(self._client)
-        return self._client
 
     async def open(self) -> None:
         """Look at the cluster. Raises as `open_engine` does."""

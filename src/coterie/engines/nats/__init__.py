@@ -12,7 +12,6 @@ ENGINE = EngineDescriptor(
     open="coterie.engines.nats.engine:open_engine",
     describe="coterie.engines.nats.engine:describe",
     open_topic="coterie.engines.nats.external:open_topic",
-    rotates_login=True,
     guarantees="coterie.engines.nats.guarantees:CONFIGURATIONS",
     requirement="coterie[nats]",
     servers={"nats": "coterie.testing.lab.nats:Nats"},

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -26,10 +26,8 @@ class EndableClient(Client):
     without a timeout for a server that does not read, when it closes and before it reconnects.
     """
 
-    def __init__(self, login: Callable[[], Mapping[str, object]] = dict) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self._login = login
-        """Returns the options to log in with. They may change between connections."""
         self._reconnecting: set[asyncio.Task[Any]] = set()
         self._running: set[asyncio.Task[Any]] = set()
 
@@ -66,7 +64,6 @@ class EndableClient(Client):
 
     async def _connect_to_server(self, s: Srv) -> None:
         self.hang_up()  # nats-py leaves a connection open that it could not use.
-        self.options.update(self._login())
         await super()._connect_to_server(s)
         transport: Any = self._transport
         keep_transport_from_children(transport._io_writer.transport)  # noqa: SLF001 - as above

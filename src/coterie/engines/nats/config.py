@@ -62,4 +62,4 @@ class NatsConfig(ClientConfig):
         login = login_of(parts)
         given = ({"token": login["user"]} if parts.password is None else login) | as_fields(cls, options)
         servers = servers_of(parts, 4222)
-        return cls(url=url, servers=servers, tls=parts.scheme == "natss", monitor=monitor, **given)
+        return cls(servers=servers, tls=parts.scheme == "natss", monitor=monitor, **given)

@@ -17,7 +17,6 @@ from ...errors import CoterieError, Outcome, PermissionDenied, Unavailable
 from ...ports.background import Background
 from ...ports.entropy import Entropy
 from ..common.shared import engine_closed
-from ..common.urls import with_latest_login
 from .client import EndableClient
 from .config import NatsConfig
 
@@ -104,7 +103,7 @@ class NatsConnection:
 
     async def _connect(self) -> None:
         config = self.config
-        client = EndableClient(self._login)
+        client = EndableClient()
         options: dict[str, Any] = {
             "name": "coterie",
             "connect_timeout": config.connect_timeout_s,
@@ -120,7 +119,9 @@ class NatsConnection:
             "disconnected_cb": self.disconnected,
             "closed_cb": self._gave_up,
             "tls": config.tls_context(),
-            **self._login(),
+            "user": config.user or None,
+            "password": config.password or None,
+            "token": config.token or None,
             "user_credentials": config.creds_file or None,
         }
         scheme = "tls" if config.tls else "nats"
@@ -137,10 +138,6 @@ class NatsConnection:
             await client.end()
             raise
         self.client, self.last_error = client, ""
-
-    def _login(self) -> dict[str, str | None]:
-        login = with_latest_login(self.config)
-        return {"user": login.user or None, "password": login.password or None, "token": login.token or None}
 
     async def disconnected(self) -> None:
         """Called when the connection is lost. The client reconnects and restores its subscriptions."""

@@ -12,7 +12,6 @@ ENGINE = EngineDescriptor(
     open="coterie.engines.postgres.engine:open_engine",
     describe="coterie.engines.postgres.engine:describe",
     open_participant="coterie.engines.postgres.participant:PostgresParticipant",
-    rotates_login=True,
     guarantees="coterie.engines.postgres.guarantees:CONFIGURATIONS",
     requirement="coterie[postgres]",
     servers={"postgres": "coterie.testing.lab.postgres:Postgres"},

@@ -40,8 +40,6 @@ class PostgresConfig:
     """How many operations one transaction holds at most."""
     max_batch_bytes: int = 8 * 1024 * 1024
     """How many bytes of values one transaction holds, unless a single operation has more."""
-    url: str = field(default="", repr=False, compare=False)
-    """What `from_url` was given."""
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -64,7 +62,7 @@ class PostgresConfig:
         own = {name: value for name, value in query if name in _OWN}
         rest = urlencode([(name, value) for name, value in query if name not in _OWN])
         dsn = urlunsplit(("postgresql", parts.netloc, parts.path, rest, ""))
-        return cls(url=url, dsn=dsn, **as_fields(cls, own))
+        return cls(dsn=dsn, **as_fields(cls, own))
 
     @property
     def address(self) -> str:

@@ -16,7 +16,6 @@ import asyncpg
 
 from ...errors import CoterieError, InvalidConfiguration, Outcome, PermissionDenied, Unavailable
 from ...ports.forks import keep_transport_from_children
-from ..common.urls import with_latest_login
 from .config import PostgresConfig
 
 __all__ = ["STUCK_S", "connect", "connect_errors", "connect_options", "error_of", "tag_of", "text_of"]
@@ -73,7 +72,7 @@ def connect_options(config: PostgresConfig) -> dict[str, Any]:
     """Return what asyncpg is to be told to connect."""
     several = "," in config.dsn.partition("//")[2].partition("/")[0]
     return {
-        "dsn": with_latest_login(config).dsn,
+        "dsn": config.dsn,
         "statement_cache_size": 100 if config.prepared else 0,
         **({"target_session_attrs": "read-write"} if several else {}),
     }

@@ -52,7 +52,6 @@ class RabbitConfig(ClientConfig):
         options = options_of(parts, ("exchange", "routing_key", "key_header", *CERTIFICATES))
         login = login_of(parts) if parts.username or parts.password else {}
         return cls(
-            url=url,
             servers=servers_of(parts, _PORTS[parts.scheme]),
             tls=parts.scheme == "amqps",
             virtual_host=path[0] if path else "/",

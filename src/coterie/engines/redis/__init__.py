@@ -10,7 +10,6 @@ ENGINE = EngineDescriptor(
     name="redis",
     aliases=("rediss", "valkey", "valkeys"),
     open="coterie.engines.redis.engine:open_engine",
-    rotates_login=True,
     guarantees="coterie.engines.redis.guarantees:CONFIGURATIONS",
     requirement="coterie[redis]",
     servers={"redis": "coterie.testing.lab.redis:Redis", "valkey": "coterie.testing.lab.redis:Valkey"},

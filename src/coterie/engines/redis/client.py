@@ -22,7 +22,6 @@ from ...ports.background import Background
 from ...ports.entropy import Entropy
 from ...ports.forks import keep_transport_from_children
 from ..common.shared import engine_closed
-from ..common.urls import with_latest_login
 from .config import RedisConfig
 from .refusals import connection_error, demoted, refusal
 from .scripts import Script
@@ -43,13 +42,12 @@ async def connect(config: RedisConfig, inspect: Inspect) -> Connection:
         PermissionDenied: the server does not know the user, or not with this password.
         Unavailable: the server cannot be reached.
     """
-    login = with_latest_login(config)
     options: dict[str, Any] = {
         "host": config.host,
         "port": config.port,
         "db": config.database,
-        "username": login.user or None,
-        "password": login.password or None,
+        "username": config.user or None,
+        "password": config.password or None,
         "socket_connect_timeout": config.connect_timeout_s,
         "socket_timeout": None,  # An idle connection has nothing to read; `Client` limits each operation.
         "retry": Retry(NoBackoff(), 0),

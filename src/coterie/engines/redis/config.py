@@ -82,4 +82,4 @@ class RedisConfig(ClientConfig):
             raise InvalidConfiguration("the URL names no host", hint="write redis://host:6379/0")
         tls = _SCHEMES[parts.scheme]
         given = login_of(parts) | as_fields(cls, options_of(parts, ("prefix", *CERTIFICATES)))
-        return cls(url=url, host=parts.hostname, port=port, database=database, tls=tls, **given)
+        return cls(host=parts.hostname, port=port, database=database, tls=tls, **given)

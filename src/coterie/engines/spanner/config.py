@@ -51,7 +51,6 @@ class SpannerConfig(RecordConfig):
             )
         emulator = servers_of(parts, 9010)[0] if is_emulated else ""
         return cls(
-            url=url,
             database=database,
             emulator=emulator,
             server_name=f"Spanner's emulator at {emulator}" if emulator else f"Spanner's {database}",

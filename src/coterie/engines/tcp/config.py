@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Annotated
 
@@ -31,9 +30,7 @@ class WireConfig:
     max_unread_bytes: Count = 256 * 1024 * 1024
     """How much may wait for a caller to read it. A reply beyond that is dropped, and the caller told so."""
     cluster_key: str = field(default="", repr=False)
-    """A secret that all nodes share. On a connection without TLS, peers prove that they know it."""
-    rotated_keys: Callable[[], tuple[str, ...]] = field(default=tuple, repr=False)
-    """Returns the keys that are valid now in place of `cluster_key`, if that can change."""
+    """A secret that all nodes share. Without TLS, peers prove that they know one of its lines."""
     credentials: Credentials | None = None
     """For mutual TLS. It is used on all connections, except on local ones if there is a `cluster_key`."""
     mesh: bool = False
@@ -63,8 +60,8 @@ class WireConfig:
         return self.max_body_bytes + 65_536
 
     def keys(self) -> tuple[str, ...]:
-        """Return the cluster keys that a handshake accepts now."""
-        return (self.rotated_keys() or (self.cluster_key,)) if self.cluster_key else ()
+        """Return the cluster keys that a handshake accepts."""
+        return tuple(self.cluster_key.splitlines())
 
     def needs_tls(self, *, local: bool) -> bool:
         """Return whether a connection must use TLS. A `local` one is on loopback or a Unix socket."""

@@ -263,10 +263,6 @@ CHECKS: Mapping[str, Check] = {
         "Schedules and timers fire early or late, and valid tokens or certificates may be refused. Check "
         "time synchronization on both hosts.",
     ),
-    "stale_secret": Check(
-        "warning", "security", "coterie status TARGET",
-        "The node misses rotations of this secret, and may not start again. Repair its source.",
-    ),
     "engine_without_sync": Check(
         "warning", "engine", "coterie config TARGET",
         "Acknowledged writes may vanish, and effects may then happen twice. docs/engines.md names the "

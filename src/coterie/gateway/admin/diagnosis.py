@@ -421,9 +421,6 @@ def _security(facts: Facts) -> Iterator[Finding]:
         if warning := (tls := node.blocks.get("tls", {})).get("warning"):
             summary = f"The certificate of {member.name} expires at {tls.get('expires')}: {warning}"
             yield finding("certificate", summary, member.name)
-        for state in node.blocks.get("secrets", {}).values():
-            if not state.startswith("from "):
-                yield finding("stale_secret", f"On {member.name}, {state}", member.name)
 
 
 def _policies(facts: Facts) -> Iterator[Finding]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from hashlib import sha256
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -12,7 +13,7 @@ import msgspec
 from ...errors import AlreadyExists, InvalidConfiguration
 from ...events import Topic
 from ...kernel import checked_name
-from ...kernel.secrets import Secret
+from ...kernel.secrets import key_reader
 from ...node import App
 from ...ports.ranges import DAY_S, Range
 from ...security.ledger import Checkpoint, Ledger
@@ -35,8 +36,11 @@ class Anchor(msgspec.Struct, frozen=True):
 class Ethereum:
     """The chain `chain_id`, whose JSON-RPC server is at `url`. A node does not start if that is another one.
 
-    `key` is the private key of an account that nothing else uses; to change it, put the new one in a line
-    before it. No transaction offers more than `max_fee_gwei` for a unit of gas. A chain that does not
+    Logs and errors do not show the URL, since providers put API keys in it. To send, give the file `key_file`
+    or the environment variable `key_env` with the private key of an account that nothing else uses. To change
+    the key, put the new one in a line before it, and restart the nodes.
+
+    No transaction offers more than `max_fee_gwei` for a unit of gas. A chain that does not
     finalize its blocks needs `confirmations`: below how many others a block is taken for final.
     `poll_s` is how often the server is asked for news.
     """
@@ -46,18 +50,17 @@ class Ethereum:
         app: App,
         name: str,
         *,
-        url: Secret,
+        url: str,
         chain_id: int,
-        key: Secret | None = None,
+        key_file: str | Path = "",
+        key_env: str = "",
         max_fee_gwei: float = 200,
         confirmations: int | None = None,
         poll_s: float = 6.0,
     ) -> None:
         of = f"of the chain {checked_name('a chain', name)!r}"
-        if any(type(each) is not Secret for each in (url, url if key is None else key)):
-            raise InvalidConfiguration(
-                f"url and key {of} must be secrets", hint='write url=app.secret("rpc")'
-            )
+        if type(url) is not str:
+            raise InvalidConfiguration(f"url {of} must be a string")
         if confirmations is not None:
             Range(0).whole(f"confirmations {of}", confirmations)
         max_fee = int(Range(above=0, most=1e9).number(f"max_fee_gwei {of}", max_fee_gwei) * 1e9)
@@ -66,7 +69,8 @@ class Ethereum:
         self._poll_s = Range(above=0, most=DAY_S).number(f"poll_s {of}", poll_s)
         self._rpc = Rpc(name, url, Range(1).whole(f"chain_id {of}", chain_id), confirmations)
         self._sender: Sender | None = None
-        if key is not None:
+        if key_file or key_env:
+            key = key_reader(self._rpc.name, key_file, key_env)
             self._sender = Sender(app, name, self._rpc, key, max_fee=max_fee, poll_s=poll_s)
         if not app.errors.declares(Rejected.__name__):  # An app may use several chains.
             app.error(Rejected)
@@ -130,6 +134,6 @@ class Ethereum:
     def _signing(self) -> Sender:
         if self._sender is None:
             raise InvalidConfiguration(
-                f"{self._rpc.name} has no key to send with", hint="declare it with key="
+                f"{self._rpc.name} has no key to send with", hint="declare it with key_file= or key_env="
             )
         return self._sender

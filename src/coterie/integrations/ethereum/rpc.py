@@ -14,8 +14,7 @@ import aiohttp
 import msgspec
 
 from ...errors import InvalidConfiguration, Unavailable
-from ...kernel.secrets import Secret
-from ...kernel.telemetry.logs import redact
+from ...kernel.telemetry.logs import conceal, redact
 from ...ports.context import current
 
 __all__ = ["ADDRESS", "Block", "Quantity", "Refused", "Rpc"]
@@ -56,13 +55,14 @@ class _Answer(msgspec.Struct):
 class Rpc:
     """With `confirmations`, a block is final below so many others. Otherwise the chain says when it is."""
 
-    def __init__(self, name: str, url: Secret, chain_id: int, confirmations: int | None) -> None:
+    def __init__(self, name: str, url: str, chain_id: int, confirmations: int | None) -> None:
         self.name: str = f"the chain {name!r}"
         self.chain_id: int = chain_id
         self._url = url
         self._confirmations = confirmations
-        self._checked = ""
-        """The URL that is known to lead to the right chain."""
+        self._is_checked = False
+        """Whether the URL is known to lead to the right chain."""
+        conceal(url)
 
     @asynccontextmanager
     async def connected(self) -> AsyncIterator[None]:
@@ -70,12 +70,13 @@ class Rpc:
         async with aiohttp.ClientSession(timeout=_TIMEOUT) as http:
             current().bindings[aiohttp.ClientSession, self] = http
             with suppress(Unavailable):
-                await self._right_url()
+                await self._check_url()
             yield
 
     async def ask(self, result: type[T], method: str, *parameters: object) -> T:
         """Return the result of a method. Raises `Refused` or `Unavailable`."""
-        return await self._ask(await self._right_url(), result, method, parameters)
+        await self._check_url()
+        return await self._ask(result, method, parameters)
 
     async def number(self, method: str, *parameters: object) -> int:
         return int(await self.ask(Quantity, method, *parameters), 16)
@@ -92,23 +93,21 @@ class Rpc:
             return (await self.block("finalized")).height
         return max(0, await self.number("eth_blockNumber") - self._confirmations)
 
-    async def _right_url(self) -> str:
-        if (url := self._url.versions()[0]) != self._checked:
-            if not re.match(r"https?://[^/]", url):
-                raise InvalidConfiguration(f"the URL of {self.name} must begin with https:// or http://")
-            if (found := int(await self._ask(url, Quantity, "eth_chainId", ()), 16)) != self.chain_id:
-                raise InvalidConfiguration(
-                    f"the URL of {self.name} leads to chain {found}, not {self.chain_id}"
-                )
-            self._checked = url
-        return url
+    async def _check_url(self) -> None:
+        if self._is_checked:
+            return
+        if not re.match(r"https?://[^/]", self._url):
+            raise InvalidConfiguration(f"the URL of {self.name} must begin with https:// or http://")
+        if (found := int(await self._ask(Quantity, "eth_chainId", ()), 16)) != self.chain_id:
+            raise InvalidConfiguration(f"the URL of {self.name} leads to chain {found}, not {self.chain_id}")
+        self._is_checked = True
 
-    async def _ask(self, url: str, result: type[T], method: str, parameters: tuple[object, ...]) -> T:
+    async def _ask(self, result: type[T], method: str, parameters: tuple[object, ...]) -> T:
         http: aiohttp.ClientSession = current().bindings[aiohttp.ClientSession, self]
         request, body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": parameters}, bytearray()
         problem = "an answer that cannot be read"
         try:
-            async with http.post(url, json=request, allow_redirects=False) as reply:
+            async with http.post(self._url, json=request, allow_redirects=False) as reply:
                 problem = problem if reply.ok else f"the status {reply.status}"
                 while piece := await reply.content.read(_MAX_ANSWER_BYTES - len(body)):
                     body += piece
@@ -119,7 +118,7 @@ class Rpc:
         except (msgspec.DecodeError, ValueError):  # Also `null` for a block: a server may lag behind others.
             pass
         else:
-            raise Refused(f"{self.name} refuses {method}: {_without(url, answer.error.message)}")
+            raise Refused(f"{self.name} refuses {method}: {_without(self._url, answer.error.message)}")
         raise Unavailable(f"{method} at {self.name} has ended with {problem}")
 
 

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from ...errors import Conflict, InvalidArgument, InvalidConfiguration, NotFound, Outcome, Unavailable
 from ...kernel.executions import Execution
-from ...kernel.secrets import Secret
+from ...kernel.secrets import KeyReader
 from ...node import App
 from ...ports import Durability
 from ...ports.context import current
@@ -114,7 +114,7 @@ class _Look(NamedTuple):
 class Sender:
     """Declares the workflows of one chain. `max_fee` is in wei for each unit of gas."""
 
-    def __init__(self, app: App, name: str, rpc: Rpc, key: Secret, *, max_fee: int, poll_s: float) -> None:
+    def __init__(self, app: App, name: str, rpc: Rpc, key: KeyReader, *, max_fee: int, poll_s: float) -> None:
         self._rpc = rpc
         self._key = key
         self._max_fee = max_fee
@@ -147,11 +147,11 @@ class Sender:
 
     async def account(self, address: str = "") -> LocalAccount:
         """Return the account of the first key, or that of an earlier key with this address."""
-        accounts = await aside(_accounts, self._key.versions())  # The library takes a second to load.
+        accounts = await aside(_accounts, self._key())  # The library takes a second to load.
         if found := [each for each in accounts if address in {"", each.address}]:
             return found[0]
         raise InvalidConfiguration(
-            f"the secret {self._key.name!r} has lost the key of {address}", hint="add it as a line"
+            f"{self._rpc.name} has lost the key of {address}", hint="add it as a line, and restart the nodes"
         )
 
     async def _deliver(self, order: _Order, *, is_filler: bool) -> Mined | None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
@@ -20,12 +20,11 @@ import msgspec
 from ...errors import InvalidConfiguration
 from ...ports import mask_url
 from ...ports.ranges import DAY_S, Field, Range, check_fields, fields_of
-from ..secrets import Secret
 from ..telemetry.logs import parse_levels
 from .addresses import parse_advertise
 from .edges import check_centre, parse_sync
 
-__all__ = ["CONFIG_FILE", "DEFAULT_URL", "MIN_AUDIT_S", "OPTIONS", "NodeConfig", "Option"]
+__all__ = ["CONFIG_FILE", "DEFAULT_URL", "MIN_AUDIT_S", "OPTIONS", "NodeConfig", "Option", "check_lines"]
 
 T = TypeVar("T")
 
@@ -77,9 +76,9 @@ class Option(msgspec.Struct, frozen=True, kw_only=True):
         return next((table for table, names in _IN_TABLES.items() if self.name in names.split()), "")
 
     @property
-    def indirect_keys(self) -> tuple[str, ...]:
-        """The keys that name a file or a command from which to get it. Only credentials have them."""
-        return (f"{self.name}_file", f"{self.name}_command") if self.url or self.secret else ()
+    def file_key(self) -> str:
+        """The key that names a file from which to read it; empty unless it may hold credentials."""
+        return f"{self.name}_file" if self.url or self.secret else ""
 
 
 def _setting(default: T, text: str, metavar: str = "", **traits: bool) -> T:
@@ -222,8 +221,6 @@ class NodeConfig:
     """The table `[gateway]` of the file: limits, timeouts and trusted hosts of the HTTP gateway."""
     regions: Mapping[str, str] = field(default_factory=dict)
     """The table `[regions]` of the file: the URL of each region's gateway, by its name."""
-    secrets: Mapping[str, Secret] = field(default_factory=dict)
-    """The settings that come from a file or a command, and so may change while the node runs."""
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -231,6 +228,9 @@ class NodeConfig:
         self._check_addresses()
         self._check_urls()
         self._check_tls()
+        for name, option in OPTIONS.items():
+            if option.secret and len(self.lines(name)) > 1:
+                check_lines(name, self.lines(name))
         parse_levels(self.log_level)
         if self.pool and self.workers == 0:
             raise InvalidConfiguration("with workers=0, nothing would run on the pool", hint="remove one")
@@ -296,7 +296,7 @@ class NodeConfig:
                 )
 
     def _check_tls(self) -> None:
-        if self.cluster_key and len(self.cluster_key) < 16:
+        if self.cluster_key and len(self.lines("cluster_key")[0]) < 16:
             raise InvalidConfiguration("cluster_key must have at least 16 characters")
         if self.tls == "mesh" and self.certificates:
             raise InvalidConfiguration(
@@ -315,14 +315,15 @@ class NodeConfig:
                 raise InvalidConfiguration(
                     f"{name} is a setting of the centre, and has no effect on an edge", hint="remove it here"
                 )
-        if not re.fullmatch(r"[!-~]*", self.edge_token):
+        if not re.fullmatch(r"[!-~]*", self.lines("edge_token")[0]):
             raise InvalidConfiguration("edge_token must be printable ASCII without spaces")
         for url in self.edge.split(","):
             check_centre(url, mesh=self.tls == "mesh")
 
-    def versions(self, name: str) -> tuple[str, ...]:
-        """Return the values of a key or a token that are valid now. The node uses the first."""
-        return self.secrets[name].versions() if name in self.secrets else (getattr(self, name),)
+    def lines(self, name: str) -> tuple[str, ...]:
+        """Return the lines of a key or a token. The node uses the first, and accepts all of them."""
+        text: str = getattr(self, name)
+        return tuple(text.splitlines()) or ("",)
 
     def engine_url(self, app: str) -> str:
         """Return the URL of the engine, with the default filled in for the app of that name."""
@@ -337,6 +338,12 @@ class NodeConfig:
     def certificate_directory(self, app: str) -> Path:
         """Return where the host's certificate is, or would be."""
         return Path(self.certificates or Path(self.data, f"{app}.tls"))
+
+
+def check_lines(name: str, lines: Sequence[str]) -> None:
+    """Raise `InvalidConfiguration` unless each line can be a key or a token, and is no comment."""
+    if len(lines) > 4 or any(len(each) < 16 or " " in each or each[0] == "#" for each in lines):
+        raise InvalidConfiguration(f"{name} must have 1 to 4 lines of at least 16 characters, without spaces")
 
 
 def _check_address(name: str, address: str, alternative: str) -> None:

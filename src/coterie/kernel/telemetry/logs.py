@@ -8,7 +8,6 @@ import re
 import threading
 import traceback
 import zlib
-from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -42,8 +41,8 @@ _LEVELS = ("debug", "info", "warning", "error", "critical")
 _MAX_URLS, _MAX_URL = 16, 300
 _MIN_SECRET = 6
 """Shorter texts occur by chance, and masking them would give them away."""
-_secrets: dict[str, deque[tuple[str, ...]]] = {}
-"""The latest values of each secret. Global, as `logging` is: any thread may log one."""
+_secrets: set[str] = set()
+"""The texts to mask. Global, as `logging` is: any thread may log one."""
 
 
 def parse_levels(text: str) -> dict[str, int]:
@@ -60,17 +59,16 @@ def parse_levels(text: str) -> dict[str, int]:
     return levels
 
 
-def conceal(name: str, *values: str) -> None:
-    """Have `redact` mask the `values` of the secret `name`, and those from before its last rotations."""
-    forms = {form for each in values if len(each) >= _MIN_SECRET for form in (each, repr(each)[1:-1])}
-    if forms:
-        _secrets.setdefault(name, deque(maxlen=4)).append(tuple(forms))
+def conceal(*values: str) -> None:
+    """Have `redact` mask these values from now on."""
+    _secrets.update(
+        {form for each in values if len(each) >= _MIN_SECRET for form in (each, repr(each)[1:-1])}
+    )
 
 
 def redact(text: str, limit: int = 100_000) -> str:
     """Return about `limit` characters of `text` at most, without secrets, URL passwords and bearer tokens."""
-    known = {form for kept in tuple(_secrets.values()) for forms in tuple(kept) for form in forms}
-    for secret in sorted(known, key=len, reverse=True):  # One may contain another.
+    for secret in sorted(_secrets.copy(), key=len, reverse=True):  # One may contain another.
         text = text.replace(secret, "(secret)")
     if len(text) > limit:
         text = f"{text[: limit // 2]} [{len(text) - limit} characters omitted] {text[-limit // 2 :]}"

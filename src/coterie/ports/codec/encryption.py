@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
 
 from ...errors import CorruptData, InvalidConfiguration
 
@@ -25,14 +25,6 @@ _MAX_CIPHERS = 10_000
 
 class MissingKey(CorruptData):
     """The value may be intact, but this process does not have its key."""
-
-
-class _Rotating(Protocol):
-    """A `Secret`."""
-
-    def versions(self) -> tuple[str, ...]: ...
-
-    def require(self, check: Callable[[tuple[str, ...]], object]) -> None: ...
 
 
 def key_id(value: bytes) -> bytes:
@@ -64,10 +56,10 @@ class _Ring:
 class EncryptionKeys:
     """Keys for maps, topics and workflows that store their values encrypted. The first encrypts, all decrypt.
 
-        keys = EncryptionKeys(app.secret("keys"))
+        keys = EncryptionKeys(os.environ["SHOP_KEY"])
 
-    A key is text of at least 32 random characters, the same on each node. A secret holds one key per line,
-    and can be rotated while the nodes run. Needs `pip install 'coterie[security]'`.
+    A key is text of at least 32 random characters, the same on each node.
+    Needs `pip install 'coterie[security]'`.
 
     An unencrypted value is refused, since anybody who can write to the engine could have made it. Two options
     lift that while you migrate: `accept_plaintext` reads such values, and `decrypt_only` also writes them.
@@ -75,19 +67,14 @@ class EncryptionKeys:
 
     def __init__(
         self,
-        newest: str | _Rotating,
-        *older: str | _Rotating,
+        newest: str,
+        *older: str,
         accept_plaintext: bool = False,
         decrypt_only: bool = False,
     ) -> None:
         self.decrypt_only: bool = decrypt_only
         self.accept_plaintext: bool = accept_plaintext or decrypt_only
-        self._sources = (newest, *older)
-        for source in self._sources:
-            if hasattr(source, "require"):
-                source.require(_Ring)
-            else:
-                _Ring((source,))
+        self._cached = _Ring((newest, *older))
         try:
             from cryptography.exceptions import InvalidTag
             from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -97,8 +84,6 @@ class EncryptionKeys:
             ) from None
         self._new_cipher: Callable[[bytes], Any] = AESGCM
         self._invalid: type[Exception] = InvalidTag
-        self._lines: list[tuple[str, ...]] = []
-        self._cached = _Ring(())
 
     def __repr__(self) -> str:
         return "EncryptionKeys((secret))"
@@ -168,9 +153,6 @@ class EncryptionKeys:
         return [*marks, digest] if self.accept_plaintext else marks
 
     def _ring(self) -> _Ring:
-        lines = [(each,) if isinstance(each, str) else each.versions() for each in self._sources]
-        if lines != self._lines:
-            self._cached, self._lines = _Ring(sum(lines, ())), lines
         return self._cached
 
     def _cipher(self, ring: _Ring, id_: bytes, scope: str) -> Any:

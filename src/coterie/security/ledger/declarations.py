@@ -12,7 +12,7 @@ from ...events.formats import CloudEvents
 from ...events.topic import Topic
 from ...kernel import Block
 from ...kernel.rules import Who
-from ...kernel.secrets import Secret
+from ...kernel.secrets import key_reader
 from ...ports.context import bound
 from ...ports.ranges import DAY_S
 from ...state.coordination import Lease
@@ -40,7 +40,8 @@ class LedgerDeclarations(CoordinationDeclarations, ScheduleDeclarations):
         topic: Topic[E],
         *,
         origin: str,
-        key: Secret,
+        key_file: str | Path = "",
+        key_env: str = "",
         policy: str | Path = "",
         id: Callable[[E], str] | None = None,  # noqa: A002
         verify_s: float = DAY_S,
@@ -50,15 +51,18 @@ class LedgerDeclarations(CoordinationDeclarations, ScheduleDeclarations):
         """Keep the events of `topic` for ever, in a Merkle tree by which others can check them.
 
         The topic must have one partition, and its events may have 240,000 bytes. `origin` names the ledger
-        in its checkpoints, such as `shop.example/sales`. `key` signs them: see `coterie ledger key`. `policy`
-        is the file that names the witnesses who cosign them. `id` returns the id of an event; by default
-        that is the one given to `publish`. Every `verify_s` seconds a node reads and checks everything.
+        in its checkpoints, such as `shop.example/sales`. The key that signs them (see `coterie ledger key`)
+        is in the file `key_file` or in the environment variable `key_env`, and is read when first needed.
+        `policy` is the file that names the witnesses who cosign them; without it, `verify` needs the key.
+        `id` returns the id of an event; by default that is the one given to `publish`. Every `verify_s`
+        seconds a node reads and checks everything.
         `allow` says who may fetch checkpoints and tiles, if `[gateway] ledgers` serves them. Whoever may
         subscribe to the topic may read the events. Erasing also needs `erase`, or else the right to publish.
 
         It needs the extra `security`, and an engine whose writes outlive a power loss.
         """
-        _check(topic, key)
+        _check(topic)
+        key = key_reader(f"the ledger of {topic!r}", key_file, key_env)
         check_plain_functions(f"the ledger of {topic!r}", id=id)
         if any(each.origin == origin for each in self.declared(Ledger).values()):
             raise InvalidConfiguration(
@@ -99,7 +103,7 @@ class LedgerBlock(Block):
             signer, policy = ledger.signer(), ledger.policy()
             if policy.log != signer.verifier:
                 raise InvalidConfiguration(
-                    f"the policy of {ledger!r} has another key than its secret",
+                    f"the policy of {ledger!r} has another key than the ledger",
                     hint=f"write log {signer.verifier}",
                 )
             if not policy.is_met([each.key for each in policy.witnesses.values() if each.url]):
@@ -114,7 +118,7 @@ class LedgerBlock(Block):
             await self.runtime.with_engine(ledger.sequencer.check_partitions)
 
 
-def _check(topic: Topic[E], key: object) -> None:
+def _check(topic: Topic[E]) -> None:
     if topic.declared_partitions != 1:
         raise InvalidConfiguration(
             f"a ledger has one order, and {topic!r} has {topic.declared_partitions} partitions",
@@ -131,8 +135,4 @@ def _check(topic: Topic[E], key: object) -> None:
         raise InvalidConfiguration(
             f"a ledger keeps no headers, and {topic!r} has the attributes of its CloudEvents there",
             hint="use format=Json()",
-        )
-    if not isinstance(key, Secret):
-        raise InvalidConfiguration(
-            "the key of a ledger must be a secret", hint='write key=app.secret("ledger")'
         )

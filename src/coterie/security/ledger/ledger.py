@@ -21,7 +21,7 @@ from ...errors import (
 )
 from ...events.formats import when_ready
 from ...events.topic import Topic
-from ...kernel.secrets import Secret
+from ...kernel.secrets import KeyReader
 from ...kernel.synchronous import Synchronous
 from ...ports.background import backoff_s
 from ...ports.context import current
@@ -71,7 +71,12 @@ class Ledger(Synchronous, Generic[E]):
     """A Merkle tree over a topic. To append, publish. See `App.ledger`."""
 
     def __init__(
-        self, topic: Topic[E], origin: str, key: Secret, policy: str | Path, id_of: Callable[[E], str] | None
+        self,
+        topic: Topic[E],
+        origin: str,
+        key: KeyReader,
+        policy: str | Path,
+        id_of: Callable[[E], str] | None,
     ) -> None:
         self.name: str = topic.name
         self.origin: str = checked_origin(origin)
@@ -204,9 +209,10 @@ class Ledger(Synchronous, Generic[E]):
         return await self.storage.tree.tile(tile, (number * WIDTH + width) * WIDTH**level)
 
     def signer(self) -> Signer:
-        """Return its private key. Raises `InvalidConfiguration` if the secret holds anything else."""
+        """Return its private key. Raises `InvalidConfiguration` if it is missing or invalid."""
+        line = self._key()[0]
         try:
-            signer = Signer.parse(self._key.versions()[0])
+            signer = Signer.parse(line)
         except InvalidConfiguration as error:
             raise InvalidConfiguration(f"the key of {self!r}: {error.message}", hint=error.hint) from None
         if signer.verifier.name != self.origin:

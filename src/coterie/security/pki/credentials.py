@@ -162,11 +162,10 @@ class KeyCredentials(NodeCredentials):
     """A certificate that the node issues to itself, under a root that is derived from the cluster key."""
 
     from_key: bool = True
-    current: Contexts | None
 
     def __init__(self, cluster_key: str, app: str, name: str, *, clock: Clock, entropy: Entropy) -> None:
         super().__init__(node_identity(DEFAULT_CLUSTER, app, name), ("*",), clock)
-        self.keys: Sequence[str] = (cluster_key,)
+        self.keys: Sequence[str] = cluster_key.splitlines()
         """The first signs this node's certificate. Peers may use any of them."""
         self._entropy = entropy
 
@@ -177,14 +176,6 @@ class KeyCredentials(NodeCredentials):
         root, key = roots[0], Key(self._entropy.secret(32))
         chain = root.issue(self.identity, key.public, root.not_before, root.not_after)
         return self._build(chain, key.pem, b"".join(each.pem for each in roots))
-
-    def rotate(self, keys: Sequence[str]) -> None:
-        """Use these cluster keys from now on. Open connections are replaced without losing a call."""
-        if keys != self.keys:
-            self.keys = keys
-            if self.current is not None:
-                self.current: Contexts | None = self._load()
-                self.notify()
 
 
 class FileCredentials(NodeCredentials):

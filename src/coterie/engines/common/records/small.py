@@ -46,7 +46,6 @@ class MembersConfig(RecordConfig):
         options = options_of(parts, ("prefix", "timeout_s", *CERTIFICATES))
         endpoints = servers_of(parts, cls.port)
         return cls(
-            url=url,
             endpoints=endpoints,
             server_name=f"{scheme} at {','.join(endpoints)}",
             tls=parts.scheme != scheme or any(name in options for name in CERTIFICATES),
