@@ -1,7 +1,6 @@
-"""Who may do what: principals, roles, secrets and keys, and receipts of what was done."""
+"""Who may do what: principals, roles, and receipts of what was done."""
 
 from .kernel.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
-from .kernel.secrets import Secret
 from .ports.codec import EncryptionKeys
 from .ports.context import Principal
 from .security.ledger import Ledger, Receipt, verify_receipt
@@ -15,7 +14,6 @@ __all__ = [
     "Question",
     "Receipt",
     "Role",
-    "Secret",
     "acting_as",
     "allow",
     "principal",

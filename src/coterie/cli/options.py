@@ -17,7 +17,6 @@ from click.shell_completion import CompletionItem
 from ..errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable, most_similar
 from ..kernel import Runtime
 from ..kernel.executions import OUTAGES
-from ..kernel.secrets import Secret
 from ..kernel.settings.config import OPTIONS, Option
 from ..kernel.versions import format_key
 from ..node import App, Connection, NodeConfig, connect, load_app
@@ -31,8 +30,6 @@ from .target import is_target, named_program, omitted_target
 
 __all__ = [
     "COPY_VARIABLE",
-    "REMOVED_COMMANDS",
-    "RENAMED_COMMANDS",
     "Command",
     "Group",
     "ListGroup",
@@ -143,47 +140,19 @@ class Command(click.Command):
             formatter.write(f"\n{self.epilog}\n")
 
 
-_ISSUE_INSTEAD = "run `coterie security ca issue` where the CA is, and copy the files to the host"
-REMOVED_COMMANDS = {
-    "coterie splits": "keep all strong maps in one database, which `coterie maps` shows",
-    "coterie join": _ISSUE_INSTEAD,
-    "coterie security ca token": _ISSUE_INSTEAD,
-    "coterie security ca tokens": _ISSUE_INSTEAD,
-    "coterie security ca revoke": "there are no join tokens; `coterie security ca deny` revokes a host",
-}
-"""The commands that no longer exist, each with what to use instead."""
-RENAMED_COMMANDS = {
-    **{name: f"services {name}" for name in ("call", "proto", "breakers", "endpoints")},
-    **{name: f"security {name}" for name in ("api-keys", "audit", "ca", "can", "login", "rekey")},
-    "key": "security cluster-key",
-    "jobs": "schedules",
-    "map": "maps",
-    "edges": "maps edges",
-    "errors": "logs errors",
-    "log-level": "logs level",
-    "in-doubt": "data in-doubt",
-    "check-history": "lab history",
-}
-"""The words that used to follow `coterie`, each with those that do now."""
-
-
 class Group(click.Group, Command):
-    """A group of commands that knows what an old or a mistyped one may have been."""
+    """A group of commands that suggests the nearest name for a mistyped one."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        word, renamed = args[0], {} if ctx.parent else RENAMED_COMMANDS
+        word = args[0]
         if ctx.resilient_parsing or word.startswith("-") or self.get_command(ctx, word):
             return super().resolve_command(ctx, args)
-        if (command := f"{ctx.command_path} {word}") in REMOVED_COMMANDS:
-            raise InvalidArgument(f"`{command}` was removed", hint=REMOVED_COMMANDS[command])
-        if word in renamed:
-            raise InvalidArgument(f"`{command}` was renamed", hint=f"coterie {renamed[word]}")
         names, known = self.list_commands(ctx), dict[str, str]()
         for name in reversed(names):
             known |= {each: f"{name} {each}" for each in getattr(self.get_command(ctx, name), "commands", ())}
-        known |= renamed | {name: name for name in names}
+        known |= {name: name for name in names}
         near = most_similar(word, known)
         hint = f"Did you mean {known[near]!r}?" if near else f"There are: {', '.join(names)}."
         raise click.UsageError(f"No such command {word!r}. {hint}", ctx)
@@ -251,9 +220,6 @@ def note_unknown_variables(app: App, *, only_misspelt: bool = False) -> None:
     """Warn about environment variables that look like settings and are none."""
     known = [COPY_VARIABLE, *(f"COTERIE_{key.upper()}" for key in KEYS)]
     known += [database.variable for database in app.databases.values()]
-    known += [
-        each.variable + end for each in app.declared(Secret).values() for end in ("", "_FILE", "_COMMAND")
-    ]
     endings = [name.removeprefix("COTERIE_") for name in known]  # With the prefix, all would be similar.
     for name in sorted(os.environ):
         if name.startswith("COTERIE_") and name not in known and not name.startswith("COTERIE_LAB_"):

@@ -19,7 +19,6 @@ from ..kernel.stalls import StallBlock
 from ..security.exports import ExportBlock
 from ..security.ledger.declarations import LedgerBlock
 from ..security.permission_block import PermissionBlock
-from ..security.secret_block import SecretBlock
 from ..state.coordination import CoordinationBlock
 from ..state.large.block import LargeMapBlock
 from ..state.merged.block import ReplicationBlock
@@ -72,7 +71,7 @@ def blocks_of_process(
     serves: bool,
 ) -> Iterator[type[Block]]:
     """Yield all blocks of a node or a caller: those of its app, `extra`, and those that its settings need."""
-    yield from _credentials(app, config, ports)
+    yield from _credentials(ports)
     if serves and "lifespans" in app.features:  # It opens before the app's work, and closes after it.
         yield LifespanBlock
     if config.edge:  # An edge is the only member of a cluster of its own.
@@ -87,9 +86,7 @@ def blocks_of_process(
         yield from (LogBlock, HealthBlock, StallBlock)
 
 
-def _credentials(app: Declarations, config: NodeConfig, ports: Ports) -> Iterator[type[Block]]:
-    if "secrets" in app.features or config.secrets:
-        yield SecretBlock
+def _credentials(ports: Ports) -> Iterator[type[Block]]:
     if ports.credentials is not None and ports.credentials.from_key:
         yield TlsBlock
     elif ports.credentials is not None:
