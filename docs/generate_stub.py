@@ -39,8 +39,6 @@ LEFT_OUT = {
     "SqlStep": "attempt settle",
     "Starter": "staged check_staged",
     "StoredSchedule": "label run prefix first_record",
-    "StrongCounter": "draft_add",
-    "StrongMap": "index multi_index cache",
     "Task": "check_awaited delay of as_step call inputs",
     "Topic": "make_internal is_like with_dead_letters staged stored_id outgoing key_for binding "
     "subscribe subscribe_events subscribe_many",

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from coterie import App, CoterieError
+from coterie import App, CoterieError, StrongMap
 from coterie.errors import Unavailable
 from coterie.node import Connection, Node, connect
 from coterie.ports.store import Commit, Entry, Store
@@ -46,6 +46,11 @@ def simulate(scenario: Callable[[], Awaitable[Any]], seed: int = 0) -> Any:
     if isinstance(ended[0], BaseException):
         raise ended[0]
     return ended[0]
+
+
+async def increment(counts: StrongMap[int], key: str, amount: int = 1) -> None:
+    """Add to a number in a map, so that a test can tell how often an effect has happened."""
+    await counts.update(key, lambda count: count + amount, default=0)
 
 
 def virtual(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:

@@ -104,8 +104,7 @@ _ELSEWHERE = {
     "acting_as allow as_tenant principal verify_receipt",
     "crdt": "AddWinsSet Flag Mergeable MultiValue PNCounter Record Register RemoveWinsSet",
     "errors": " ".join(name for name in errors.__all__ if name[0].isupper()),
-    "types": "Batch Database Index Item MapCache MapChange Query Queue RunStatus Session Signal "
-    "SqlConnection StrongCounter",
+    "types": "Batch Database Item MapChange Query Queue RunStatus Session Signal SqlConnection",
 }
 _HOMES = {name: f"coterie.{module}" for module, names in _ELSEWHERE.items() for name in names.split()}
 _RENAMED = {"Counter": "PNCounter", "JobPolicy": "SchedulePolicy"}

@@ -3,17 +3,12 @@
 from .kernel.sessions.session import Session
 from .ports import SqlConnection
 from .state.strong import Database, Item, MapChange
-from .state.strong.caches import MapCache
-from .state.strong.counters import StrongCounter
-from .state.strong.indexes import Index
 from .work.workflows import Batch, Query, Queue, RunStatus, Signal
 
 __all__ = [
     "Batch",
     "Database",
-    "Index",
     "Item",
-    "MapCache",
     "MapChange",
     "Query",
     "Queue",
@@ -21,5 +16,4 @@ __all__ = [
     "Session",
     "Signal",
     "SqlConnection",
-    "StrongCounter",
 ]

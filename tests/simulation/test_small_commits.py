@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import operator
 import random
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -27,7 +26,6 @@ from coterie.engines.memory import store as memory
 from coterie.engines.memory.engine import MemoryEngine
 from coterie.engines.memory.watches import MemoryWatch
 from coterie.errors import Overloaded, TooLarge
-from coterie.gateway.admin.indexes import drop_index, indexes
 from coterie.kernel.settings.config import MIN_AUDIT_S
 from coterie.node import NodeConfig, opening
 from coterie.node.data import EngineData, export_data, import_data
@@ -117,42 +115,14 @@ async def test_events_views_and_a_move_to_another_engine() -> None:
 
 
 @virtual
-async def test_counters_indexes_and_expiry() -> None:
-    app = App("small")
-    visits, seats = app.counter("visits"), app.map("seats", list[int])
-    taken = seats.multi_index("taken", lambda each: each, unique=True)
-    async with FaultyCluster(app) as cluster:
-        await asyncio.gather(*(visits.add("home") for _ in NUMBERS))
-        assert await visits.get("home") == MANY
-        await asyncio.gather(*(visits.add("home") for _ in range(25)))
-        await visits.delete("home")
-        assert await visits.get("home") == 0
-        await seats.put_many({str(number): [number] for number in NUMBERS}, ttl_s=20, atomic=False)
-        for count in range(5, 50, 5):
-            await seats.put("row", list(range(MANY, MANY + count)))
-        await seats.delete("row")
-        assert [item.key async for item in taken.find(7)] == ["7"]
-        await asyncio.sleep(30)
-        assert not [each for each in await entries(cluster.store, app) if "/map/seats/" in each.key]
-
-
-@virtual
-async def test_index_records_leave_with_their_entries() -> None:
+async def test_expiry() -> None:
     app = App("small")
     seats = app.map("seats", list[int])
-    declared = seats.multi_index("taken", lambda each: each, unique=True), seats.multi_index("all", list)
     async with FaultyCluster(app) as cluster:
-        for index in declared:
-            await index.wait_ready()
-        for start, key in enumerate(("deleted", "overwritten", "expired")):
-            for count in range(5, 65, 5):
-                await seats.put(key, list(range(100 * start, 100 * start + count)), ttl_s=20)
-        await seats.delete("deleted")
-        await seats.put("overwritten", [159])
+        await seats.put_many({str(number): [number] for number in NUMBERS}, ttl_s=20, atomic=False)
+        assert await seats.get("7") == [7]
         await asyncio.sleep(30)
-        left = [each.key.split("/") for each in await entries(cluster.store, app) if "/derived/" in each.key]
-        assert Counter(each[4] for each in left) == {"terms": 2, "unique": 1}
-        assert [item.key async for item in declared[0].find(159)] == ["overwritten"]
+        assert not [each for each in await entries(cluster.store, app) if "/map/seats/" in each.key]
 
 
 @virtual
@@ -250,40 +220,22 @@ async def test_trimming_the_audit_log() -> None:
         await log.verify()
 
 
-def seats_app(*keys: str, indexed: bool = True) -> tuple[App, Any, Any]:
+def seats_app(*keys: str) -> tuple[App, Any]:
     app = App("small")
     seats = app.map("seats", list[int], encrypt=EncryptionKeys(*(key * 32 for key in keys)))
-    return app, seats, indexed and seats.multi_index("taken", lambda each: each, unique=True)
+    return app, seats
 
 
 @virtual
-async def test_a_backfill_a_new_key_and_dropping_an_index() -> None:
-    app, seats, _ = seats_app("o", indexed=False)
+async def test_a_new_key() -> None:
+    app, seats = seats_app("o")
     async with FaultyCluster(app) as cluster:
         await seats.put_many({str(n): [n, -n - 1] for n in NUMBERS}, atomic=False)
-        app, seats, taken = seats_app("n", "o")
+        app, seats = seats_app("n", "o")
         await deploy(cluster, app)
-        await taken.wait_ready()
         found = await rekey(cluster.nodes[0].runtime)
         assert [(each.state, each.values) for each in found] == [("rewritten", MANY)]
-        assert [item.key async for item in taken.find(-8)] == ["7"]
-
-        app, seats, _ = seats_app("n", indexed=False)
-        await deploy(cluster, app)
-        await drop_index(cluster.nodes[0].runtime, taken.path, only_unique=True)
-        await seats.put_many({f"late {n}": [MANY + n] for n in NUMBERS}, ttl_s=60, atomic=False)
-        await asyncio.gather(*(seats.put(f"later {n}", [2 * MANY + n], ttl_s=60) for n in NUMBERS))
-        app, seats, taken = seats_app("n")
-        await deploy(cluster, app)
-        assert [item.key async for item in taken.find(MANY + 7)] == ["late 7"]
-
-        app, seats, _ = seats_app("n", indexed=False)
-        await deploy(cluster, app)
-        await asyncio.sleep(320)  # A node looks for entries that expire every five minutes.
-        [obsolete] = await indexes(cluster.nodes[0].runtime)
-        await drop_index(cluster.nodes[0].runtime, f"seats/{obsolete.id}")
-        areas = Counter(each.key.split("/")[1] for each in await entries(cluster.store, app))
-        assert (areas["map"], areas["derived"]) == (MANY, 0)
+        assert await seats.get("7") == [7, -8]
 
 
 @virtual

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from types import SimpleNamespace
 from typing import Annotated, Any
@@ -14,7 +13,6 @@ import click
 from msgspec import Meta
 
 from ..errors import NotFound
-from ..gateway.admin.indexes import duplicates, indexes
 from ..gateway.admin.maps import find_any_map, put_entry
 from ..gateway.admin.registry import Cli
 from ..gateway.admin.values import json_of
@@ -22,12 +20,11 @@ from ..kernel import Runtime
 from ..ports.codec import codec_for
 from ..state.merged.maps import MergedMap
 from ..state.strong import Item
-from ..state.strong.counters import StrongCounter
 from .generator import Program, command, view
 from .options import as_json, engine_options, tenant
-from .output import echo, json_line, pick, print_json, print_rows, print_table, visible
+from .output import echo, json_line, print_json, print_table, visible
 
-__all__ = ["get", "list_indexes", "put", "scan", "watch"]
+__all__ = ["get", "put", "scan", "watch"]
 
 
 _Prefix = Annotated[str, Cli(help="Only keys that start with this.")]
@@ -42,10 +39,6 @@ def get(program: Program, name: str, key: str) -> None:
     Examples:
         coterie maps get examples/shop.py stock tea
     """
-    if (counter := program.app.declared(StrongCounter).get(name)) is not None:
-        total = program.run(lambda _: counter.get(key))
-        print_json({"key": key, "value": total} if program.json else total)
-        return
 
     async def read(runtime: Runtime) -> Item[Any] | None:
         found = find_any_map(runtime, name)
@@ -91,11 +84,9 @@ def scan(program: Program, name: str, *, prefix: _Prefix = "", limit: _Limit = N
 
     async def read(runtime: Runtime) -> str:
         found, last = find_any_map(runtime, name), ""
-        counter = program.app.declared(StrongCounter).get(name)
-        items = _sums(counter, prefix, limit) if counter else found.scan(prefix, limit=limit)
-        async with aclosing(items):
+        async with aclosing(found.scan(prefix, limit=limit)) as items:
             async for each in items:
-                last, value = each.key, json_of(codec_for(int if counter else found.type), each.value)
+                last, value = each.key, json_of(codec_for(found.type), each.value)
                 if program.json:
                     print_json({"key": each.key, "value": json.loads(value), "version": each.version})
                 else:
@@ -105,14 +96,6 @@ def scan(program: Program, name: str, *, prefix: _Prefix = "", limit: _Limit = N
     program.run(read, empty=lambda last: not last)
     if not program.json:
         print_table(("key", "value", "version"), rows)
-
-
-async def _sums(counter: StrongCounter, prefix: str, limit: int | None) -> AsyncGenerator[Item[Any], None]:
-    async with aclosing(counter.scan(prefix)) as sums:
-        async for key, total in sums:
-            yield Item(key, total, 0)
-            if limit is not None and not (limit := limit - 1):
-                return
 
 
 @command("maps watch", _OF_A_TENANT)
@@ -143,20 +126,3 @@ def watch(
                     echo(f"{click.style(time.strftime('%X'), dim=True)}  {visible(change.key)}  {text}")
 
     program.run(follow)
-
-
-@command("maps indexes")
-def list_indexes(program: Program) -> None:
-    """List the secondary indexes, and whether they are ready.
-
-    Examples:
-        coterie maps indexes examples/shop.py
-    """
-    found = program.run(indexes)
-    shared = program.run(duplicates) if any(each.duplicates for each in found) else {}
-    if program.json:
-        print_json({"indexes": found, "duplicates": shared})
-    else:
-        print_rows((pick(each, "map id state pending") for each in found), "There are no indexes.")
-        for path, (first, second) in shared.items():
-            echo(f"{path} is unique, but {first!r} and {second!r} have the same term. Change one of them.")

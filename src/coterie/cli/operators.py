@@ -60,7 +60,7 @@ _GROUPS = {
     "ledger": "Show ledgers, prove an event, and check that nothing was rewritten.",
     "locks": "Show who holds and waits for locks, and take one away by force.",
     "logs": "Show the errors of all nodes, and change what they log.",
-    "maps": "Read, write and watch the entries of maps, and show their copies and indexes.\n\n"
+    "maps": "Read, write and watch the entries of maps, and show their copies.\n\n"
     "Values are JSON of the map's type. Eventual and causal maps need a running node and have no versions.",
     "schedules": "Show what is scheduled, pause it, and start runs of workflows for past ticks.",
     "security": "Manage keys, certificates and logins, explain permissions, and read the audit log.",

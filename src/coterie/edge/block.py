@@ -25,7 +25,6 @@ from ..state.merged.access import Access
 from ..state.merged.maps import MergedMap
 from ..state.strong import StrongMap
 from ..state.strong.binding import MapBinding
-from ..state.strong.catalog import Catalog
 from ..state.strong.transactions import Transactional, TransactionBinding
 from ..work.actors.spec import ActorSpec
 from ..work.schedules import Schedule, Tick
@@ -80,8 +79,7 @@ class EdgeBlock(Block):
     def _refuse_the_rest(self) -> None:
         app, bindings = self.runtime.app, self.runtime.bindings
         bindings.refuse(Coordination, partial(centre_only, "locks, elections, barriers or sequences"))
-        for kind in (TransactionBinding, Catalog):
-            bindings.refuse(kind, partial(centre_only, "transactions, indexes or caches"))
+        bindings.refuse(TransactionBinding, partial(centre_only, "transactions"))
         bindings.refuse(Runs, partial(centre_only, "workflows"))
         where = "" if self.runtime.node else " from another process"
         for what, declared in app.everything:

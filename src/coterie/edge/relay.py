@@ -59,7 +59,7 @@ async def scan(mapping: StrongMap[Any], request: Scan) -> Page:
 
 
 async def write(mapping: StrongMap[Any], request: Write) -> int:
-    """Write through the map's handle, which checks the type and keeps the indexes."""
+    """Write through the map's handle, which checks the type."""
     admit("write", mapping.name)
     with within_tenant(mapping, request.key) as key:
         binding = binding_of(mapping)

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from operator import attrgetter
 from typing import Any, NoReturn
 
-from ..errors import AlreadyExists, Conflict
+from ..errors import Conflict
 from ..kernel import Operation, Runtime
 from ..kernel.executions import OUTAGES, outage_pause_s
 from ..ports.background import backoff_s
@@ -222,7 +222,7 @@ class SharedCommits:
                 for _ in range(lane.staged):
                     progress.done(lane)
                 lane.alone = alone
-            elif isinstance(error, AlreadyExists) or not isinstance(error, (Conflict, *OUTAGES)):
+            elif not isinstance(error, (Conflict, *OUTAGES)):
                 lane.alone = lane.staged  # Find out whose writes the Store refuses.
             lane.staged = 0
             if not lane.busy:

@@ -42,8 +42,6 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """The groups whose events it handles, with their topics: `shipping/orders`."""
     schemas: tuple[tuple[str, int], ...] = ()
     """The topics that it declares, each with a fingerprint of its type."""
-    indexes: tuple[str, ...] = ()
-    """The secondary indexes that it declares, as `map/id`, and again with a suffix for each detail."""
     copies: tuple[str, ...] = ()
     """The logs of eventual and causal maps of which it keeps a copy."""
     state: MemberState = MemberState.STARTING

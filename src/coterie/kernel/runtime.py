@@ -91,8 +91,6 @@ class Runtime:
     """The names of the workflows that it runs, with their versions."""
     subscriptions: tuple[str, ...] = ()
     """The groups, with their topics, whose events it handles: `shipping/orders`."""
-    indexes: tuple[str, ...] = ()
-    """The secondary indexes that it declares."""
     copies: tuple[str, ...] = ()
     """The logs of eventual and causal maps of which it keeps a copy."""
     left_behind: CoterieError | None = None

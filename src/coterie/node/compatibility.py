@@ -139,24 +139,6 @@ def _maps(old: App, new: App) -> Iterator[Change]:
     yield from _stored("map", before, after, put)
     for name in before.keys() & after.keys():
         yield from _protection(f"the map {name!r}", old.maps[name], new.maps[name])
-        for index in old.maps[name].indexes.values():
-            what, now = (
-                f"the index {index.name!r} of the map {name!r}",
-                new.maps[name].indexes.get(index.name),
-            )
-            if index.unique and not (now and now.unique):
-                reason = (
-                    f"it is unique until you run `coterie maps drop-index TARGET {index.path} --only-unique`"
-                )
-                yield Change(Verdict.TWO_STEPS, what, f"{reason}; otherwise new nodes cannot put entries")
-            elif now and now.id != index.id:
-                yield Change(
-                    Verdict.COMPATIBLE, what, "it is built again: until then, lookups in a large map fail"
-                )
-            elif now and now.code != index.code:
-                yield Change(
-                    Verdict.COMPATIBLE, what, "its code has changed: raise its version if its terms do"
-                )
 
 
 def _merged_maps(old: App, new: App) -> Iterator[Change]:

@@ -83,8 +83,7 @@ class _Rekeying:
     async def rewrite(self, mapping: StrongMap[Any]) -> None:
         if mapping.encrypt is None:
             return
-        for area in ("map", "index-secret"):
-            await self._rewrite_all(mapping, f"{self._runtime.app.name}/{area}/{mapping.name}/")
+        await self._rewrite_all(mapping, f"{self._runtime.app.name}/map/{mapping.name}/")
 
     async def _rewrite_all(self, mapping: StrongMap[Any], prefix: str) -> None:
         async for page in pages(self._store, prefix):
@@ -176,7 +175,7 @@ class _Rekeying:
             async for page in pages(self._store, f"{self._runtime.app.name}/"):
                 for entry in page:
                     block = entry.key.split("/")[1]
-                    if block not in {"map", "copies", "index-secret", "schedules"}:
+                    if block not in {"map", "copies", "schedules"}:
                         for id_ in retired:
                             found[f"{block} records", id_, "remaining"] += entry.value.count(ENCRYPTED + id_)
         return found

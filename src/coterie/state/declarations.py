@@ -14,7 +14,6 @@ from .crdt import Mergeable
 from .large.maps import LargeMap
 from .merged.maps import MergedMap
 from .merged.spec import refuse_removed
-from .strong.counters import StrongCounter
 from .strong.maps import StrongMap
 from .strong.scanning import Scanning, scans
 from .strong.transactions import Transaction, Transactional
@@ -121,25 +120,6 @@ class StateDeclarations(Declarations):
         return self.declare(
             "map", StrongMap(name, tp, durability=durability, encrypt=encrypt, per_tenant=per_tenant)
         )
-
-    def counter(
-        self,
-        name: str,
-        *,
-        durability: Durability = Durability.NONE,
-        read: Who | None = None,
-        write: Who | None = None,
-        encrypt: EncryptionKeys | None = None,
-        per_tenant: bool = False,
-    ) -> StrongCounter:
-        """Declare exact counters by key, which any number of writers can add to without conflicts.
-
-        They are stored in a strong map of this name, so the options are those of `map`.
-        """
-        deltas = self.map(
-            name, str, durability=durability, read=read, write=write, encrypt=encrypt, per_tenant=per_tenant
-        )
-        return self.declare("counter", StrongCounter(deltas))
 
     @property
     def databases(self) -> Mapping[str, Database]:

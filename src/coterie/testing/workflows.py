@@ -18,7 +18,6 @@ from ..ports import Store
 from ..ports.background import cancel_and_wait
 from ..ports.store import Commit
 from ..ports.system import SystemClock
-from ..state.strong.counters import StrongCounter
 from ..state.strong.deadlines import without_deadline
 from ..state.strong.two_phase import prefix_of
 from ..work.workflows import Runner, Runs, Signal, Status, Workflow
@@ -256,11 +255,6 @@ class _Trial(Cluster):
         assert self._engine.store is not None  # noqa: S101 - it has started
         prefix = f"{self.app.name}/map/"
         entries = await read_all(self._engine.store, prefix)
-        found: dict[str, Any] = {}
-        for entry in entries:
-            key, value = entry.key[len(prefix) :], msgspec.msgpack.decode(without_deadline(entry.value))
-            if key.partition("/")[0] in self.app.declared(StrongCounter):  # Its deltas have random keys.
-                key = key.rpartition("/#/")[0]
-                value = found.get(key, 0) + int(value)
-            found[key] = value
-        return found
+        return {
+            each.key[len(prefix) :]: msgspec.msgpack.decode(without_deadline(each.value)) for each in entries
+        }

@@ -193,27 +193,6 @@ async def test_imported_data_and_a_mere_caller(own: Shop) -> None:
         assert [await sell(), await sell(), await own.counts()] == [1, 2, (2, 2)]
 
 
-async def test_a_process_that_learns_of_an_index_sends_its_commit_again(own: Shop) -> None:
-    newer = App("shop")
-    newer.map("sold", int).index("count", lambda count: count)
-    attempts = 0
-
-    async def slowly(txn: Transaction, tables: SqlConnection) -> None:
-        nonlocal attempts
-        attempts += 1
-        await tables.execute("INSERT INTO sales DEFAULT VALUES")
-        txn.put(sold, "tea", 1)
-        txn.put(sold, "coffee", 1)
-        with within_scope(None):
-            async with Cluster(newer, nodes=1, engine=own.url, lease_s=30):
-                while not await own.sql.fetchval("SELECT count(*) FROM coterie.kv WHERE key = 'shop/layout'"):
-                    await asyncio.sleep(0.01)
-
-    async with app.connect(own.url):
-        await do(slowly)
-        assert (attempts, await own.counts()) == (1, (1, 1))
-
-
 # What goes wrong on the way.
 
 Fault = Literal["is lost", "gets no answer", "comes late", "is not heard of"]

@@ -12,7 +12,7 @@ from coterie.access import ANYONE, Role, allow
 from coterie.ports.context import current
 
 app = App("serverless")
-paid = app.counter("paid")
+paid = app.map("paid", int)
 opened: list[str] = []
 
 
@@ -49,11 +49,11 @@ class Shop:
     @idempotent
     async def pay(self, hold: str) -> int:
         """Take the money, and wait while the file `hold` exists."""
-        await paid.add("all")
+        await paid.update("all", lambda count: count + 1, default=0)
         Path(f"{hold}.reached").touch()
         while Path(hold).exists():
             await asyncio.sleep(0.05)
-        return await paid.get("all")
+        return await paid.get("all", 0)
 
     async def refund(self) -> None: ...
 

@@ -28,7 +28,6 @@ from coterie.testing import Cluster, cluster_fixture
 
 app = App("shop")
 stock, own = app.map("stock", int), app.map("own", int, per_tenant=True)
-by_count = stock.index("count", lambda count: count)
 sold, approved = app.topic("sold", str), app.signal("approved", bool)
 cluster = cluster_fixture(app, nodes=2, lease_s=30)
 
@@ -92,12 +91,12 @@ async def quote() -> int:
 
 @app.every(3600)
 def sweep() -> None:
-    swept.sync.add("floors")
+    swept.sync.update("floors", lambda count: count + 1, default=0)
 
 
 till, door = app.client(Till), app.client(Door)
-price, swept, limits = app.query("price", int), app.counter("swept"), app.config(Limits)
-cached, likes = stock.cache(max_staleness_s=60), app.map("likes", PNCounter, consistency="causal")
+price, swept, limits = app.query("price", int), app.map("swept", int), app.config(Limits)
+likes = app.map("likes", PNCounter, consistency="causal")
 sums, api = app.schedules(add), app.rate_limit("api", rate=1, per=3600)
 
 
@@ -127,7 +126,6 @@ def test_maps_and_topics(cluster: Any) -> None:
     sold.sync.publish("tea")
     cluster.run_until_idle()
     assert {item.key: stock.sync.get(item.key) for item in stock.sync.scan()} == {"rum": 5, "tea": 1}
-    assert [item.key for item in by_count.sync.find(5)] == ["rum"]
     assert next(sold.sync.read(start="earliest")).value == "tea"
 
 
@@ -147,15 +145,13 @@ def test_following_a_run(cluster: BlockingCluster) -> None:
     assert len(quote.sync.find("done")) == 1
 
 
-def test_watches_and_caches(cluster: BlockingCluster) -> None:
+def test_watches(cluster: BlockingCluster) -> None:
     stock.sync.put("tea", 1)
     changes = stock.sync.watch()
-    assert next(changes).value == cached.sync.get("tea") == 1
+    assert next(changes).value == 1
     stock.sync.update("tea", lambda count: count + 1, default=0)
     assert next(changes).value == 2
     changes.close()
-    by_count.sync.wait_ready()
-    assert [item.key for item in by_count.sync.range(2)] == ["tea"]
 
 
 def test_merged_maps_in_a_session(cluster: BlockingCluster) -> None:
@@ -360,11 +356,11 @@ async def test_a_view_can_hand_a_call_back_to_the_loop_with_asgiref() -> None:
 
 def test_a_retry_does_not_repeat_what_a_pool_has_done_in_another_order() -> None:
     pooled, attempts = App("pooled"), list[list[float]]()
-    counts = pooled.counter("counts")
+    counts = pooled.map("counts", int)
 
     def count(name: str, delay_s: float) -> None:
         time.sleep(delay_s)
-        counts.sync.add(name)
+        counts.sync.update(name, lambda count: count + 1, default=0)
 
     with ThreadPoolExecutor(4) as pool:  # It outlives the attempts, as one of a module does.
 
@@ -378,18 +374,18 @@ def test_a_retry_does_not_repeat_what_a_pool_has_done_in_another_order() -> None
         with Cluster(pooled, nodes=1).sync:
             fan_out.sync()
             fan_out.sync()
-            pool.submit(counts.sync.add, "c").result()
+            pool.submit(count, "c", 0).result()
             assert [counts.sync.get(name) for name in "abc"] == [2, 4, 3]
 
 
 @pytest.mark.parametrize("way", ["itself", "in a further thread", "in a pool"])
 def test_a_thread_that_a_task_starts_cannot_have_effects_that_a_retry_would_repeat(way: str) -> None:
     stray, refused = App("stray"), []
-    counts = stray.counter("counts")
+    counts = stray.map("counts", int)
 
     def add() -> None:
         try:
-            counts.sync.add("times")
+            counts.sync.update("times", lambda count: count + 1, default=0)
         except InvalidArgument as error:
             refused.append(error.hint)
 

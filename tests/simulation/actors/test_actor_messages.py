@@ -183,14 +183,6 @@ async def test_a_redirect_is_no_error_in_metrics_or_traces() -> None:
         assert not [each for each in spans if each.error]
 
 
-@virtual
-async def test_an_index_on_the_state_is_refused() -> None:
-    c = Pads()
-    c.saved.index("size", lambda notes: len(notes.items))
-    with pytest.raises(InvalidConfiguration, match="cannot be indexed"):
-        await c.__aenter__()
-
-
 @pytest.mark.parametrize("size", [2, 3])
 @virtual
 async def test_one_of_several_deadlocked_chains_is_refused(size: int) -> None:

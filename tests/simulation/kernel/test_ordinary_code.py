@@ -11,7 +11,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from virtual import Fault, FaultyCluster, deploy, entries, virtual
+from virtual import Fault, FaultyCluster, deploy, entries, increment, virtual
 
 from coterie import (
     Actor,
@@ -124,7 +124,7 @@ async def test_a_task_that_outlives_its_creator_may_only_read(kind: str) -> None
 @virtual
 async def test_a_task_group_that_fails_is_retried(kind: str, parent_s: float) -> None:
     app = App("groups")
-    done, attempts = app.counter("done"), itertools.count()
+    done, attempts = app.map("done", int), itertools.count()
 
     async def child(fails: bool) -> None:
         await asyncio.sleep(0.1)
@@ -132,18 +132,18 @@ async def test_a_task_group_that_fails_is_retried(kind: str, parent_s: float) ->
             raise Unavailable("only this once")
 
     async def code() -> None:
-        await done.add("before")
+        await increment(done, "before")
         fails = not next(attempts)
         async with asyncio.TaskGroup() as group:
             for _ in range(2):
                 group.create_task(child(fails))
             await asyncio.sleep(parent_s)
-        await done.add("after")
+        await increment(done, "after")
 
     run = hosted(app, kind, code)
     async with Cluster(app, nodes=1):
         await run()
-        assert [each async for each in done.scan()] == [("after", 1), ("before", 1)]
+        assert [(each.key, each.value) async for each in done.scan()] == [("after", 1), ("before", 1)]
 
 
 @every_kind
@@ -265,12 +265,12 @@ async def test_a_step_is_undone_if_a_handle_refuses_after_an_effect_elsewhere(ho
 @virtual
 async def test_no_fallback_hides_the_write_of_a_method_that_then_says_it_is_overloaded() -> None:
     app = App("shop")
-    charged = app.counter("charged")
+    charged = app.map("charged", int)
 
     @app.service
     class Shop:
         async def buy(self) -> str:
-            await charged.add("times")
+            await increment(charged, "times")
             raise Overloaded("the bank is busy")
 
     @fallback(app.client(Shop).buy)
@@ -344,7 +344,7 @@ async def test_once_gives_each_task_its_own_value_in_any_order(item: Callable[[s
 @virtual
 async def test_deterministic_code_does_not_diverge(how: str) -> None:
     app = App("fine")
-    done, cache, ends = app.counter("done"), list[int](), list[None]()
+    done, cache, ends = app.map("done", int), list[int](), list[None]()
 
     @app.service
     class Rates:
@@ -352,21 +352,21 @@ async def test_deterministic_code_does_not_diverge(how: str) -> None:
             return 2
 
     async def child() -> None:
-        await done.add("child")
+        await increment(done, "child")
         await asyncio.sleep(30)
-        await done.add("child")
+        await increment(done, "child")
 
     async def code() -> None:
         if how == "a slow parent":
             task = asyncio.create_task(child())
             await asyncio.sleep(0.1)
             await asyncio.sleep(15 if not ends else 45)
-            await done.add("parent")
+            await increment(done, "parent")
             await task
         else:
             if not cache:
                 cache.append(await app.client(Rates).rate())
-            await done.add("parent", cache[0])
+            await increment(done, "parent", cache[0])
         ends.append(None)
 
     run = hosted(app, "step", failing_once(code))
@@ -690,10 +690,10 @@ async def test_no_fallback_hides_the_write_of_an_earlier_attempt_at_repeatable_c
 @virtual
 async def test_a_step_whose_journal_is_damaged_is_parked(start: bool, said: str) -> None:
     app = App("damaged")
-    counts = app.counter("counts")
+    counts = app.map("counts", int)
 
     async def count() -> None:
-        await counts.add("times")
+        await increment(counts, "times")
         for entry in await entries(cluster.store, app):
             if "/workflow/log/" in entry.key and entry.key.endswith("-until") == start:
                 await cluster.store.commit(Commit((Put(entry.key, b"damaged"),)))
@@ -712,11 +712,11 @@ async def test_a_step_whose_journal_is_damaged_is_parked(start: bool, said: str)
 @virtual
 async def test_an_event_whose_journal_is_damaged_holds_up_no_other() -> None:
     app = App("damaged")
-    counts, topic = app.counter("counts"), app.topic("events", int, partitions=1)
+    counts, topic = app.map("counts", int), app.topic("events", int, partitions=1)
 
     @topic.subscribe(group="group")
     async def handle(event: int) -> None:
-        await counts.add(str(event))
+        await increment(counts, str(event))
         if event == 1:
             for entry in await entries(cluster.store, app):
                 if entry.key.endswith("/000000001"):

@@ -16,7 +16,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from virtual import FaultyCluster, entries, virtual
+from virtual import FaultyCluster, entries, increment, virtual
 
 from coterie import Actor, App, Retry, Transaction, idempotent, once, step
 from coterie.access import EncryptionKeys
@@ -73,15 +73,12 @@ class Twice:
 async def test_every_kind_of_read_is_replayed() -> None:
     app = App("reads")
     twice, numbers, done = Twice(app), app.map("numbers", int), app.map("done", bool)
-    parity, cache = numbers.index("parity", lambda n: n % 2), numbers.cache(max_staleness_s=0.01)
-    counter, ids = app.counter("counter"), app.sequence("ids")
+    ids = app.sequence("ids")
     likes = app.map("likes", PNCounter, consistency="eventual")
 
     async def change() -> None:
         key = uuid4().hex
         await numbers.put_many({"a": time.time_ns(), key: 0})
-        await counter.add("a")
-        await counter.add(key)
         await likes.update("a", PNCounter.add)
         await likes.update(key, PNCounter.add)
 
@@ -91,10 +88,6 @@ async def test_every_kind_of_read_is_replayed() -> None:
             await numbers.get_many(["a", "b"]),
             await numbers.get_many(["a", "b"], atomic=True),
             [each async for each in numbers.scan()],
-            [each async for each in parity.find(0)],
-            await cache.get("a"),
-            await counter.get("a"),
-            [each async for each in counter.scan()],
             (await likes.get("a")).value,
             [(each.key, each.value.value) async for each in likes.scan()],
             await ids.next(),
@@ -107,16 +100,14 @@ async def test_every_kind_of_read_is_replayed() -> None:
         assert first == second
 
 
-@pytest.mark.parametrize("how", ["scan", "index"])
 @virtual
-async def test_a_scan_that_is_replayed_in_part_yields_each_entry_once(how: str) -> None:
+async def test_a_scan_that_is_replayed_in_part_yields_each_entry_once() -> None:
     app = App("parts")
     twice, numbers, done = Twice(app), app.map("numbers", int), app.map("done", bool)
-    everything = numbers.index("all", lambda _: 1)
 
     async def look() -> object:
         seen = []
-        async for item in numbers.scan() if how == "scan" else everything.find(1):
+        async for item in numbers.scan():
             seen.append(item.value)
             if item.value == 3:
                 await done.put("done", True)
@@ -395,7 +386,6 @@ async def test_a_transaction_may_read_through_handles_but_not_act(how: str, call
 async def test_what_comes_from_an_encrypted_map_is_not_readable_in_a_journal() -> None:
     app, secret = App("secrets"), "4111 1111 1111 1111"
     twice, cards = Twice(app), app.map("cards", str, encrypt=EncryptionKeys("k" * 43 + "="))
-    by_length = cards.index("length", len)
 
     @app.transactional
     async def copy(txn: Transaction) -> str:
@@ -403,7 +393,7 @@ async def test_what_comes_from_an_encrypted_map_is_not_readable_in_a_journal() -
         return card
 
     async def look() -> object:
-        found = [each.value async for each in by_length.find(len(secret))]
+        found = [each.value async for each in cards.scan("ann")]
         return await cards.get("ann"), found, await cards.update("ann", lambda card: card or ""), await copy()
 
     async def inspect() -> None:
@@ -472,10 +462,10 @@ async def test_a_restart_does_not_reset_the_attempts() -> None:
 @virtual
 async def test_a_step_controls_another_run_once() -> None:
     app = App("control")
-    twice, begun = Twice(app), app.counter("begun")
+    twice, begun = Twice(app), app.map("begun", int)
 
     async def fail() -> None:
-        await begun.add("runs")
+        await increment(begun, "runs")
         raise InvalidArgument("as always")
 
     @app.workflow
@@ -506,14 +496,14 @@ async def test_a_step_controls_another_run_once() -> None:
 @virtual
 async def test_a_person_restarts_a_step_that_has_diverged() -> None:
     app = App("restart")
-    done, attempts = app.counter("done"), itertools.count()
+    done, attempts = app.map("done", int), itertools.count()
 
     async def prepare() -> None:
-        await done.add("prepared")
+        await increment(done, "prepared")
 
     async def wander() -> None:
         attempt = next(attempts)
-        await done.add(f"attempt {attempt}")
+        await increment(done, f"attempt {attempt}")
         if not attempt:
             raise ConnectionError("only this once")
 
@@ -533,4 +523,8 @@ async def test_a_person_restarts_a_step_that_has_diverged() -> None:
         assert await restart(runs, run.path)
         await run.result()
         assert not await restart(runs, run.path)
-        assert [each async for each in done.scan()] == [("attempt 0", 1), ("attempt 4", 1), ("prepared", 1)]
+        assert [(each.key, each.value) async for each in done.scan()] == [
+            ("attempt 0", 1),
+            ("attempt 4", 1),
+            ("prepared", 1),
+        ]

@@ -14,7 +14,7 @@ from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
 import pytest
-from virtual import FaultyCluster, deploy, entries, until, virtual
+from virtual import FaultyCluster, deploy, entries, increment, until, virtual
 
 from coterie import (
     Actor,
@@ -79,34 +79,25 @@ class Forgetful(Cluster):
         return await super()._start(dataclasses.replace(config, replies_s=60))
 
 
-@pytest.mark.parametrize("kind", ["counter", "eventual", "index"])
 @virtual
 async def test_a_scan_does_not_find_what_the_code_has_written_behind_it(
-    kind: str, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("coterie.kernel.executions.steps._SCAN_ITEMS", 4)
     app, fail, seen = App("scans"), failing_once(), list[str]()
-    counts, merged = app.counter("counts"), app.map("merged", PNCounter, consistency="eventual")
-    names = app.map("names", str)
-    by_name = names.index("name", lambda name: name)
-    writes: dict[str, Callable[[str], Awaitable[object]]] = {
-        "counter": counts.add,
-        "eventual": lambda key: merged.put(key, 1),
-        "index": lambda key: names.put(key, key),
-    }
-    scans: dict[str, Any] = {"counter": counts.scan, "eventual": merged.scan, "index": by_name.range}
+    merged = app.map("merged", PNCounter, consistency="eventual")
 
     async def code() -> None:
         seen.clear()
-        async for each in scans[kind](*("a", "z") * (kind == "index")):
-            seen.append(each[0] if kind == "counter" else each.key)
-            await writes[kind]("a")
+        async for each in merged.scan():
+            seen.append(each.key)
+            await merged.put("a", 1)
             fail()
 
     work = as_step(app, code)
     async with Cluster(app, nodes=1):
         for key in "bcdefg":
-            await writes[kind](key)
+            await merged.put(key, 1)
         await work()
     assert seen == list("bcdefg")
 
@@ -281,13 +272,13 @@ async def test_a_handler_that_becomes_a_transaction_does_not_repeat_its_effect()
 @virtual
 async def test_a_call_whose_key_has_expired_is_not_sent_again() -> None:
     app, bugs = App("bank"), [KeyError("a bug")]
-    paid, topic = app.counter("paid"), app.topic("orders", int)
+    paid, topic = app.map("paid", int), app.topic("orders", int)
 
     @app.service
     class Bank:
         @idempotent
         async def pay(self, cents: int) -> None:
-            await paid.add("ann", cents)
+            await increment(paid, "ann", cents)
             if bugs:
                 raise bugs[0]
 
@@ -335,7 +326,7 @@ async def test_a_dead_letter_keeps_its_time_offset_and_headers_and_the_result_of
 @virtual
 async def test_the_journal_of_an_encrypted_event_is_sealed_with_the_key_of_its_tenant() -> None:
     app, keys = App("cards"), EncryptionKeys("a" * 40, f"tenant:acme {'t' * 40}")
-    seen, topic = app.counter("seen"), app.topic("orders", int, encrypt=keys, per_tenant=True)
+    seen, topic = app.map("seen", int), app.topic("orders", int, encrypt=keys, per_tenant=True)
 
     @app.service
     class Vault:
@@ -349,7 +340,7 @@ async def test_the_journal_of_an_encrypted_event_is_sealed_with_the_key_of_its_t
     async def bill(_cents: int) -> None:
         await app.client(Vault).card()
         assert [card async for card in app.client(Vault).cards()]
-        await seen.add("cards")
+        await increment(seen, "cards")
         await asyncio.sleep(10)
 
     async with FaultyCluster(app) as cluster:
@@ -419,18 +410,18 @@ class Withdrawal:
 @virtual
 async def test_effects_that_differ_in_a_detail_are_not_taken_for_each_other(what: str) -> None:
     app, fail, orders = App("details"), failing_once(), ["ab", "ba"]
-    counts, topic = app.counter("counts"), app.topic("events", int)
+    counts, topic = app.map("counts", int), app.topic("events", int)
 
     @app.workflow
     async def child() -> None: ...
 
     @app.transactional
     async def book(txn: Transaction, entry: object) -> None:
-        txn.add(counts, type(entry).__name__)
+        txn.put(counts, type(entry).__name__, 1)
 
     async def as_user(name: str) -> None:
         with acting_as(Principal("user", name)):
-            await counts.add("times")
+            await increment(counts, "times")
 
     effects: dict[str, Callable[[str], Awaitable[object]]] = {
         "principal": as_user,
@@ -488,12 +479,12 @@ async def test_a_task_that_exits_fails_its_attempt() -> None:
 
 async def test_a_thread_reaches_the_node_through_its_loop_and_no_other() -> None:
     app, loop = App("threads"), asyncio.get_running_loop()
-    counts = app.counter("counts")
+    counts = app.map("counts", int)
 
     def blocking() -> None:
-        asyncio.run_coroutine_threadsafe(counts.add("times"), loop).result()
+        asyncio.run_coroutine_threadsafe(increment(counts, "times"), loop).result()
         with pytest.raises(InvalidArgument, match=r"go through \.sync"):
-            asyncio.run(counts.add("times"))
+            asyncio.run(increment(counts, "times"))
 
     work = as_step(app, lambda: asyncio.to_thread(blocking))
     async with Cluster(app, nodes=1):
@@ -642,7 +633,7 @@ async def test_once_may_use_the_event_the_service_a_lease_and_a_client_that_logs
 @virtual
 async def test_a_replayed_error_of_once_keeps_its_members_its_cause_and_its_file() -> None:
     app, fail, seen = App("errors"), failing_once(), list[object]()
-    counts = app.counter("counts")
+    counts = app.map("counts", int)
 
     async def read() -> None:
         raise FileNotFoundError(2, "no such file", "notes") from KeyError("why")
@@ -657,7 +648,7 @@ async def test_a_replayed_error_of_once_keeps_its_members_its_cause_and_its_file
         except* FileNotFoundError as group:
             error: Any = group.exceptions[0]
             seen.append((error.filename, repr(error.__cause__)))
-        await counts.add("errors")
+        await increment(counts, "errors")
         fail()
 
     work = as_step(app, code)
@@ -671,15 +662,15 @@ async def test_a_replayed_error_of_once_keeps_its_members_its_cause_and_its_file
 @virtual
 async def test_the_replay_of_an_earlier_section_is_no_other_holder(sides: tuple[str, str]) -> None:
     app, fail = App("books"), failing_once()
-    counts, books = app.counter("counts"), app.read_write_lock("books")
+    counts, books = app.map("counts", int), app.read_write_lock("books")
 
     async def code() -> None:
         async with getattr(books, sides[0]):
-            await counts.add("writes")
+            await increment(counts, "writes")
         async with getattr(books, sides[1]):
-            await counts.add("writes")
+            await increment(counts, "writes")
             fail()
-            await counts.add("writes")
+            await increment(counts, "writes")
 
     work = as_step(app, code)
     async with Cluster(app, nodes=1):
@@ -690,7 +681,7 @@ async def test_the_replay_of_an_earlier_section_is_no_other_holder(sides: tuple[
 @virtual
 async def test_a_barrier_is_passed_once_and_a_recorded_timeout_is_not_waited_out() -> None:
     app, fail = App("waits"), failing_once()
-    counts, barrier = app.counter("counts"), app.barrier("start", 2)
+    counts, barrier = app.map("counts", int), app.barrier("start", 2)
 
     @app.workflow
     async def slow() -> None:
@@ -704,7 +695,7 @@ async def test_a_barrier_is_passed_once_and_a_recorded_timeout_is_not_waited_out
             with deadline(1):
                 await run.result()
         finally:
-            await counts.add("audits")
+            await increment(counts, "audits")
 
     work = as_step(app, code)
     async with Cluster(app, nodes=1):

@@ -17,7 +17,7 @@ def test_scans_keep_their_promises() -> None:
     assert progress.idle() == []
 
 
-def test_expiry_indexes_counters_and_caches_raise_no_false_alarm() -> None:
+def test_expiry_and_batches_raise_no_false_alarm() -> None:
     progress = explored("map_features:app", 6, duration_s=15.0).progress
     assert progress.verdicts == {Verdict.OK: 6}
     assert progress.idle() == []

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import sys
 from contextlib import suppress
-from dataclasses import dataclass, field, make_dataclass
+from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 from uuid import UUID
 
 import msgspec
 import pydantic
 import pytest
-from virtual import deploy, virtual
+from virtual import virtual
 
 from coterie import Actor, App, CoterieError
 from coterie.access import Quota, as_tenant
@@ -72,23 +71,6 @@ class Loose:
 def test_a_default_that_is_not_of_its_type_is_not_written_out() -> None:
     codec = codec_for(Loose)
     assert codec.decode(codec.encode(codec.decode_json(b'{"sku": "tea"}'))).sku == "tea"
-
-
-@virtual
-async def test_a_default_that_is_new_at_each_read_stops_no_index() -> None:
-    old, new = App("users"), App("users")
-    before = make_dataclass("User", [("name", str)])
-    after = make_dataclass(
-        "User", [("name", str), ("id", int, field(default_factory=itertools.count().__next__))]
-    )
-    old_users, users = old.map("users", before), new.map("users", after)
-    by_id = users.index("id", lambda user: int(vars(user)["id"]))
-    async with Cluster(old, nodes=1) as cluster:
-        await old_users.put("ada", before("ada"))
-        await deploy(cluster, new)
-        await asyncio.sleep(60)
-        await users.put("bob", after("bob", -1))
-        assert [item.key async for item in by_id.find(-1)] == ["bob"]
 
 
 @virtual

@@ -16,7 +16,7 @@ import pytest
 from virtual import FaultyCluster, simulate, until, virtual
 
 from coterie import App, CoterieError, Transaction, step
-from coterie.errors import AlreadyExists, DeadlineExceeded, Fenced, Outcome, Overloaded, TooLarge
+from coterie.errors import DeadlineExceeded, Fenced, Outcome, Overloaded, TooLarge
 from coterie.ports.background import cancel_and_wait
 from coterie.ports.context import enter, leave
 from coterie.ports.store import Fence
@@ -24,8 +24,6 @@ from coterie.ports.store import Fence
 app = App("hot")
 numbers = app.map("numbers", int)
 lists = app.map("lists", list[int])
-users = app.map("users", str)
-users.index("name", lambda name: name, unique=True)
 
 
 def now() -> float:
@@ -305,13 +303,6 @@ async def add_fenced(txn: Transaction, token: int) -> int:
     return number
 
 
-@app.transactional
-async def register(txn: Transaction, key: str) -> int:
-    txn.put(numbers, "a", number := await txn.get(numbers, "a", 0) + 1)
-    txn.put(users, key, "the same name")
-    return number
-
-
 @pytest.mark.slow
 @virtual
 async def test_what_is_refused_for_one_does_not_touch_its_neighbours() -> None:
@@ -321,10 +312,9 @@ async def test_what_is_refused_for_one_does_not_touch_its_neighbours() -> None:
     async with FaultyCluster(app) as cluster:
         results = [await add_fenced(5)]
         async with Crowd(cluster, partial(add, "a", 0, 30), 6) as crowd:
-            odd = add_fenced(4), update_fenced(), add("a", 0, 200), add_fenced(6), *map(register, "xy")
+            odd = add_fenced(4), update_fenced(), add("a", 0, 200), add_fenced(6)
             ended = await asyncio.gather(*odd, return_exceptions=True)
-        assert [*map(type, ended[:4])] == [Fenced, Fenced, TooLarge, int]
-        assert {*map(type, ended[4:])} == {int, AlreadyExists}
+        assert [*map(type, ended)] == [Fenced, Fenced, TooLarge, int]
         assert is_each_once([*results, *crowd.results, *(each for each in ended if isinstance(each, int))])
 
 

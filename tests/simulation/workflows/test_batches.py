@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 import pytest
-from virtual import FaultyCluster, entries, on_cluster, simulate, until, virtual
+from virtual import FaultyCluster, entries, increment, on_cluster, simulate, until, virtual
 
 from coterie import App, Retry, step
 from coterie.access import Principal, Role, acting_as, allow
@@ -27,7 +27,7 @@ from coterie.ports.context import current
 from coterie.work.workflows import Progress
 
 app = App("batches")
-booked = app.counter("booked")
+booked = app.map("booked", int)
 calls = Counter[object]()
 
 
@@ -44,7 +44,7 @@ class Odd(Exception):
 
 @app.task
 async def book(number: int) -> int:
-    await booked.add(str(number))
+    await increment(booked, str(number))
     if number % 5 == 3:
         raise Odd(number)
     return 2 * number
@@ -68,7 +68,7 @@ async def behave(how: str) -> str:
 
 
 async def book_all(count: int) -> int:
-    await booked.add("steps")
+    await increment(booked, "steps")
     batch = await book.map(range(count), chunk=2)
     return sum([each async for each in batch.results() if isinstance(each, int)])
 

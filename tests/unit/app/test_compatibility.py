@@ -396,18 +396,3 @@ def test_changes_of_topics_and_groups(changed: dict[str, Any], verdict: str, rea
     assert worst.verdict == verdict
     assert reason in worst.reason
     assert not compare(publishing(**changed), publishing(**changed))
-
-
-def test_indexes() -> None:
-    def indexed(term: Any = abs, **options: Any) -> App:
-        app = app_of()
-        app.maps["values"].index("size", term, **options)
-        return app
-
-    what = "the index 'size' of the map 'values'"
-    assert verdicts(indexed(), indexed(unique=True)) == verdicts(indexed(), app_of()) == {}
-    assert (
-        verdicts(indexed(), indexed(version=2)) == verdicts(indexed(), indexed(str)) == {what: "compatible"}
-    )
-    for new in (indexed(), app_of()):
-        assert verdicts(indexed(unique=True), new) == {what: "two steps"}

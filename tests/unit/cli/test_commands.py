@@ -49,7 +49,6 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
 COMMANDS = (
     "run", "up", "services call", "status", "config", "services policies", "check",
     "schedules pause", "schedules backfill",
-    "maps indexes", "maps reindex", "maps drop-index",
     "maps get", "maps put", "maps delete", "maps scan", "data export", "data import", "data compare",
 )  # fmt: skip
 

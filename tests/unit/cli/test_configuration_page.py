@@ -27,9 +27,6 @@ TAKES = {
     "maps get": CLUSTER,
     "maps put": CLUSTER,
     "maps delete": CLUSTER,
-    "maps indexes": CLUSTER,
-    "maps reindex": CLUSTER,
-    "maps drop-index": CLUSTER,
     "maps scan": CLUSTER,
 }
 

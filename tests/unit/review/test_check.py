@@ -79,7 +79,9 @@ def test_mistakes_are_found_at_their_lines_and_near_misses_are_not(check: Check,
 
 
 def test_each_rule_has_a_broken_program() -> None:
-    assert {rule for each in PROGRAMS.glob("*_mistakes.py") for rule, _ in marked(each)} == RULES
+    assert {rule for each in PROGRAMS.glob("*_mistakes.py") for rule, _ in marked(each)} == RULES - {
+        "cache-as-coordinator"  # It needs an engine: see `test_locks_on_a_cache_are_found`.
+    }
 
 
 @pytest.mark.parametrize(

@@ -220,7 +220,7 @@ class Coordinator:
         if view.into is not None:
             for table, prefix in ((view.into, ""), (self._tables.cells, view.own())):
                 async for keys in _batches(table, prefix, self._batch):
-                    # Index records also need room in the commit.
+                    # A batch of large values may not fit in one commit.
                     await in_batches(keys, self._batch, copy)
 
     async def _delete_versions(self, oldest: int) -> None:

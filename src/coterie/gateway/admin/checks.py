@@ -281,14 +281,6 @@ CHECKS: Mapping[str, Check] = {
         "warning", "nodes", "coterie status TARGET --json",
         "An upgrade seems to be stuck. Finish it or roll it back before you begin the next one.",
     ),
-    "index_duplicates": Check(
-        "warning", "state", "coterie maps indexes TARGET",
-        "They were written while the index was not enforced. `get` fails for their term until one changes.",
-    ),
-    "obsolete_index": Check(
-        "warning", "state", "coterie maps drop-index TARGET {0}",
-        "No running node declares it, but it takes space and slows down writes to the map.",
-    ),
     "logs_dropped": Check(
         "warning", "errors", "coterie logs level TARGET",
         "The log has gaps, because whatever reads standard error is too slow. Calls are not delayed, and "
@@ -297,10 +289,6 @@ CHECKS: Mapping[str, Check] = {
     "breaker_open": Check(
         "healing", "services", "coterie services policies TARGET",
         "Calls go to other nodes or fail at once. The breaker closes when trial calls succeed.",
-    ),
-    "index_not_ready": Check(
-        "healing", "state", "coterie maps indexes TARGET",
-        "Until it is ready, lookups scan the map, or fail if the map is large.",
     ),
     "node_suspected": Check(
         "healing", "nodes", "coterie top TARGET",
@@ -318,7 +306,7 @@ _CALLS = {"calls_failing", *_POLICIES}
 _WORK = {"runs_failing", "publishes_failing", *_CALLS}
 _WAITING = {"runs_not_taken", "queue_stalled", "lag"}
 _WITHOUT_ENGINE = {
-    *("engine_was_away", "unchecked", "no_nodes", "node_not_ready", "node_restarted", "index_not_ready"),
+    *("engine_was_away", "unchecked", "no_nodes", "node_not_ready", "node_restarted"),
     *("node_flapping", "outbox_stalled", "handler_waiting", "actor_waiting", *_WAITING, *_WORK),
 }
 EXPLAINS: Mapping[str, set[str]] = {

@@ -36,7 +36,6 @@ from .actors import ReminderSummary
 from .backlogs import Backlog
 from .checks import CHECKS, EXPLAINS, Area, Urgency
 from .facts import NodeFacts
-from .indexes import IndexSummary
 from .replicas import Replication
 from .text import counted, listed, span
 
@@ -122,7 +121,6 @@ class Facts:
     reminders: list[ReminderSummary] = field(default_factory=list)
     """Those that fail or are parked."""
     transactions: dict[str, GlobalTransaction] = field(default_factory=dict)
-    indexes: list[IndexSummary] = field(default_factory=list)
     dead_letters: dict[str, list[tuple[str, str]]] = field(default_factory=dict)
     """The group and the error of each, by topic."""
     groups: list[tuple[str, GroupFacts, int]] = field(default_factory=list)
@@ -572,18 +570,6 @@ def _edges(facts: Facts) -> Iterator[Finding]:
             yield finding("edge_credential", f"The credential of the edge {edge.name} {when}", edge.name)
 
 
-def _indexes(facts: Facts) -> Iterator[Finding]:
-    for each in facts.indexes:
-        summary = f"The index {each.id} of the map {each.map} is {each.state}"
-        if each.state == "obsolete":
-            yield finding("obsolete_index", summary, f"{each.map}/{each.id}")
-        elif each.duplicates:
-            summary = f"The unique index {each.id} of the map {each.map} has duplicates"
-            yield finding("index_duplicates", summary, each.map)
-        elif each.state != "ready" and facts.members:
-            yield finding("index_not_ready", summary, each.map)
-
-
 def _replicas(facts: Facts) -> Iterator[Finding]:
     if facts.replication is None:
         return
@@ -623,7 +609,7 @@ def _logs(facts: Facts) -> Iterator[Finding]:
 _RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
     *(_outcomes, _backlogs, _obstacles, _slowness),
     *(_engine, _nodes, _deaths, _clocks, _versions, _security, _ledgers, _policies, _replicas, _edges),
-    *(_locks, _schedules, _workflows, _outboxes, _topics, _actors, _transactions, _indexes, _logs),
+    *(_locks, _schedules, _workflows, _outboxes, _topics, _actors, _transactions, _logs),
 )
 
 

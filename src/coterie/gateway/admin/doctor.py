@@ -36,7 +36,6 @@ from .backlogs import backlogs
 from .diagnosis import LAG_S, MAX_COUNTED, Facts, Finding, diagnose
 from .edges import edges
 from .facts import FACTS
-from .indexes import indexes
 from .logs import errors
 from .registry import query
 from .replicas import replication
@@ -96,7 +95,6 @@ async def gather(runtime: Runtime) -> Facts:
         read("locks and schedules", _coordination(runtime, facts)),
         read("workflows", _workflows(runtime, facts)),
         *(read(f"the outbox of {each.source}", _outbox(runtime, facts, each)) for each in databases),
-        read("indexes", _indexes(runtime, facts)),
         read("ledgers", _ledgers(runtime, facts)),
         read("transactions", _transactions(runtime, facts)),
         *(read(f"the topic {name}", _topic(runtime, facts, topic)) for name, topic in topics.items()),
@@ -202,10 +200,6 @@ async def _transactions(runtime: Runtime, facts: Facts) -> None:
 
 async def _ledgers(runtime: Runtime, facts: Facts) -> None:
     facts.ledgers = [await each.status() for each in runtime.app.declared(Ledger).values()]
-
-
-async def _indexes(runtime: Runtime, facts: Facts) -> None:
-    facts.indexes = await indexes(runtime)
 
 
 async def _topic(runtime: Runtime, facts: Facts, topic: Topic[Any]) -> None:

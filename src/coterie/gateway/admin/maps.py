@@ -13,7 +13,6 @@ from ...state.large.maps import LargeMap
 from ...state.merged.maps import MergedMap
 from ...state.strong import StrongMap
 from ...state.strong.binding import binding_of
-from ...state.strong.counters import StrongCounter
 from ...work.actors.facts import EDITED
 from .registry import Cli, Table, action, find, query
 from .values import Json, Limit, Tenant, for_tenant, json_of, shown
@@ -56,7 +55,7 @@ def find_map(runtime: Runtime, name: str) -> StrongMap[Any]:
     if isinstance(found := find_any_map(runtime, name), MergedMap):
         raise InvalidArgument(
             f"this needs a strong map, but {name} is {found.consistency}",
-            hint="only strong maps have versions, expiry and indexes",
+            hint="only strong maps have versions and expiry",
         )
     return found
 
@@ -149,10 +148,6 @@ async def put_entry(
         coterie maps put examples/shop.py stock tea 9 --expect 41    # only if it is at version 41
         coterie maps put examples/shop.py stock new 1 --expect 0     # only if it is absent
     """
-    if name in runtime.app.declared(StrongCounter):
-        raise InvalidArgument(
-            f"{name} is a counter, so it cannot be set", hint="`coterie maps delete` resets it"
-        )
     found = find_any_map(runtime, name) if expect is None and ttl_s is None else find_map(runtime, name)
     try:
         new = codec_for(found.type).decode_json(value)
@@ -191,7 +186,7 @@ async def delete_entry(
         coterie maps delete examples/shop.py stock tea
     """
     with for_tenant(tenant):
-        found = runtime.app.declared(StrongCounter).get(name) or find_any_map(runtime, name)
+        found = find_any_map(runtime, name)
         if not isinstance(found, StrongMap) and expect is None:
             await found.delete(key)
             return

@@ -61,7 +61,6 @@ export function state() {
           ? entries(chosen)
           : remark("Pick a map to see its entries."),
     ),
-    indexPanel(),
   ];
 }
 
@@ -110,24 +109,6 @@ function lockPanel({ locks }) {
       ],
     ),
     footer(cli("locks")),
-  );
-}
-
-function indexPanel() {
-  const indexes = live("indexes", {}, { everyS: 10 }).data ?? [];
-  return (
-    indexes.length > 0 &&
-    panel(
-      "Indexes",
-      {},
-      table(indexes, { key: ({ map, id }) => `${map}/${id}`, empty: "" }, [
-        ["Map", ({ map }) => map, "wrap"],
-        ["Index", ({ id }) => code(id), "wrap"],
-        ["State", (index) => index.state],
-        ["Pending", ({ pending }) => pending, "numeric wide"],
-      ]),
-      footer(cli("maps indexes")),
-    )
   );
 }
 

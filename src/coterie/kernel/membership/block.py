@@ -105,7 +105,6 @@ class MembershipBlock(Block):
             subscriptions=runtime.subscriptions,
             copies=runtime.copies,
             schemas=tuple(runtime.schemas.items()),
-            indexes=runtime.indexes,
             state=MemberState.SERVING,
             started=runtime.ports.clock.time(),
             version=__version__,

@@ -22,7 +22,7 @@ import msgspec
 from ...errors import Conflict, LeaseLost
 from ...ports.background import Background, cancel_and_wait, wait_at_most
 from ...ports.codec import record_decoder
-from ...ports.store import ABSENT, Batch, Change, Check, Commit, Put, Store, version_of
+from ...ports.store import ABSENT, Batch, Change, Check, Commit, Put, version_of
 from .. import Runtime, StoreLease, follow
 from ..claims import Claim, Lost
 from ..membership import Member, MembershipBlock, MemberState
@@ -77,7 +77,7 @@ class Ownership(Claim):
 
     def __init__(self, groups: Groups, unit: Unit, partition: int, version: int, lease: StoreLease) -> None:
         put = Put(groups.keys.owner(unit.name, partition), groups.runtime.id.encode(), lease.id)
-        super().__init__(groups.store, put, version, groups.runtime.ports.entropy.random)
+        super().__init__(groups.runtime.ports.store, put, version, groups.runtime.ports.entropy.random)
         self.groups: Groups = groups
         self.unit: str = unit.name
         self.partition: int = partition
@@ -90,11 +90,7 @@ class Ownership(Claim):
 class Groups:
     """Shares partitions among the nodes. `units` are those that this node knows, by name."""
 
-    def __init__(
-        self, runtime: Runtime, keys: GroupKeys, units: Mapping[str, Unit], store: Store | None = None
-    ) -> None:
-        self.store: Store = store or runtime.ports.store
-        """Takes the commits of owners."""
+    def __init__(self, runtime: Runtime, keys: GroupKeys, units: Mapping[str, Unit]) -> None:
         self.runtime: Runtime = runtime
         self.keys: GroupKeys = keys
         self.units: Mapping[str, Unit] = units

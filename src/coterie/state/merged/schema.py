@@ -14,7 +14,7 @@ from ...kernel.table import Table
 from ...ports.codec import ENCODER, record_decoder
 from ...ports.store import ABSENT
 from ..crdt.shapes import Shape, mismatch, shape_of, with_fields_of
-from ..strong.layout import declarations_prefix, entries_prefix, other_consistency
+from ..strong.prefixes import declarations_prefix, entries_prefix, other_consistency
 from .spec import MapSpec
 
 __all__ = ["check_against_disk", "check_declaration", "incompatible"]

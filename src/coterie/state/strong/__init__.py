@@ -4,9 +4,8 @@ A `StrongMap` is linearizable: a read returns the newest acknowledged write, or 
 is not certain. Every entry has a version, so `put(expect=version)` is a compare-and-set. A transaction reads
 and writes several entries, and commits only if nothing that it has read has changed.
 
-The handles (`maps`, `indexes`, `caches`, `counters`, `transactions`) are declarations without state. They
-find the `MapBinding` of the running node, which the `Catalog` has put together from an `Expiry` and an
-`IndexBinding` for each index. All writes are collected in a `Draft`, and reach the Store through `Layout`.
+The handles (`maps`, `transactions`) are declarations without state. They find the `MapBinding` of the running
+node, which the `Catalog` has created. All writes are collected in a `Draft`.
 Transactions that want the same key wait in `Lines`, and share a commit.
 """
 

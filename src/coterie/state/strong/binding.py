@@ -1,7 +1,7 @@
 """`MapBinding`: how one process reads and writes a strong map.
 
-There is one way to write. `draft_put` and `draft_delete` add an entry to a `Draft`, with its timer and its
-index records. A transaction commits the draft itself; a write by itself goes through `transact`.
+There is one way to write: `draft_put` adds an entry to a `Draft`, with its expiry timer. A transaction
+commits the draft itself; a write by itself goes through `transact`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from .deadlines import KEEP, Ttl, check_ttl, deadline_of, with_deadline
 from .draft import Chore, Draft, rehearse
 from .expiry import Expiry
 from .fencing import Fencing
-from .index_binding import IndexBinding
 from .lines import Lines
 from .values import MapValues
 
@@ -47,8 +46,7 @@ class MapBinding(Generic[V]):
     entropy: Entropy
     operations: Operations = field(default_factory=Operations)
     expiry: Expiry | None = None
-    indexes: Sequence[IndexBinding] = ()
-    """An edge node has neither these nor `expiry`. The centre maintains both."""
+    """None on an edge node, since the centre deletes expired entries."""
     lines: Lines | None = None
 
     # Finding keys
@@ -174,26 +172,12 @@ class MapBinding(Generic[V]):
         draft.ttls[stored] = ttl_s
         if chores:
             draft.defer(stored, *chores)
-        if self.indexes:
-            draft.defer(self.root, self._update_indexes)
-
-    def draft_delete(self, draft: Draft, stored: str) -> None:
-        """Add a deletion to `draft`."""
-        draft.delete(stored)
-        if self.indexes:
-            draft.defer(self.root, self._update_indexes)
 
     async def _keep_unknown_fields(self, stored: str, value: V, draft: Draft) -> None:
         draft.puts[stored] = self.values.encode(value, await self.read(draft, stored), stored)
 
     async def _keep_deadline(self, stored: str, draft: Draft) -> None:
         draft.puts[stored] = with_deadline(draft.puts[stored], deadline_of(await self.read(draft, stored)))
-
-    async def _update_indexes(self, draft: Draft) -> None:
-        keys = [key for key in (*draft.puts, *sorted(draft.deletes)) if key.startswith(self.root)]
-        await draft.read_all(keys)
-        for index in self.indexes:
-            await index.update(draft, keys)
 
     # Writing
 
@@ -219,7 +203,7 @@ class MapBinding(Generic[V]):
         async def change(draft: Draft) -> None:
             if expectation is not None:
                 await expectation.add_to(draft)
-            self.draft_delete(draft, stored)
+            draft.delete(stored)
 
         await self.transact(self._step("delete", stored, expect), fence, change)
 
@@ -309,7 +293,7 @@ class MapBinding(Generic[V]):
                 return await draft.commit(step, result)
             except Conflict as error:
                 if error.code != Conflict.code:
-                    raise  # `Fenced` or `AlreadyExists`: no later attempt can succeed.
+                    raise  # Such as `Fenced`: no later attempt can succeed.
         raise Conflict(
             f"entries of the map {self.values.name!r} changed during each of {Attempts.MAX} attempts",
             hint="spread the writes over several keys",
@@ -339,8 +323,7 @@ class _Expectation(Generic[V]):
         if self._sent and (self.version != ABSENT or binding.expiry is None):
             raise self._conflict()  # The Store has refused the last attempt, and no version comes back.
         # The Store cannot tell that an entry has expired. If one is in the way, reading it deletes it.
-        may_expire = self._sent or self.ttl_s or (binding.expiry and binding.expiry.in_use)
-        if may_expire or binding.indexes:
+        if self._sent or self.ttl_s or (binding.expiry and binding.expiry.in_use):
             if version_of(await binding.read(draft, self.stored)) != self.version:
                 raise self._conflict()
             return

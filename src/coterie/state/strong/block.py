@@ -10,8 +10,9 @@ from ...kernel.telemetry import Family, counters, gauge
 from ...ports import Durability
 from ...ports.usage import Usage, queues_of
 from .catalog import Catalog
-from .layout import declarations_prefix, other_consistency
+from .expiry import Expiry
 from .maps import StrongMap
+from .prefixes import declarations_prefix, other_consistency
 from .scanning import Scanning
 from .transactions import TransactionBinding
 from .two_phase import Coordinator, Database
@@ -32,7 +33,6 @@ class StateBlock(Block):
                 what=f"the map {declared.name!r} of the app {app.name!r}",
                 consistency=declared.consistency,
                 durability=declared.durability,
-                several_keys=bool(declared.indexes),
             )
         for name in app.declared(Database):
             yield Requirement(
@@ -47,15 +47,14 @@ class StateBlock(Block):
         super().__init__(runtime)
         self._coordinator: Coordinator | None = None
         self._catalog: Catalog | None = None
+        self._expiries: list[Expiry] = []
 
     async def open(self) -> None:
         runtime = self.runtime
         self._coordinator = Coordinator(runtime, runtime.ports.databases)
         runtime.bindings[GlobalTransactions] = runtime.bindings[Coordinator] = self._coordinator
-        maps = runtime.app.declared(StrongMap).values()
-        self._catalog = runtime.bindings[Catalog] = Catalog(
-            runtime, {each: each.indexes.values() for each in maps}
-        )
+        self._catalog = runtime.bindings[Catalog] = Catalog(runtime)
+        self._expiries = [self._catalog.bind(each) for each in runtime.app.declared(StrongMap).values()]
         runtime.bindings[TransactionBinding] = TransactionBinding(
             store=self._catalog.observed,
             entropy=runtime.ports.entropy,
@@ -77,26 +76,21 @@ class StateBlock(Block):
     async def run(self) -> None:
         if not self.runtime.node:
             return
-        if self._catalog is not None:
-            await self._catalog.run()
+        if self._catalog is not None and self._expiries:
+            self._catalog.start_probing(self._expiries)
         if self._coordinator is not None and self.runtime.app.declared(Database):
             self._coordinator.run()
-
-    def not_ready(self) -> Iterable[str]:
-        for index in () if self._catalog is None else self._catalog.indexes.values():
-            if index.has_new_code:
-                yield f"{index.definition!r} is being checked against new code"
 
     def queues(self) -> Iterable[Usage]:
         return queues_of(*self.runtime.ports.databases.values())
 
     def collect(self) -> Iterable[Family]:
-        if self._catalog is not None and self._catalog.upkeep.counts:
+        if expiries := [each for each in self._expiries if each.expired]:
             yield counters(
-                "coterie_map_events_total",
-                "Expired entries, cache hits and misses, and index lookups that had to scan the map.",
-                ("map", "event"),
-                self._catalog.upkeep.counts,
+                "coterie_map_entries_expired_total",
+                "Entries that the node has deleted because their time to live ended.",
+                ("map",),
+                {(each.name,): each.expired for each in expiries},
             )
         if self._coordinator is not None and self.runtime.app.declared(Database):
             yield gauge(
@@ -107,7 +101,6 @@ class StateBlock(Block):
 
     async def close(self) -> None:
         if self._catalog is not None:
-            await self._catalog.lines.close()
-            await self._catalog.upkeep.close()
+            await self._catalog.close()
         if self._coordinator is not None:
             await self._coordinator.close()

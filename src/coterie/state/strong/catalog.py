@@ -1,25 +1,23 @@
-"""`Catalog`: puts together the strong maps of one process, with their indexes and their expiry."""
+"""`Catalog`: the strong maps of one process, and the background tasks that expire their entries."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
-from ...errors import NotRunning, Unavailable
+from ...errors import Unavailable
 from ...kernel import Runtime
-from ...ports.store import Commit, Store
+from ...ports.background import Background
+from ...ports.context import CURRENT, Call
+from ...ports.store import Store
 from .binding import MapBinding
 from .expiry import Expiry
-from .foreign_indexes import CLAIM_TERMS, ForeignIndexes
-from .index_binding import IndexBinding
-from .index_records import IndexDefinition, IndexRecords
-from .layout import CODE, UNIQUE, Layout, entries_prefix, maps_prefix
+from .fencing import unapplied
 from .lines import Lines
 from .observed import ObservedStore
-from .upkeep import Upkeep
+from .prefixes import entries_prefix, maps_prefix
 from .values import MapValues
 
 __all__ = ["Catalog"]
@@ -30,78 +28,53 @@ _PROBE_S = 300.0
 
 
 class Catalog:
-    """The strong maps of one process. `maps` has those that the app declares, each with its indexes."""
+    """The strong maps of one process."""
 
-    def __init__(
-        self, runtime: Runtime, maps: Mapping[MapValues[Any], Collection[IndexDefinition[Any]]]
-    ) -> None:
-        app, ports, operations = runtime.app.name, runtime.ports, runtime.operations
+    def __init__(self, runtime: Runtime) -> None:
+        operations = runtime.operations
         self.runtime = runtime
-        self.upkeep: Upkeep = Upkeep(runtime)
-        self.store: Layout = Layout(
-            app, ports.store, ports.clock, ports.entropy, ForeignIndexes(runtime, maps)
-        )
-        self.observed: Store = self.store
-        """The same Store, for what the program itself reads and writes: observers and traces see that."""
+        self.observed: Store = runtime.ports.store
+        """The Store for what the program itself reads and writes: observers and traces see that."""
         if operations.tracer or operations.observed("read") or operations.observed("commit"):
-            self.observed = ObservedStore(self.store, maps_prefix(app), operations)
+            self.observed = ObservedStore(runtime.ports.store, maps_prefix(runtime.app.name), operations)
         self.lines: Lines = Lines(runtime, self.observed)
-        self.indexes: dict[str, IndexBinding] = {}
-        """By their paths."""
-        self._records: list[IndexRecords] = []
-        self._expiries = [self.bind(mapping, indexes) for mapping, indexes in maps.items()]
-        unique = [path + UNIQUE for path, index in self.indexes.items() if index.definition.unique]
-        codes = [path + CODE + index.definition.code for path, index in self.indexes.items()]
-        runtime.indexes = (*self.indexes, *unique, *codes)
-        if unique:
-            CLAIM_TERMS.answer(runtime, self._claim_terms)
+        self._background = Background(runtime.ports.entropy.random, longest_pause_s=5.0)
+        self._closed = False
 
-    def bind(self, mapping: MapValues[V], definitions: Collection[IndexDefinition[V]] = ()) -> Expiry:
+    def bind(self, mapping: MapValues[V]) -> Expiry:
         """Make the handle of a map work in this process, and return what expires its entries."""
-        runtime, store, upkeep = self.runtime, self.store, self.upkeep
-        records = [IndexRecords(upkeep, store, each, of=len(definitions)) for each in definitions]
-        self._records += records
-        expiry = Expiry(upkeep, store, mapping.name, records)
-        indexes = [IndexBinding(upkeep, store, self.observed, each, expiry) for each in records]
-        self.indexes |= {each.definition.path: each for each in indexes}
+        runtime = self.runtime
+        expiry = Expiry(runtime, mapping.name, self._spawn)
         root = entries_prefix(runtime.app.name, mapping.name)
         runtime.bindings[MapBinding, mapping] = MapBinding(
-            mapping,
-            self.observed,
-            root,
-            runtime.ports.entropy,
-            runtime.operations,
-            expiry,
-            indexes,
-            self.lines,
+            mapping, self.observed, root, runtime.ports.entropy, runtime.operations, expiry, self.lines
         )
         return expiry
 
-    def index(self, definition: IndexDefinition[Any]) -> IndexBinding:
-        """Return an index as this process has it."""
-        if definition.path not in self.indexes:
-            raise NotRunning(
-                f"{definition!r} was declared too late", hint="declare it before the node starts"
-            )
-        return self.indexes[definition.path]
+    def start_probing(self, expiries: list[Expiry]) -> None:
+        """Look regularly for expiring entries that no living process knows of."""
 
-    async def _claim_terms(self, question: tuple[str, Commit]) -> Commit | str:
-        path, writes = question
-        return await self.upkeep.shared(object(), partial(self.indexes[path].amendment, writes))
+        async def probe() -> None:
+            while True:
+                await asyncio.sleep(_PROBE_S)
+                for expiry in expiries:
+                    with suppress(Unavailable):
+                        await expiry.probe()
 
-    async def run(self) -> None:
-        """Start what a node does by itself."""
-        for index in self.indexes.values():
-            await self.runtime.with_engine(index.begin)
-        if self._expiries:
-            self.upkeep.spawn("looking for entries that expire", self._probe)
+        self._spawn("looking for entries that expire", probe)
 
-    async def _probe(self) -> None:
-        """Find expiring entries and stale index records that no living process knows of."""
-        while True:
-            await asyncio.sleep(_PROBE_S)
-            for records in self._records:
-                records.start_tidying()
-            for expiry in self._expiries:
-                with suppress(Unavailable):
-                    await expiry.probe()
+    def _spawn(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
+        """Run `work` in the background, without the deadline, principal and execution of the current call."""
+
+        async def as_app() -> None:
+            CURRENT.set(Call(self.runtime.name, self.runtime.bindings))
+            await unapplied(work())
+
+        if not self._closed:
+            self._background.run(name, as_app)
+
+    async def close(self) -> None:
+        """Stop all tasks."""
+        await self.lines.close()
+        self._closed = True
+        await self._background.stop()

@@ -116,8 +116,7 @@ class Draft:
         self._chores.pop(stored, None)
 
     def defer(self, subject: object, *chores: Chore) -> None:
-        """Let `prepare` do chores for a subject: in place of its earlier ones, and last of all."""
-        self._chores.pop(subject, None)
+        """Let `prepare` do chores for a subject, in place of its earlier ones."""
         self._chores[subject] = chores
 
     def check_open(self) -> None:

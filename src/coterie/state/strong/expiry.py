@@ -12,25 +12,23 @@ the window opens, the sweeper replaces that timer by an exact one, or drops it i
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import math
 import zlib
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
 from ...errors import Conflict, Outcome, Unavailable
-from ...kernel import Attempts
+from ...kernel import Attempts, Runtime
 from ...kernel.clock import ClusterClock
 from ...kernel.timers import Timers, timer_key
-from ...ports.store import Entry, Put, Store
+from ...ports.store import Entry, Put
 from .batches import concurrently, in_batches, read_many
 from .deadlines import deadline_of, with_deadline
 from .draft import Draft
 from .fencing import unapplied
-from .index_records import IndexRecords
-from .layout import derived_prefix, entries_prefix
-from .terms import pointer, target
-from .upkeep import Upkeep
+from .prefixes import entries_prefix, timers_prefix
 
 __all__ = ["Expiry"]
 
@@ -41,23 +39,29 @@ _MAX_RESTS = 15
 _PAGE = 1000
 _BATCH = 30
 """Each timer takes up to four keys of a commit."""
+_MAX_KEY_BYTES = 256
+"""How much of an entry's key goes into the key of its timer."""
 _PHASES = 8
 """The windows of different keys are staggered, so that they do not all open at once."""
 
 
 class Expiry:
-    """Deletes the expired entries of one map."""
+    """Deletes the expired entries of one map. `spawn` runs the sweeper in the background."""
 
-    def __init__(self, upkeep: Upkeep, store: Store, name: str, indexes: Sequence[IndexRecords]) -> None:
+    def __init__(
+        self, runtime: Runtime, name: str, spawn: Callable[[str, Callable[[], Awaitable[None]]], None]
+    ) -> None:
+        self.name = name
+        self.expired: int = 0
+        """How many entries this process has deleted."""
         self.in_use: bool = False
         """Whether this process has come across a time to live in the map."""
-        self._upkeep = upkeep
-        self._store = store
-        self._clock = upkeep.runtime.bindings[ClusterClock]
-        self._name = name
-        self._indexes = indexes
-        self._entries = entries_prefix(upkeep.runtime.app.name, name)
-        self._timers = Timers(store, self._clock, f"{derived_prefix(upkeep.runtime.app.name, name)}expiry/")
+        self._spawn = spawn
+        self._ports = runtime.ports
+        self._store = runtime.ports.store
+        self._clock = runtime.bindings[ClusterClock]
+        self._entries = entries_prefix(runtime.app.name, name)
+        self._timers = Timers(self._store, self._clock, timers_prefix(runtime.app.name, name))
         self._polls_left = 0
         self._is_writing = False
         """Whether this process has added a timer since its last poll."""
@@ -77,8 +81,16 @@ class Expiry:
         return await self._clock.now() * 1000
 
     def _timer(self, stored: str, start_ms: int, width_ms: int) -> Put:
-        key = timer_key(self._timers.prefix, start_ms / 1000, str(width_ms))
-        return pointer(key, stored.removeprefix(self._entries))
+        """Return the timer of an entry. A long key is shortened, and kept whole in the timer's value."""
+        prefix = timer_key(self._timers.prefix, start_ms / 1000, str(width_ms))
+        key = stored.removeprefix(self._entries)
+        if len(encoded := key.encode(errors="surrogatepass")) <= _MAX_KEY_BYTES:
+            return Put(f"{prefix}|{key}", b"")
+        short = encoded[:_MAX_KEY_BYTES].decode(errors="ignore") + hashlib.sha256(encoded).hexdigest()[:32]
+        return Put(f"{prefix}|{short}", encoded)
+
+    def _entry_key(self, timer: Entry) -> str:
+        return self._entries + (timer.value.decode() or timer.key.partition("|")[2])
 
     def _window(self, timer: Entry) -> range:
         """Return the deadlines that a timer stands for."""
@@ -94,7 +106,7 @@ class Expiry:
 
     async def unexpired(self, entry: Entry | None) -> Entry | None:
         """Return `entry` unless it has expired. Otherwise delete it, and return what is there now."""
-        async for _ in Attempts(self._upkeep.runtime.ports.entropy):
+        async for _ in Attempts(self._ports.entropy):
             if entry is None or await self.remaining_s(entry) > 0:
                 return entry
             if not self._clock.agreed:
@@ -109,7 +121,7 @@ class Expiry:
                 entry = await unapplied(self._store.get(entry.key))
             else:
                 return None
-        raise Conflict(f"an entry of the map {self._name!r} keeps expiring", hint="use a longer ttl_s")
+        raise Conflict(f"an entry of the map {self.name!r} keeps expiring", hint="use a longer ttl_s")
 
     async def all_unexpired(self, entries: Sequence[Entry]) -> list[Entry]:
         """Apply `unexpired` to many entries, and return those that remain."""
@@ -124,20 +136,18 @@ class Expiry:
     async def _delete(
         self, entries: Sequence[Entry], timers: Sequence[Entry] = (), exact: Sequence[Put] = ()
     ) -> None:
-        """Delete entries with their index records, and replace `timers` by `exact`, if none has changed."""
+        """Delete entries, and replace `timers` by `exact`, if none has changed."""
         draft = Draft(self._store)
         draft.reads.update((each.key, each) for each in (*entries, *timers))
         draft.deletes.update(draft.reads)
         draft.puts.update((put.key, put.value) for put in exact)
-        for index in self._indexes:
-            await index.draft(draft, {entry.key: set() for entry in entries})
         await self._store.commit(draft.as_commit())
-        self._upkeep.counts[self._name, "expired"] += len(entries)
+        self.expired += len(entries)
 
     def start_sweeping(self) -> None:
         """Sweep until the map has had no timers for a minute."""
         if not self._polls_left:
-            self._upkeep.spawn(f"expiring entries of the map {self._name!r}", self._sweep)
+            self._spawn(f"expiring entries of the map {self.name!r}", self._sweep)
         self._polls_left, self.in_use = _IDLE_POLLS, True
 
     async def probe(self) -> None:
@@ -146,7 +156,7 @@ class Expiry:
             self.start_sweeping()
 
     async def _sweep(self) -> None:
-        ports = self._upkeep.runtime.ports
+        ports = self._ports
         pause_s, rests, next_at = _POLL_S, 0, math.inf
         while self._polls_left:
             await asyncio.sleep(pause_s * (0.5 + ports.entropy.random() / 2))
@@ -179,7 +189,7 @@ class Expiry:
 
     async def _fire(self, now_ms: float, timers: Sequence[Entry]) -> None:
         expired, exact = dict[str, Entry](), list[Put]()
-        keys = [self._entries + target(timer) for timer in timers]
+        keys = [self._entry_key(timer) for timer in timers]
         for timer, entry in zip(timers, await read_many(self._store, keys, self._store.get), strict=True):
             if entry is not None and (deadline := deadline_of(entry)) and deadline in self._window(timer):
                 if deadline <= now_ms:

@@ -9,7 +9,7 @@ from typing import Any, Generic, TypeVar, overload
 
 import msgspec
 
-from ...errors import InvalidArgument, InvalidConfiguration
+from ...errors import InvalidArgument
 from ...kernel.synchronous import Synchronous
 from ...ports.background import AT_ONCE
 from ...ports.codec import type_name
@@ -17,17 +17,14 @@ from ...ports.codec.encryption import EncryptionKeys
 from ...ports.guarantees import Consistency, Durability
 from ...ports.store import Batch, Change, Entry
 from .binding import binding_of
-from .caches import MapCache
 from .deadlines import Ttl, deadline_of, expires_at
 from .fencing import Fencing
-from .indexes import Index
 from .values import Item, MapValues
 
 __all__ = ["MapChange", "StrongMap"]
 
 V = TypeVar("V")
 D = TypeVar("D")
-K = TypeVar("K")
 
 _PAGE = 500
 
@@ -62,7 +59,6 @@ class StrongMap(MapValues[V], Synchronous):
         per_tenant: bool = False,
     ) -> None:
         super().__init__(name, tp, encrypt, per_tenant=per_tenant)
-        self.indexes: dict[str, Index[Any, V]] = {}
         self.consistency = Consistency.LINEARIZABLE
         self.durability = durability
 
@@ -110,9 +106,9 @@ class StrongMap(MapValues[V], Synchronous):
 
         With `expect`, only if the entry's version is that one, or, with `expect=0`, if there is no
         entry; otherwise raises `Conflict`. With `fence`, a lease, only if that lease is still held; otherwise
-        raises `Fenced`. Raises `AlreadyExists` if a unique index refuses the value. With `ttl_s`, the entry
-        is deleted after so many seconds. Without, it stays, even if the value that it replaces had a time to
-        live. With `ttl_s="keep"`, it expires when that value would have.
+        raises `Fenced`. With `ttl_s`, the entry is deleted after so many seconds. Without, it stays, even if
+        the value that it replaces had a time to live. With `ttl_s="keep"`, it expires when that value would
+        have.
 
         The fields that a later version of the program has added to the entry are kept with `expect`, and
         also if this process has read the entry before. Otherwise the whole entry is replaced.
@@ -129,7 +125,7 @@ class StrongMap(MapValues[V], Synchronous):
     ) -> None:
         """Write all `items` or none. Raises `TooLarge` if they do not fit one commit, otherwise as `put`.
 
-        A commit holds 128 keys, including timers and index records. `atomic=False` writes any number of
+        A commit holds 128 keys, including expiry timers. `atomic=False` writes any number of
         items in several commits. If one of these fails after others, the error's outcome is `unknown`.
         """
         if not hasattr(items, "keys"):
@@ -226,45 +222,6 @@ class StrongMap(MapValues[V], Synchronous):
                         for seen in self._map_changes(change, change.key[skipped:]):
                             yield seen
                 first = False
-
-    def index(
-        self, name: str, term: Callable[[V], K | None], *, unique: bool = False, version: int = 1
-    ) -> Index[K, V]:
-        """Declare a secondary index, which every write keeps up to date in the same commit.
-
-        `term(value)` returns text, bytes, a number, a date, a UUID, an enum or a tuple of these, or None to
-        leave the entry out. It must depend only on the value. The index is known by `name` and `version`, so
-        raise `version` when you change what `term` returns. With `unique`, a write raises `AlreadyExists` if
-        another entry has the same term.
-        """
-        return self._declare(Index(self, name, term, multi=False, unique=unique, version=version))
-
-    def multi_index(
-        self, name: str, terms: Callable[[V], Iterable[K]], *, unique: bool = False, version: int = 1
-    ) -> Index[K, V]:
-        """Declare an index in which an entry has any number of terms, such as tags. Otherwise as `index`."""
-        return self._declare(Index(self, name, terms, multi=True, unique=unique, version=version))
-
-    def cache(
-        self,
-        *,
-        max_staleness_s: float,
-        max_entries: int = 10_000,
-        max_bytes: int = 64 * 1024 * 1024,
-        watch: bool = True,
-    ) -> MapCache[V]:
-        """Declare a cache in each process, whose answers are never more than `max_staleness_s` out of date.
-
-        A watch usually refreshes it much sooner. The watch begins by reading the whole map, so use
-        `watch=False` for a map that does not fit in memory.
-        """
-        return MapCache(self, max_staleness_s, max_entries, max_bytes, watch=watch, presence=self.presence)
-
-    def _declare(self, index: Index[K, V]) -> Index[K, V]:
-        if self.indexes.setdefault(index.name, index) is not index:
-            raise InvalidConfiguration(f"{index!r} is declared twice", hint="give one of them another name")
-        index.presence = self.presence
-        return index
 
     def _map_changes(self, change: Change, key: str) -> Iterator[MapChange[V]]:
         """Yield a change of the Store as one of the map, unless its value cannot be read."""

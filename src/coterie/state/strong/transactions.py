@@ -63,7 +63,6 @@ from ...ports.store import Entry, Page, Put, Range, Store
 from .binding import MapBinding, binding_of
 from .catalog import Catalog
 from .contenders import Contender
-from .counters import StrongCounter
 from .deadlines import Ttl, expires_at
 from .draft import Draft, rehearse
 from .fencing import Fencing
@@ -87,7 +86,7 @@ H_co = TypeVar("H_co", covariant=True)
 _encode = msgspec.msgpack.Encoder().encode
 
 _MAX_SCANNED = 10_000
-_CONSTANT = (Database, MapValues, ModuleType, SelfRecording, StrongCounter, type)
+_CONSTANT = (Database, MapValues, ModuleType, SelfRecording, type)
 
 
 class TransactionBinding(msgspec.Struct, frozen=True, kw_only=True):
@@ -240,14 +239,8 @@ class Transaction:
 
     def delete(self, mapping: StrongMap[Any], key: str) -> None:
         """Remove the entry of `key` at the commit, if there is one."""
-        binding = self._binding(mapping)
-        binding.draft_delete(self.draft, stored := binding.locate(key, "write"))
+        self.draft.delete(stored := self._binding(mapping).locate(key, "write"))
         self.draft.ask("delete", stored)
-
-    def add(self, counter: StrongCounter, key: str, amount: int = 1) -> None:
-        """Add to a counter at the commit. This reads nothing, so it never makes the transaction run again."""
-        self._binding(counter.deltas)  # Checks that this transaction can write there.
-        counter.draft_add(self.draft, key, amount)
 
     def publish(
         self,
@@ -641,7 +634,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
             await branches.commit(self.name, draft, step, recorded)
         except Conflict as error:
             if error.code != Conflict.code:
-                raise  # `Fenced` or `AlreadyExists`: no later attempt can succeed.
+                raise  # Such as `Fenced`: no later attempt can succeed.
             return False
         draft.notify()
         return True

@@ -11,7 +11,7 @@ from typing import Any
 
 from ...calls.services import MethodSpec, Receiver, ServiceBinding, ServiceBlock
 from ...calls.services.spec import names_in
-from ...errors import NotFound, NotRunning, Unsupported
+from ...errors import NotFound, NotRunning
 from ...kernel import Block, Channels, Declarations, NodeConfig, Requirement, Runtime, follow
 from ...kernel.membership import Event, EventKind, MembershipBlock
 from ...kernel.partitions.groups import Groups, Unit
@@ -21,7 +21,6 @@ from ...ports.codec import UNREADABLE
 from ...ports.context import CURRENT, Call
 from ...ports.store import Entry
 from ...ports.usage import Usage
-from ...state.strong.catalog import Catalog
 from .client import ActorRemote
 from .detector import DeadlockDetector
 from .facts import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeActors
@@ -85,11 +84,6 @@ class ActorBlock(Block):
         runtime, membership = self.runtime, self.runtime.block(MembershipBlock)
         membership.followers.append(self._cut_off)
         for spec, placement in self._placements.items():
-            if spec.states.indexes:
-                raise Unsupported(
-                    f"the state of {spec} cannot be indexed",
-                    hint="let the actor write what you search for to another map, and index that",
-                )
             watch = partial(follow, runtime.ports.store, spec.keys.owners, placement.apply)
             self._background.run(f"the placement of {spec}", watch)
             if runtime.node:
@@ -106,7 +100,7 @@ class ActorBlock(Block):
         resources = Resources(
             runtime,
             spec,
-            store=runtime.bindings[Catalog].store,
+            store=runtime.ports.store,
             placement=placement,
             errors=self.services.app.errors,
             events=self.events,
@@ -130,7 +124,7 @@ class ActorBlock(Block):
             unit = host.spec.keys.unit
             units[unit] = Unit(unit, PARTITIONS, host.take, _HANDOVER_S)
         runtime.subscriptions += tuple(units)
-        self._groups = Groups(runtime, group_keys(runtime.app.name), units, runtime.bindings[Catalog].store)
+        self._groups = Groups(runtime, group_keys(runtime.app.name), units)
 
     async def run(self) -> None:
         assert self._groups is not None  # noqa: S101 - the node is prepared

@@ -10,7 +10,7 @@ import uuid
 import coterie
 
 app = coterie.App("squares")
-started, total = app.map("started", int), app.counter("total")
+started, total = app.map("started", int), app.map("total", int)
 
 
 @app.error
@@ -29,7 +29,7 @@ def square(number: int) -> int:
 async def square_all(name: str, count: int) -> None:
     await square.map(range(count), id=name, chunk=5)
     await started.put(name, count, ttl_s=3 * 86400)  # Time may jump, and a batch is kept for a week.
-    await total.add("batches")
+    await total.update("batches", lambda count: count + 1, default=0)
 
 
 @app.workload(clients=1)

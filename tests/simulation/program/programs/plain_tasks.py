@@ -15,7 +15,7 @@ import coterie
 from coterie.errors import InvalidConfiguration
 
 app = coterie.App("photos")
-resized, total = app.map("resized", int), app.counter("total")
+resized, total = app.map("resized", int), app.map("total", int)
 
 
 @app.lifespan
@@ -36,7 +36,7 @@ def shrink(size: int) -> int:
 @app.task
 def store(name: str, size: int) -> None:
     with app.sync.lock("album"):
-        total.sync.add("all", size)
+        total.sync.update("all", lambda before: before + size, default=0)
         resized.sync.put(name, size)
 
 
@@ -49,4 +49,4 @@ def photographer() -> None:
 def each_photo_counts_once() -> None:
     stored = [item.value for item in resized.sync.scan()]
     assert stored
-    assert sum(stored) == total.sync.get("all")
+    assert sum(stored) == total.sync.get("all", 0)

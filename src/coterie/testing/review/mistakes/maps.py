@@ -25,12 +25,12 @@ def maps_that_only_grow(program: Program) -> Iterator[Finding]:
     for name, mapping in program.app.maps.items():
         uses = [use for _, use in program.uses() if use.handle is mapping]
         writes = [use for use in uses if use.method not in _READS]
-        if not writes or mapping.indexes:
+        if not writes:
             continue
         if all(map(_adds_to_a_value, writes)):
             harmless = _READS
             problem = "writers of a key conflict with each other, although their order does not matter"
-            remedy = 'use app.counter, or a PNCounter or an AddWinsSet in a map with consistency="eventual"'
+            remedy = 'use a PNCounter or an AddWinsSet in a map with consistency="eventual"'
         elif all(map(_adds_a_key, writes)):
             harmless = {"scan", "watch"}
             problem = (

@@ -51,7 +51,7 @@ def state_in_memory(program: Program) -> Iterator[Finding]:
                 writes[0].place,
                 f"{writes[0].part} keeps state in {writes[0].name}, and {reader} reads it; "
                 "but each node has its own, and loses it when it restarts",
-                "keep it in app.map or app.counter, or in an actor",
+                "keep it in app.map, or in an actor",
                 tuple(each.place for each in writes),
             )
 
