@@ -35,7 +35,6 @@ LEFT_OUT = {
     "Ledger": "tile signer policy",
     "Query": "set",
     "Schedules": "definition_of records failing key_ids rekey prefix_for",
-    "Settings": "feed read",
     "SqlStep": "attempt settle",
     "Starter": "staged check_staged",
     "StoredSchedule": "label run prefix first_record",
@@ -46,7 +45,7 @@ LEFT_OUT = {
     "continue_as_new runs",
 }
 """Methods that declare something, or that only Coterie or the body of a workflow calls."""
-OF_APP = {"lock", "read_write_lock", "semaphore", "barrier", "election", "sequence", "session", "connect"}
+OF_APP = {"lock", "read_write_lock", "semaphore", "election", "session", "connect"}
 """The methods of an app that declare nothing."""
 ATTRIBUTES = {
     "Batch": {"id": "str"},

@@ -3,7 +3,9 @@
     coterie up examples/busy_shop.py --chaos --zones a,b,c
 
 About once in two minutes a receipt becomes a dead letter, and the delivery of an order is parked. Replay the
-one and resume the other: a second try almost always works. Change `Traffic` for more customers.
+one and resume the other: a second try almost always works. For more customers:
+
+    coterie maps put examples/busy_shop.py traffic orders_per_s 20
 """
 
 from __future__ import annotations
@@ -12,10 +14,7 @@ import asyncio
 import random
 import time
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import Annotated
 
-from msgspec import Meta
 from shop import Order, app, paid, shop
 
 from coterie import CoterieError, Lease, Retry, quorum, sleep, step
@@ -23,14 +22,7 @@ from coterie import CoterieError, Lease, Retry, quorum, sleep, step
 PRICES = {"tea": 450, "coffee": 890, "cocoa": 520, "sugar": 120, "milk": 140}
 
 
-@dataclass(frozen=True)
-class Traffic:
-    """How busy the shop is."""
-
-    orders_per_s: Annotated[int, Meta(ge=0, le=100)] = 4
-
-
-traffic = app.config(Traffic)
+traffic = app.map("traffic", int)
 mishaps = app.map("mishaps", bool)
 
 
@@ -60,9 +52,12 @@ async def visit() -> None:
 async def customers(_lease: Lease) -> None:
     """Send customers in. If this node dies, another one takes over."""
     await refill()
+    orders_per_s = 0
     async with asyncio.TaskGroup() as visits:
         while True:
-            for _ in range(traffic.current.orders_per_s):
+            with suppress(CoterieError):  # Keep the last rate while the engine is away.
+                orders_per_s = min(await traffic.get("orders_per_s", 4), 100)
+            for _ in range(orders_per_s):
                 visits.create_task(visit())
             await asyncio.sleep(1)
 

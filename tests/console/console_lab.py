@@ -29,7 +29,6 @@ VIEWS = (
     "maps",
     "actors",
     "schedules",
-    "config",
     "errors",
     "chaos",
 )

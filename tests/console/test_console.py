@@ -252,16 +252,6 @@ def test_an_action_whose_answer_is_lost_is_reported_and_not_repeated(page: Page,
     assert sent == [200]
 
 
-def test_configuration_is_changed_and_rolled_back(page: Page, shop: Shop) -> None:
-    page.goto("#config")
-    history = panel(page, "Limits")
-    act(history, "Change", Value='{"burst": 40}')
-    expect(row(history, "Current").locator("ins")).to_have_text(["+ burst: 40"])
-    wait_until(lambda: shop.call("burst") == 40)
-    act(row(history, "default"), "Roll back")
-    wait_until(lambda: shop.call("burst") == 20)
-
-
 def test_the_keyboard_alone_runs_a_job(page: Page, shop: Shop) -> None:
     page.goto("#overview")
     wait_loaded(page)
@@ -354,7 +344,7 @@ def test_every_view_is_accessible_and_fits_the_screen(
     page.evaluate(AXE.read_text())
     for view in VIEWS:
         visit(page, view)
-        if view not in {"config", "chaos"}:
+        if view != "chaos":
             page.locator(".pick").first.click()
         check()
     for opener in (button(page, "Kill").first, page.get_by_role("button", name="Find")):

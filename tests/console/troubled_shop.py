@@ -20,13 +20,6 @@ class Order:
     postcode: str = "10115"
 
 
-@dataclass(frozen=True)
-class Limits:
-    per_second: int = 10
-    burst: int = 20
-
-
-limits = app.config(Limits)
 approved = app.signal("approved", bool)
 stock = app.map("stock", int)
 repaired = app.map("repaired", bool)
@@ -118,9 +111,6 @@ class Shop:
 
     async def available(self, sku: str) -> int:
         return await stock.get(sku, 0)
-
-    async def burst(self) -> int:
-        return limits.current.burst
 
 
 @app.leader("billing")

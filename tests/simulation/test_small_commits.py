@@ -12,7 +12,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 from safeguards.wrapping import await_nothing
@@ -164,7 +163,7 @@ async def test_long_calls_ticks_and_workflows() -> None:
 
 
 @virtual
-async def test_locks_barriers_and_actors() -> None:
+async def test_locks_and_actors() -> None:
     app = App("small")
     places = app.semaphore("places", 60)
 
@@ -181,9 +180,6 @@ async def test_locks_barriers_and_actors() -> None:
         assert not any(lease.lost for lease in leases)
         await force_release(cluster.store, "small", "semaphore", "places")
         await until(lambda: all(lease.lost for lease in leases), 10)
-        assert set(await asyncio.gather(*(app.barrier("few", 23).wait() for _ in range(23)))) == {1}
-        with pytest.raises(TooLarge, match="room for 23 parties"):
-            await app.barrier("many", 24).wait()
 
 
 @virtual
@@ -364,22 +360,6 @@ async def test_the_snapshot_of_a_merged_map() -> None:
         await until(is_saved)
         await deploy(cluster, app)
         assert await files.get("7", fresh=True) == noise(100_007)
-
-
-class Limits(msgspec.Struct):
-    most: int = 0
-
-
-@virtual
-async def test_a_configuration_does_not_go_back_on_the_node_that_set_it() -> None:
-    app = App("small")
-    limits = app.config(Limits)
-    async with FaultyCluster(app):
-        for most in range(1, 20):
-            await limits.set(Limits(most))
-            for _ in range(5):
-                await asyncio.sleep(0.001)
-                assert limits.current.most == most
 
 
 @virtual

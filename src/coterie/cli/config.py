@@ -1,16 +1,14 @@
-"""`coterie config`: the settings of a node, and the configuration that all nodes share."""
+"""`coterie config`: the settings of a node."""
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
-from ..gateway.admin.config import Config, configs, masked
+from ..gateway.admin.config import masked
 from ..kernel.settings.config import CONFIG_FILE
-from .generator import Program, command, view
+from .generator import Program, command
 from .options import as_json, name_option, node_options, note_unknown_variables
-from .output import pick, print_json, print_rows, print_table
+from .output import print_json, print_table
 
-__all__ = ["history", "list_settings"]
+__all__ = ["list_settings"]
 
 
 @command("config list", (name_option, node_options, as_json))
@@ -38,15 +36,3 @@ def list_settings(program: Program) -> None:
             columns, [(name, "" if value is None else str(value), *rest) for name, value, *rest in rows]
         )
     note_unknown_variables(app)
-
-
-@view(configs)
-def history(found: list[Config], _: SimpleNamespace) -> None:
-    """Print a row for each version."""
-    rows = []
-    for each in found:
-        for version in each.versions:
-            users = [node for node, number in each.nodes.items() if number == version.number]
-            when = {"version": version.number, "set": version.at if version.number else "default"}
-            rows.append({"configuration": each.name, **when, **pick(version, "value note"), "used_by": users})
-    print_rows(rows, "The app declares no shared configuration.")

@@ -49,9 +49,9 @@ _MODULES = (
 )
 _GROUPS = {
     "actors": "Show where actors live, which are hot, and their reminders.",
-    "config": "Show the settings of a node, and change the configuration that all nodes share.",
+    "config": "Show the settings of a node.",
     "data": "Move the data of an app to another engine, or keep it in a file.\n\n"
-    "That is all that its maps, sequences, schedules and configurations hold, the replies of idempotent "
+    "That is all that its maps and schedules hold, the replies of idempotent "
     "calls, and topics. Eventual and causal maps come with the changes that the nodes have delivered to the "
     "engine. Locks and memberships end with the nodes that hold them.",
     "data in-doubt": "Show the transactions over several databases that have yet to end.",

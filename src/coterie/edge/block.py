@@ -78,7 +78,7 @@ class EdgeBlock(Block):
 
     def _refuse_the_rest(self) -> None:
         app, bindings = self.runtime.app, self.runtime.bindings
-        bindings.refuse(Coordination, partial(centre_only, "locks, elections, barriers or sequences"))
+        bindings.refuse(Coordination, partial(centre_only, "locks or elections"))
         bindings.refuse(TransactionBinding, partial(centre_only, "transactions"))
         bindings.refuse(Runs, partial(centre_only, "workflows"))
         where = "" if self.runtime.node else " from another process"

@@ -37,7 +37,6 @@ Kind: TypeAlias = Literal[
     "update",  # such a key is changed; subject: the stored key
     "transaction",  # a transactional function until it has committed; progress: each `Transaction` to commit
     "acquire",  # waiting for a lock, an election or a semaphore; subject: the `QueueSpec`; result: the lease
-    "reserve",  # a block of numbers of a sequence; subject: the `Sequence` and how many
     "take",  # units of a shared rate limit; subject: limit, key, units; result: false if the Store was away
     "run",  # a scheduled function runs for one tick; subject: the `Schedule` and the `Tick`
     "lead",  # the function of a leader runs; subject: the lease

@@ -12,7 +12,7 @@ import msgspec
 from ..calls.services import MethodSpec, ParameterSpec
 from ..calls.services.contracts import Export
 from ..events import Topic
-from ..ports.codec import EncryptionKeys, codec_for, fields_of, parts
+from ..ports.codec import EncryptionKeys, fields_of, parts
 from ..state.crdt.shapes import mismatch, shape_of
 from ..state.large.maps import LargeMap
 from ..state.merged.maps import MergedMap
@@ -51,7 +51,6 @@ def compare(old: App, new: App) -> list[Change]:
         _exports,
         _maps,
         _merged_maps,
-        _configs,
         _functions,
         _workflows,
         _signals_and_queries,
@@ -177,13 +176,6 @@ def _protection(what: str, old: Any, new: Any) -> Iterator[Change]:
         yield Change(
             Verdict.BREAKS, what, "per_tenant has changed, which would mix up owners: use a new name"
         )
-
-
-def _configs(old: App, new: App) -> Iterator[Change]:
-    before, after = (
-        {name: codec_for(each.model).info for name, each in app.configs.items()} for app in (old, new)
-    )
-    yield from _stored("configuration", before, after)
 
 
 def _stored(kind: str, old: Mapping[str, Any], new: Mapping[str, Any], further: str = "") -> Iterator[Change]:

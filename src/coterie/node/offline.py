@@ -23,7 +23,6 @@ from ..ports.background import Background, wait_at_most
 from ..ports.participant import Branch, is_host
 from ..ports.store import Batch, Change, Entry, Page, Watch
 from ..security.pki.revocation import denied_prefix
-from ..state.coordination.settings import Settings
 from ..state.merged.directories import replicas_directory
 from ..state.merged.journal import sync_directory
 from .engines import Opened
@@ -39,7 +38,7 @@ class Saved(msgspec.Struct):
     store: StoreGuarantees
     log: LogGuarantees | None
     entries: dict[str, dict[str, Entry]]
-    """By prefix: configurations, revoked certificates, and the key of sessions."""
+    """By prefix: revoked certificates, and the key of sessions."""
 
 
 class OfflineStart:
@@ -60,7 +59,6 @@ class OfflineStart:
         self._url = mask_url(config.store or config.engine_url(app.name))
         self._path = replicas_directory(app.name, config) / ".engine"
         self._prefixes = [denied_prefix(app.name)]
-        self._prefixes += [f"{app.name}/config/{name}/newest" for name in app.declared(Settings)]
         if "sessions" in app.features:
             self._prefixes.append(f"{app.name}/session-key")
         self._engines: list[Engine] = []

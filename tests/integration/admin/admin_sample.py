@@ -24,15 +24,6 @@ sealed = app.topic("sealed", str, partitions=1, encrypt=keys)
 approved = app.signal("approved", bool)
 
 
-@dataclass(frozen=True)
-class Limits:
-    most: int = 5
-    least: int = 1
-
-
-limits = app.config(Limits)
-
-
 @app.service
 class Desk:
     async def add(self, a: int, b: int = 1) -> int:

@@ -101,7 +101,7 @@ async def test_roles() -> None:
             assert not await allowed()
         await sign_in(node, api, "coterie-observer")
         actions = {name for name, each in endpoints().items() if each.acts}
-        assert not await allowed() & {*actions, "scan_map", "dead_letters", "run_values", "configs"}
+        assert not await allowed() & {*actions, "scan_map", "dead_letters", "run_values"}
         assert (await api.post("list_runs")).status_code == 200
         assert (await api.post("list_runs", with_arguments=True)).status_code == 403
         assert not (await api("about"))["may_act"]

@@ -7,7 +7,7 @@ import json
 from contextlib import suppress
 
 import pytest
-from admin_sample import app, ask, cards, limits, orders, pay, sealed, serving, stock
+from admin_sample import app, ask, cards, orders, pay, sealed, serving, stock
 
 from coterie import App, quorum
 from coterie.errors import Conflict, LeaseLost, Unavailable
@@ -107,20 +107,6 @@ async def test_workflows_singly_and_in_bulk() -> None:
         await api("cancel_runs", paths=["ask/two", "ask/three", *forked["result"]["changed"]])
         await api.until("run_counts", lambda found: found["counts"]["cancelled"] == 3)
         assert (await api("retry_runs", statuses=["cancelled"]))["message"] == "Restarted 3 runs."
-
-
-async def test_configuration() -> None:
-    async with serving() as (_, api):
-        await api("set_config", name="Limits", value='{"most": 9}')
-        await api("set_config", name="Limits", value='{"least": 2}')
-        assert (limits.current.most, limits.current.least) == (9, 2)
-        assert (
-            "did you mean most?" in (await api.post("set_config", name="Limits", value='{"mosst": 1}')).text
-        )
-        assert (await api.post("set_config", name="Limits", value="{}", expect=1)).status_code == 409
-        await api("rollback_config", name="Limits", number=1)
-        assert limits.current.least == 1
-        assert (await api("configs"))[0]["nodes"] == {"one": 3}
 
 
 async def test_locks() -> None:

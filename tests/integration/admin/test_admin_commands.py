@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shlex
 import sys
 from collections.abc import Iterator
@@ -97,10 +96,5 @@ def test_configuration_from_the_command_line(
         main([*command.split(), "admin_sample", *words])
         return capsys.readouterr().out
 
-    assert run("config set", "Limits", '{"most": 9}', "--note", "sale") == "Limits is now at version 1.\n"
-    assert json.loads(run("config rollback", "Limits", "0", "--json"))["version"] == 2
-    _, second, first, _ = run("config history").splitlines()
-    assert '"most":5' in second
-    assert first.split()[-2:] == ['{"most":9,"least":1}', "sale"]
     assert "cards" in run("maps list")
     assert run("services breakers") == "No breaker is open.\n"

@@ -109,10 +109,6 @@ async def test_each_tenant_has_its_own_locks() -> None:
                     assert [await is_free(lock, "acme"), await is_free(lock, "evil")] == [True, False]
             with pytest.raises(PermissionDenied, match="belongs to none"):
                 await lock.acquire()
-        for tenant, number in (("evil", 1), ("acme", 1), ("evil", 2)):
-            with as_tenant(tenant):
-                assert await app.sequence("x", per_tenant=True).next() == number
-                assert await app.barrier("x", 1, per_tenant=True).wait() == number
 
 
 def test_per_tenant_cannot_change_unnoticed() -> None:

@@ -1,4 +1,4 @@
-"""What the unit tests say of locks, elections, sequences and barriers in memory holds on every engine."""
+"""What the unit tests say of locks and elections in memory holds on every engine."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 import test_elections as elections
 import test_locks as locks
-import test_sequences_and_barriers as others
 from coordination_place import Place
 from real_engines import ENGINES, engine_url
 
@@ -38,11 +37,6 @@ SCENARIOS: list[Callable[..., object]] = [
     partial(unwrap(locks.test_a_semaphore_lets_so_many_in), places=3),
     elections.test_everybody_may_look_up_who_leads,
     elections.test_a_watch_tells_each_change_of_the_leader,
-    partial(unwrap(others.test_no_number_is_handed_out_twice), block=7),
-    others.test_with_blocks_of_one_later_numbers_are_greater,
-    others.test_all_go_on_when_the_last_one_comes,
-    others.test_who_gives_up_is_not_counted,
-    others.test_a_party_whose_node_died_is_not_counted,
 ]
 
 

@@ -10,7 +10,6 @@ from functools import partial
 from pathlib import Path
 
 import asyncpg
-import msgspec
 import pytest
 from redis.asyncio import Redis
 from virtual import until
@@ -214,19 +213,13 @@ async def test_clients_serve_what_a_replica_has_that_was_behind() -> None:
         following.cancel()
 
 
-class Limits(msgspec.Struct):
-    per_second: int = 0
-
-
 @pytest.mark.parametrize(
     "server",
     [pytest.param(each, marks=pytest.mark.servers(each)) for each in ("postgres", "redis", "etcd", "nats")],
 )
-async def test_watches_configurations_and_schedules_go_back_with_the_server(
-    server: str, tmp_path: Path
-) -> None:
+async def test_watches_and_schedules_go_back_with_the_server(server: str, tmp_path: Path) -> None:
     app = App("shop")
-    prices, limits = app.map("prices", int), app.config(Limits)
+    prices = app.map("prices", int)
     shown: dict[str, int | None] = {}
     ticks: list[None] = []
 
@@ -253,20 +246,18 @@ async def test_watches_configurations_and_schedules_go_back_with_the_server(
         showing = asyncio.create_task(show())
         try:
             await prices.put("tea", 1)
-            await limits.set(Limits(1))
             await cluster.stop(0)
             shutil.copytree(cluster.members[0].data, tmp_path / "copy")
             await cluster.restart(0)
             for price in range(2, 500):
                 await again(partial(prices.put, "tea", price))
             await prices.put("milk", 1)
-            await limits.set(Limits(2))
             await tick_twice()
             await until(lambda: shown == {"tea": 499, "milk": 1})
 
             await put_back(cluster, tmp_path / "copy")
 
-            await until(lambda: shown == {"tea": 1, "milk": None} and limits.current == Limits(1))
+            await until(lambda: shown == {"tea": 1, "milk": None})
             await tick_twice()
         finally:
             showing.cancel()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 
 import pytest
 from resilience_place import calling
@@ -16,15 +15,8 @@ from coterie.calls.resilience import Guard
 from coterie.errors import Conflict, Outcome, RateLimited
 from coterie.testing import Cluster
 
-
-@dataclass(frozen=True)
-class Knobs:
-    turned: int = 0
-
-
 app = App("outcomes")
 things = app.map("things", int)
-knobs = app.config(Knobs)
 scarce = app.rate_limit("scarce", rate=20.0, per=1.0, burst=2)
 starts: list[str] = []
 
@@ -62,8 +54,6 @@ class Worker:
             await asyncio.gather(things.put("kept", 1))
         elif before == "a transaction":
             await move()
-        elif before == "a setting":
-            await knobs.set(Knobs(1))
         elif before == "reads":
             await things.get("kept")
             await look()
@@ -115,7 +105,6 @@ ACTS = [
     "a put under a policy",
     "a put in a task",
     "a transaction",
-    "a setting",
 ]
 
 

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -77,11 +78,6 @@ class Door(Actor[Visits]):
         return self.state.count
 
 
-@dataclass
-class Limits:
-    most: int = 1
-
-
 @app.workflow
 async def quote() -> int:
     price.set(1)
@@ -95,7 +91,7 @@ def sweep() -> None:
 
 
 till, door = app.client(Till), app.client(Door)
-price, swept, limits = app.query("price", int), app.map("swept", int), app.config(Limits)
+price, swept = app.query("price", int), app.map("swept", int)
 likes = app.map("likes", PNCounter, consistency="causal")
 sums, api = app.schedules(add), app.rate_limit("api", rate=1, per=3600)
 
@@ -172,10 +168,8 @@ def test_schedules_and_subscriptions(cluster: BlockingCluster) -> None:
 
 
 def test_coordination(cluster: BlockingCluster) -> None:
-    with ThreadPoolExecutor(2) as threads:
-        assert len(list(threads.map(lambda _: app.sync.barrier("both", 2).wait(), range(2)))) == 2
     with app.sync.read_write_lock("prices").read, app.sync.semaphore("tills", 2):
-        assert app.sync.sequence("orders").next() not in app.sync.sequence("orders").reserve(2)
+        pass
     with (election := app.sync.election("boss")):
         assert next(election.watch()) == election.leader() is not None
     lock = app.sync.lock("tea", wait_s=0)
@@ -184,13 +178,6 @@ def test_coordination(cluster: BlockingCluster) -> None:
     api.sync.acquire()
     with pytest.raises(RateLimited):
         api.sync.acquire()
-
-
-def test_a_thread_that_belongs_to_no_node_reads_a_configuration(cluster: BlockingCluster) -> None:
-    limits.sync.set(Limits(2))
-    with ThreadPoolExecutor(1) as thread:
-        assert thread.submit(lambda: limits.sync.current).result() in (Limits(1), Limits(2))
-    assert any(version.value == Limits(2) for version in limits.sync.watch())
 
 
 @pytest.mark.slow
@@ -356,11 +343,11 @@ async def test_a_view_can_hand_a_call_back_to_the_loop_with_asgiref() -> None:
 
 def test_a_retry_does_not_repeat_what_a_pool_has_done_in_another_order() -> None:
     pooled, attempts = App("pooled"), list[list[float]]()
-    counts = pooled.map("counts", int)
+    counted = pooled.topic("counted", str, partitions=1)
 
     def count(name: str, delay_s: float) -> None:
         time.sleep(delay_s)
-        counts.sync.update(name, lambda count: count + 1, default=0)
+        counted.sync.publish(name)
 
     with ThreadPoolExecutor(4) as pool:  # It outlives the attempts, as one of a module does.
 
@@ -374,8 +361,12 @@ def test_a_retry_does_not_repeat_what_a_pool_has_done_in_another_order() -> None
         with Cluster(pooled, nodes=1).sync:
             fan_out.sync()
             fan_out.sync()
-            pool.submit(count, "c", 0).result()
-            assert [counts.sync.get(name) for name in "abc"] == [2, 4, 3]
+            pool.submit(counted.sync.publish, "c").result()
+            counted.sync.publish("end")
+            read = takewhile(lambda event: event.value != "end", counted.sync.read(start="earliest"))
+            names = sorted(event.value for event in read)
+            del read  # Closes the reader while the node still runs.
+            assert names == list("aabbbbccc")
 
 
 @pytest.mark.parametrize("way", ["itself", "in a further thread", "in a pool"])

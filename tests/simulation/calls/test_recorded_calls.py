@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-import msgspec
 import pytest
 from virtual import FaultyCluster, until, virtual
 
@@ -15,17 +13,12 @@ from coterie.errors import RateLimited, RemoteError
 from coterie.work.schedules import Run
 
 
-class Prices(msgspec.Struct):
-    tea: int = 0
-
-
 class Office(FaultyCluster):
     def __init__(self) -> None:
         app = App("office")
         self.paid = paid = app.map("paid", int)
         self.open = invoices = ["a", "b", "c"]
         self.limit = app.rate_limit("mail", rate=1, per=3600)
-        self.prices = app.config(Prices)
         self.attempts = 0
         self.function: Callable[[], Awaitable[object]]
 
@@ -154,22 +147,6 @@ async def test_the_answers_of_a_rate_limit_are_replayed() -> None:
         assert (await c.tick(send)).status == "done"
         assert await c.payments() == {"held 2": 1, "sent 1": 1}
         assert waits[0] == waits[1] == pytest.approx(3600, abs=1)
-
-
-@virtual
-async def test_a_configuration_is_changed_once() -> None:
-    async with Office() as c:
-
-        async def change() -> None:
-            before = await c.prices.get()
-            await asyncio.gather(*(c.prices.update(lambda old: Prices(old.tea + 1)) for _ in range(2)))
-            await c.prices.set(Prices(before.value.tea + 7), expect=2)
-            await c.pay(str(len(await c.prices.history())))
-            await c.prices.rollback(2)
-            c.fail_once()
-
-        assert (await c.tick(change)).status == "done"
-        assert [each.value.tea for each in await c.prices.history()] == [2, 7, 2, 1]
 
 
 @pytest.mark.slow

@@ -73,7 +73,6 @@ class Twice:
 async def test_every_kind_of_read_is_replayed() -> None:
     app = App("reads")
     twice, numbers, done = Twice(app), app.map("numbers", int), app.map("done", bool)
-    ids = app.sequence("ids")
     likes = app.map("likes", PNCounter, consistency="eventual")
 
     async def change() -> None:
@@ -90,7 +89,6 @@ async def test_every_kind_of_read_is_replayed() -> None:
             [each async for each in numbers.scan()],
             (await likes.get("a")).value,
             [(each.key, each.value.value) async for each in likes.scan()],
-            await ids.next(),
         )
         return seen, await done.put("done", True)
 

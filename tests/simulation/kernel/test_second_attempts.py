@@ -679,16 +679,15 @@ async def test_the_replay_of_an_earlier_section_is_no_other_holder(sides: tuple[
 
 
 @virtual
-async def test_a_barrier_is_passed_once_and_a_recorded_timeout_is_not_waited_out() -> None:
+async def test_a_recorded_timeout_is_not_waited_out() -> None:
     app, fail = App("waits"), failing_once()
-    counts, barrier = app.map("counts", int), app.barrier("start", 2)
+    counts = app.map("counts", int)
 
     @app.workflow
     async def slow() -> None:
         await sleep(500)
 
     async def code() -> None:
-        await barrier.wait()
         fail()
         run = await slow.start()
         try:
@@ -700,7 +699,6 @@ async def test_a_barrier_is_passed_once_and_a_recorded_timeout_is_not_waited_out
     work = as_step(app, code)
     async with Cluster(app, nodes=1):
         run = await work.start()
-        await barrier.wait()
         with pytest.raises(TimedOut):
             await run.result()
         assert await counts.get("audits") == 1

@@ -1,4 +1,4 @@
-"""The judge knows right from wrong in what locks, sequences and schedules gave out."""
+"""The judge knows right from wrong in what locks and schedules gave out."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 from coterie.ports.store import Fence
-from coterie.testing.simulation.program.evidence import Acquired, FencedWrite, Noted, Ran, Reserved
+from coterie.testing.simulation.program.evidence import Acquired, FencedWrite, Noted, Ran
 from coterie.testing.simulation.program.judge import judge
 from coterie.testing.simulation.program.notebook import Notebook
 
@@ -27,10 +27,6 @@ class Book(Notebook):
     def acquire(self, host: str, token: int) -> None:
         noted = self.done(host, "acquire", "lock/till", token)
         self.add(Acquired(noted, token, False, 1, "shop/lock/lock/till"), self.acquired)
-
-    def reserve(self, host: str, first: int, last: int, *, block: int = 10) -> None:
-        noted = self.done(host, "reserve", "invoices", [first, last])
-        self.add(Reserved(noted, first, last, block), self.reserved)
 
     def run(self, host: str, due: float, token: int, *, attempt: int = 1, again: bool = True) -> None:
         self.add(Ran(self.done(host, "run", "report"), due, attempt, token, again), self.ran)
@@ -59,29 +55,6 @@ def test_a_write_with_the_token_of_another_host_is_found() -> None:
     assert book.sentence() == (
         "locks: node-2 wrote with the token 3 of the lock 'till', which node-1 was given"
     )
-
-
-def test_numbers_of_a_sequence_are_unique() -> None:
-    book = Book()
-    book.reserve("node-1", 1, 4)
-    book.reserve("node-2", 11, 11)
-    book.reserve("node-1", 5, 5)  # Nodes rise by themselves only.
-    assert book.sentence() is None
-    book.reserve("node-3", 4, 6)
-    assert book.sentence() == (
-        "sequences: node-1 and node-3 were both given the number 4 of the sequence 'invoices'"
-    )
-
-
-def test_numbers_of_one_node_rise_and_with_a_block_of_one_all_do() -> None:
-    book = Book()
-    book.reserve("node-1", 11, 11)
-    book.reserve("node-1", 1, 1)
-    assert "node-1 was given a lower number of the sequence 'invoices'" in str(book.sentence())
-    book = Book()
-    book.reserve("node-1", 11, 11, block=1)
-    book.reserve("node-2", 1, 1, block=1)
-    assert "node-2 was given a lower number of the sequence 'invoices'" in str(book.sentence())
 
 
 def test_a_tick_is_run_again_only_as_a_further_attempt() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -103,32 +102,22 @@ async def test_a_node_works_alone_for_hours(site: Site, caplog: pytest.LogCaptur
     assert not caplog.records
 
 
-@dataclass
-class Limits:
-    items: int = 1
-
-
 @pytest.mark.slow
 @simulated
-async def test_a_start_without_the_engine_keeps_the_configuration_and_defers_the_rest(site: Site) -> None:
+async def test_a_start_without_the_engine_defers_what_needs_it(site: Site) -> None:
     program, handled = App("shop"), list[str]()
     program.map("seen", PNCounter, consistency="eventual")
     orders = program.map("orders", int)
-    limits, events = program.config(Limits), program.topic("events", str, partitions=1)
+    events = program.topic("events", str, partitions=1)
 
     @events.subscribe(group="note")
     async def note(event: str) -> None:
         handled.append(event)
 
-    async def current() -> Limits:
-        return limits.current
-
     await site.start("a", program)
-    await site.on("a", limits.set(Limits(7)))
     await asyncio.sleep(1)
     site.world.partition("a")
     await site.start("a", program)
-    assert await site.on("a", current()) == Limits(7)
     site.world.heal()
     await asyncio.sleep(10)
     await site.on("a", orders.put("ann", 1))

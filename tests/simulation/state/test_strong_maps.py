@@ -271,18 +271,6 @@ async def test_bad_input_is_explained() -> None:
 
 
 @virtual
-async def test_a_node_keeps_a_bounded_number_of_sequence_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.state.coordination.sequence._MAX_BLOCKS", 2)
-    club, given = App("club"), []
-    tickets = club.sequence("tickets", per_tenant=True)
-    async with Cluster(club, nodes=1):
-        for tenant in "abacab":
-            with as_tenant(tenant):
-                given.append(await tickets.next())
-    assert given == [1, 1, 2, 1, 3, 101]
-
-
-@virtual
 async def test_renewing_an_entry_leaves_few_timers_and_expires_it_on_time() -> None:
     key = "é" * 500
     async with Cluster(app, nodes=1, lease_s=30) as cluster:
@@ -322,4 +310,5 @@ async def test_expired_entries_are_counted() -> None:
         await numbers.put_many({"a": 1, "b": 2}, ttl_s=1)
         await asyncio.sleep(5)
         (family,) = cluster.nodes[0].runtime.block(StateBlock).collect()
-        assert (family.name, family.samples) == ("coterie_map_entries_expired_total", [(("numbers",), 2)])
+        assert family.name == "coterie_map_entries_expired_total"
+        assert [sample.value for sample in family.samples] == [2]

@@ -24,7 +24,6 @@ app = App("shop")
 stock, loose = app.map("stock", int), app.map("loose", dict[str, Any])
 likes = app.map("likes", PNCounter, consistency="eventual")
 sold, approved, progress = app.topic("sold", str), app.signal("approved", bool), app.query("progress", float)
-limits = app.config(Limits)
 db, async_db = app.sqlalchemy(create_engine("")), app.sqlalchemy(create_async_engine(""), name="other")
 
 
@@ -183,7 +182,6 @@ def state() -> None:
     assert_type(loose.sync.get_many(["tea"]), dict[str, dict[str, Any]])
     assert_type(likes.sync.get("tea"), PNCounter)
     assert_type(sell.sync("tea"), int)
-    assert_type(limits.sync.current, Limits)
     assert_type(sold.sync.dead_letters.read(), Iterator[Event[str]])
     with app.sync, app.sync.lock("stock") as lease, app.read_write_lock("prices").read.sync:
         assert_type(lease, Lease)

@@ -199,23 +199,14 @@ def test_types(old: Any, new: Any, verdict: str | None) -> None:
     assert readable == (verdict != "breaks")
 
 
-class Prices(msgspec.Struct):
-    tea: int = 1
-
-
-class NewPrices(msgspec.Struct):
-    tea: int | None = 1
-
-
 async def job() -> None: ...
 
 
 async def lead(lease: object) -> None: ...
 
 
-def coordinating(prices: Any, *, seconds: float, grace_s: float, places: int, name: str) -> App:
+def coordinating(*, seconds: float, grace_s: float, places: int, name: str) -> App:
     app = App("shop")
-    app.config(prices, name="prices")
     app.every(seconds, name="sweep", policy=SchedulePolicy(grace_s=grace_s))(job)
     app.cron("0 2 * * *", name=f"count {name}".replace(" ", "-"))(job)
     app.leader(name)(lead)
@@ -227,12 +218,11 @@ def coordinating(prices: Any, *, seconds: float, grace_s: float, places: int, na
     return app
 
 
-def test_schedules_leaders_locks_and_configurations() -> None:
-    old = coordinating(Prices, seconds=60, grace_s=9, places=2, name="old")
-    assert verdicts(old, coordinating(Prices, seconds=60, grace_s=9, places=2, name="old")) == {}
-    changes = compare(old, coordinating(NewPrices, seconds=30, grace_s=5, places=3, name="new"))
+def test_schedules_leaders_and_locks() -> None:
+    old = coordinating(seconds=60, grace_s=9, places=2, name="old")
+    assert verdicts(old, coordinating(seconds=60, grace_s=9, places=2, name="old")) == {}
+    changes = compare(old, coordinating(seconds=30, grace_s=5, places=3, name="new"))
     assert [(change.verdict.value, change.what, change.reason.partition(":")[0]) for change in changes] == [
-        ("two steps", "the configuration 'prices'", "the old version cannot read what the new one may write"),
         ("two steps", "the lock 'old'", "new nodes do not wait for it while old ones hold it"),
         ("compatible", "the function 'count-new'", "it is new"),
         ("compatible", "the function 'count-old'", "it is gone"),

@@ -23,20 +23,15 @@ def test_a_record_is_read() -> None:
 
 async def test_a_damaged_record_is_an_error_of_ours_wherever_it_is_read() -> None:
     app = App("damaged")
-    numbers = app.sequence("numbers", block=1)
     scarce = app.rate_limit("scarce", rate=1.0, burst=2)
 
     async with Cluster(app, nodes=1) as cluster:
         assert cluster._engine is not None
         store = cluster._engine.store
-        await numbers.next()
         await scarce.acquire(units=2)
         page = await store.scan("damaged/", limit=1000)
         keys = [entry.key for entry in page.entries if "/member" not in entry.key]
-        for name in ("numbers", "scarce"):
-            assert any(name in key for key in keys), keys
+        assert any("scarce" in key for key in keys), keys
         await store.commit(Commit(tuple(Put(key, b"\xc1") for key in keys)))
-        with pytest.raises(CorruptData, match="the record of a sequence is not readable"):
-            await numbers.next()
         with pytest.raises(CorruptData, match="the record of a rate limit is not readable"):
             await scarce.acquire(units=2)

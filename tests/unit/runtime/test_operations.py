@@ -74,7 +74,6 @@ async def test_every_kind_of_operation_is_seen_with_its_outcome() -> None:
         await move("tea", "mate")
         async with app.lock("till"):
             pass
-        await app.sequence("orders").next()
         await ran.wait()
         await asyncio.sleep(0)
         assert cluster.nodes[0].pending == 0
@@ -90,7 +89,6 @@ async def test_every_kind_of_operation_is_seen_with_its_outcome() -> None:
         ("commit", "stock", "ok"),
         ("transaction", "program.<locals>.move", "ok"),
         ("acquire", "lock/till", "ok"),
-        ("reserve", "orders", "ok"),
         ("run", "sweep", "ok"),
         ("lead", "boss", "ok"),
     }

@@ -2,7 +2,6 @@
 
 import { actors } from "./actors.js";
 import { chaos } from "./chaos.js";
-import { config } from "./config.js";
 import { demo } from "./demo.js";
 import { errors } from "./errors.js";
 import { capitalize } from "./format.js";
@@ -33,7 +32,6 @@ export const views = () => [
     draw: schedules,
     needs: ["scheduled function", "set of schedules"],
   },
-  { name: "config", title: "Configuration", draw: config, needs: ["configuration"] },
   { name: "errors", title: "Errors", draw: errors },
   { name: "chaos", title: "Chaos", draw: chaos },
   { name: "demo", title: "CAP demo", draw: demo },

@@ -80,10 +80,7 @@ class Blocking:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
-        try:
-            value = getattr(self.__wrapped__, name)
-        except NotRunning:  # A property that asks the node, such as `Settings.current`.
-            return blocking(self._presence, getattr, self.__wrapped__, name)
+        value = getattr(self.__wrapped__, name)
         if inspect.ismethod(value):
             return partial(blocking, self._presence, value)
         return Blocking(value, self._presence) if isinstance(value, Synchronous) else value

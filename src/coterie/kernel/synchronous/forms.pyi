@@ -27,20 +27,14 @@ from coterie.ports.external import GivenHeaders
 from coterie.security.ledger.ledger import Ledger, LedgerEntry, LedgerStatus
 from coterie.security.ledger.notes import Checkpoint
 from coterie.security.ledger.receipts import Receipt
-from coterie.state.coordination.barrier import Barrier
 from coterie.state.coordination.election import Election, Leader
 from coterie.state.coordination.lease import Lease
 from coterie.state.coordination.locks import Lock, Lockable, ReadWriteLock, Semaphore
-from coterie.state.coordination.sequence import Sequence as CoterieSequence
-from coterie.state.coordination.settings import Settings, SettingsVersion
 from coterie.state.crdt.kinds import Mergeable
 from coterie.state.large.maps import LargeMap
 from coterie.state.merged.maps import MergedMap
-from coterie.state.strong.caches import MapCache
-from coterie.state.strong.counters import StrongCounter
 from coterie.state.strong.deadlines import Ttl
 from coterie.state.strong.fencing import Fencing
-from coterie.state.strong.indexes import Index
 from coterie.state.strong.maps import MapChange, StrongMap
 from coterie.state.strong.transactions import Transactional
 from coterie.state.strong.values import Item
@@ -62,8 +56,6 @@ _A = TypeVar("_A")
 _B = TypeVar("_B")
 _D = TypeVar("_D")
 _E = TypeVar("_E")
-_K = TypeVar("_K")
-_M = TypeVar("_M")
 _Mergeable = TypeVar("_Mergeable", bound=Mergeable)
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -112,16 +104,10 @@ class BlockingApp(_Form):
         self, name: str, places: int, *, wait_s: float | None = 30.0, per_tenant: bool = False
     ) -> BlockingSemaphore:
         """Return the lock `name` that up to `places` hold at once. See `Semaphore`."""
-    def barrier(
-        self, name: str, parties: int, *, wait_s: float | None = 30.0, per_tenant: bool = False
-    ) -> BlockingBarrier:
-        """Return the point `name` that `parties` tasks pass together: `await barrier.wait()`."""
     def election(
         self, name: str, *, wait_s: float | None = None, per_tenant: bool = False
     ) -> BlockingElection:
         """Return the election `name`: `async with election as lease:` waits until this task leads."""
-    def sequence(self, name: str, *, block: int = 100, per_tenant: bool = False) -> BlockingSequence:
-        """Return the sequence `name` of unique numbers: `await sequence.next()`. See `Sequence`."""
     def session(
         self, seen: str | None = None, *, wait_s: float = 1.0, stale: bool = False
     ) -> AbstractContextManager[Session]:
@@ -281,16 +267,6 @@ class BlockingStrongMap(_Form, Generic[_V]):
     def watch(self, prefix: str = "", *, initial: bool = True) -> Generator[MapChange[_V]]:
         """Yield each change of the keys that start with `prefix`, beginning with the entries that exist."""
 
-class BlockingStrongCounter(_Form):
-    def add(self, key: str, amount: int = 1, *, fence: Fencing | None = None) -> None:
-        """Add `amount`, which may be negative. Within an execution, such as an idempotent call, only once."""
-    def get(self, key: str) -> int:
-        """Return the sum of all additions, including every one that was acknowledged before this call."""
-    def scan(self, prefix: str = "") -> Generator[tuple[str, int]]:
-        """Iterate over the keys that start with `prefix` and their sums. Like `get` for each key."""
-    def delete(self, key: str, *, fence: Fencing | None = None) -> None:
-        """Reset a counter to 0 and free its space. Concurrent additions may count as later ones."""
-
 class BlockingStarter(_Form, Generic[_P, _R]):
     def with_signal(self, signal: Signal[_A], value: _A, *, id: str = "") -> BlockingStarter[_P, _R]:
         """Also send the run a signal, in the commit that starts it, or on its own if the run exists."""
@@ -305,35 +281,6 @@ class BlockingStarter(_Form, Generic[_P, _R]):
 class BlockingSqlStep(_Form, Generic[_P, _R]):
     def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Run the transaction. In a step, a handler or other code that is repeated, it commits once."""
-
-class BlockingSettings(_Form, Generic[_M]):
-    @property
-    def current(self) -> _M:
-        """The value that this node uses: that of the newest version that it knows and that is valid here."""
-    @property
-    def number(self) -> int:
-        """The version of `current`; 0 for the defaults."""
-    @property
-    def rejected(self) -> str:
-        """Why this node does not use the newest version in the Store; empty when it does."""
-    def get(self) -> SettingsVersion[_M]:
-        """Read the newest version from the Store; raise `InvalidArgument` when it is not valid here."""
-    def set(self, value: _M, *, note: str = "", expect: int | None = None) -> SettingsVersion[_M]:
-        """Make `value` the newest version; with `expect`, only if the newest one has that number."""
-    def update(self, change: Callable[[_M], _M], *, note: str = "") -> SettingsVersion[_M]:
-        """Make `change(newest)` the newest version. `change` may be called several times."""
-    def rollback(self, number: int, *, note: str = "") -> SettingsVersion[_M]:
-        """Set the value of version `number` again; 0 is the defaults. Raises `NotFound` if it is not kept."""
-    def history(self) -> list[SettingsVersion[_M]]:
-        """Return the versions that are kept and still valid, the newest first."""
-    def watch(self) -> Generator[SettingsVersion[_M]]:
-        """Yield the version that this node uses, then each change. Endless; it may skip versions."""
-
-class BlockingSequence(_Form):
-    def next(self) -> int:
-        """Return a number that nobody else gets."""
-    def reserve(self, count: int) -> range:
-        """Return `count` numbers in a row. Raises as `next` does."""
 
 class BlockingSchedules(_Form, Generic[*_Ts]):
     def add(
@@ -425,14 +372,6 @@ class BlockingLargeMap(BlockingMergedMap[_Mergeable]):
     def watch(self, *_: object, **__: object) -> NoReturn:
         """Raise `Unsupported`."""
 
-class BlockingMapCache(_Form, Generic[_V]):
-    @overload
-    def get(self, key: str) -> _V | None: ...
-    @overload
-    def get(self, key: str, default: _V) -> _V: ...
-    @overload
-    def get(self, key: str, default: _D) -> _V | _D: ...
-
 class BlockingLockable(_Form):
     @property
     def name(self) -> str: ...
@@ -469,18 +408,6 @@ class BlockingLedger(_Form, Generic[_E]):
         """Delete the data of all events with an id, or of the one at a position. The tree stays valid."""
     def verify(self, *kept: Checkpoint | str) -> int:
         """Read everything, compute the tree again, and return how many entries were checked."""
-
-class BlockingIndex(_Form, Generic[_K, _V]):
-    def get(self, term: _K) -> Item[_V] | None:
-        """Return the entry that has `term`, or None. If several have it, return the first by key."""
-    def find(self, term: _K, *, limit: int | None = None) -> Generator[Item[_V]]:
-        """Iterate over the entries that have `term`, ordered by the first 256 bytes of their keys."""
-    def range(
-        self, start: _K | None = None, stop: _K | None = None, *, limit: int | None = None
-    ) -> Generator[Item[_V]]:
-        """Iterate over the entries with `start <= term < stop`, in the order of their terms."""
-    def wait_ready(self, timeout_s: float = 60.0) -> None:
-        """Return when the backfill is complete. Raises `Unavailable` after `timeout_s`."""
 
 class BlockingHandle(_Form, Generic[_R]):
     @property
@@ -523,20 +450,12 @@ class BlockingBatch(_Form, Generic[_R]):
     def cancel(self) -> None:
         """Cancel the chunks that have not ended. All their inputs get `Cancelled`, even if they ran."""
 
-class BlockingBarrier(_Form):
-    def wait(self) -> int:
-        """Wait until all parties have arrived, and return the number of the round, from 1 on."""
-
 class blocking_form:
     def __init__(self, getter: Callable[[Any], object], /) -> None: ...
-    @overload
-    def __get__(self, handle: Barrier, owner: object, /) -> BlockingBarrier: ...
     @overload
     def __get__(self, handle: Batch[_R], owner: object, /) -> BlockingBatch[_R]: ...
     @overload
     def __get__(self, handle: Handle[_R], owner: object, /) -> BlockingHandle[_R]: ...
-    @overload
-    def __get__(self, handle: Index[_K, _V], owner: object, /) -> BlockingIndex[_K, _V]: ...
     @overload
     def __get__(self, handle: Ledger[_E], owner: object, /) -> BlockingLedger[_E]: ...
     @overload
@@ -547,8 +466,6 @@ class blocking_form:
     def __get__(self, handle: Semaphore, owner: object, /) -> BlockingSemaphore: ...
     @overload
     def __get__(self, handle: Lockable, owner: object, /) -> BlockingLockable: ...
-    @overload
-    def __get__(self, handle: MapCache[_V], owner: object, /) -> BlockingMapCache[_V]: ...
     @overload
     def __get__(self, handle: LargeMap[_Mergeable], owner: object, /) -> BlockingLargeMap[_Mergeable]: ...
     @overload
@@ -566,15 +483,9 @@ class blocking_form:
     @overload
     def __get__(self, handle: Schedules[*_Ts], owner: object, /) -> BlockingSchedules[*_Ts]: ...
     @overload
-    def __get__(self, handle: CoterieSequence, owner: object, /) -> BlockingSequence: ...
-    @overload
-    def __get__(self, handle: Settings[_M], owner: object, /) -> BlockingSettings[_M]: ...
-    @overload
     def __get__(self, handle: SqlStep[_P, _R], owner: object, /) -> BlockingSqlStep[_P, _R]: ...
     @overload
     def __get__(self, handle: Starter[_P, _R], owner: object, /) -> BlockingStarter[_P, _R]: ...
-    @overload
-    def __get__(self, handle: StrongCounter, owner: object, /) -> BlockingStrongCounter: ...
     @overload
     def __get__(self, handle: StrongMap[_V], owner: object, /) -> BlockingStrongMap[_V]: ...
     @overload

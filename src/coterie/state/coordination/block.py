@@ -1,4 +1,4 @@
-"""How a node runs the functions of leaders, and follows configurations."""
+"""How a node runs the functions of leaders."""
 
 from __future__ import annotations
 
@@ -6,17 +6,12 @@ from collections.abc import Iterable
 from functools import partial
 
 from ...kernel import Block, Declarations, Requirement, Runtime
-from ...kernel.questions import Question
 from ...kernel.telemetry import Family, counter
 from ...ports.background import Background
 from .coordination import NEEDS, Coordination
 from .leaders import LeaderFunction
-from .settings import Settings, SettingsFeed
 
-__all__ = ["CONFIGS", "CoordinationBlock", "coordination_of"]
-
-CONFIGS = Question[None, dict[str, int]]("configs")
-"""Which version of each configuration a node has."""
+__all__ = ["CoordinationBlock", "coordination_of"]
 
 
 def coordination_of(runtime: Runtime) -> Coordination:
@@ -35,7 +30,7 @@ def coordination_of(runtime: Runtime) -> Coordination:
 
 
 class CoordinationBlock(Block):
-    """Runs the functions of leaders, and follows configurations."""
+    """Runs the functions of leaders."""
 
     name = "coordination"
 
@@ -44,25 +39,12 @@ class CoordinationBlock(Block):
         ports = runtime.ports
         self.coordination: Coordination = coordination_of(runtime)
         runtime.bindings[Coordination] = self.coordination
-        self._feeds = Background(ports.entropy.random)
         self._functions = Background(ports.entropy.random, longest_pause_s=10.0)
 
     @classmethod
     def requires(cls, app: Declarations) -> Iterable[Requirement]:
-        if any(app.declared(kind) for kind in (LeaderFunction, Settings)):
+        if app.declared(LeaderFunction):
             yield NEEDS
-
-    def _versions(self) -> dict[str, int]:
-        declared = self.runtime.app.declared(Settings)
-        return {
-            name: self.runtime.bindings[SettingsFeed, each].newest.number for name, each in declared.items()
-        }
-
-    async def open(self) -> None:
-        CONFIGS.answer(self.runtime, lambda _: self._versions())
-        for settings in self.runtime.app.declared(Settings).values():
-            feed = self.runtime.bindings[SettingsFeed, settings] = settings.feed(self.coordination)
-            await self._feeds.start(f"the configuration {settings.name!r}", feed.follow)
 
     async def run(self) -> None:
         for leader in self.runtime.app.declared(LeaderFunction).values():
@@ -85,4 +67,3 @@ class CoordinationBlock(Block):
     async def close(self) -> None:
         await self.coordination.close()  # First, so that functions that end now do not write to the Store.
         await self._functions.stop()
-        await self._feeds.stop()

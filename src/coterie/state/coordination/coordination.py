@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from contextlib import AsyncExitStack
-from typing import Any
 from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
@@ -21,9 +19,9 @@ from .lease import Lease
 from .queueing import Queues, QueueSpec, held
 from .sections import begin_section
 
-__all__ = ["DEFAULT_WAIT_S", "NEEDS", "Coordination", "bound", "wait_until"]
+__all__ = ["DEFAULT_WAIT_S", "NEEDS", "Coordination", "bound"]
 
-NEEDS = Requirement(what="coordination (locks, elections, schedules, configurations)", several_keys=True)
+NEEDS = Requirement(what="coordination (locks, elections, schedules)", several_keys=True)
 """What every part of this block needs of the engine."""
 
 DEFAULT_WAIT_S = 30.0
@@ -63,8 +61,6 @@ class Coordination:
             node=node,
             lease_s=lease_s,
         )
-        self.numbers: OrderedDict[tuple[str, int], Any] = OrderedDict()
-        """The numbers that this node has taken from each sequence, by its key and the size of its blocks."""
         self._id = entropy.identifier()[-6:].lower()
         self._owners = 0
         self._tasks: WeakKeyDictionary[asyncio.Task[object], _Owner] = WeakKeyDictionary()
@@ -88,7 +84,7 @@ class Coordination:
 
         async def take(mark: bytes | None = b"") -> Lease:
             with self.operations.begin("acquire", spec.path, spec) as operation:
-                until = wait_until(wait_s)
+                until = _wait_until(wait_s)
                 operation.result = lease = await self.queues.acquire(
                     request, until=until, owner=owner.name, mark=mark
                 )
@@ -171,7 +167,7 @@ def bound() -> Coordination:
     return found
 
 
-def wait_until(wait_s: float | None) -> float | None:
+def _wait_until(wait_s: float | None) -> float | None:
     """Return until when the running call may wait, as a time of the loop's clock: None for no limit.
 
     That is its deadline, or `wait_s` from now if that is sooner.

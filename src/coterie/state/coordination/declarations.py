@@ -1,24 +1,20 @@
-"""How an app declares locks, leaders and configurations."""
+"""How an app declares locks and leaders."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from ...kernel.declarations import Declarations, checked_function, checked_name
-from .barrier import Barrier
 from .election import Election
 from .leaders import LeaderFunction
 from .lease import Lease
 from .locks import Lock, Lockable, ReadWriteLock, Semaphore
-from .sequence import Sequence
-from .settings import Settings
 
 __all__ = ["CoordinationDeclarations"]
 
 D = TypeVar("D", bound="Callable[[Lease], Awaitable[object]]")
 L = TypeVar("L", bound="Lockable | ReadWriteLock")
-M = TypeVar("M")
 
 _MAX_LOCKS = 1000
 """A program may make up names of locks while it runs."""
@@ -37,16 +33,11 @@ class CoordinationDeclarations(Declarations):
         """The functions of leaders, by the name of the election."""
         return self.declared(LeaderFunction)
 
-    @property
-    def configs(self) -> Mapping[str, Settings[Any]]:
-        """The shared configurations, by name."""
-        return self.declared(Settings)
-
     def lock(self, name: str, *, wait_s: float | None = 30.0, per_tenant: bool = False) -> Lock:
         """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`.
 
         With `per_tenant`, each tenant has its own lock of that name, and code without a tenant gets
-        `PermissionDenied`. The same goes for the other locks, barriers, elections and sequences.
+        `PermissionDenied`. The same goes for the other locks and for elections.
         """
         return self._named("lock", Lock(name, wait_s=wait_s, per_tenant=per_tenant))
 
@@ -64,19 +55,9 @@ class CoordinationDeclarations(Declarations):
         """Return the lock `name` that up to `places` hold at once. See `Semaphore`."""
         return self._named("semaphore", Semaphore(name, places, wait_s=wait_s, per_tenant=per_tenant))
 
-    def barrier(
-        self, name: str, parties: int, *, wait_s: float | None = 30.0, per_tenant: bool = False
-    ) -> Barrier:
-        """Return the point `name` that `parties` tasks pass together: `await barrier.wait()`."""
-        return self.adopt(Barrier(name, parties, wait_s=wait_s, per_tenant=per_tenant))
-
     def election(self, name: str, *, wait_s: float | None = None, per_tenant: bool = False) -> Election:
         """Return the election `name`: `async with election as lease:` waits until this task leads."""
         return self._named("election", Election(name, wait_s=wait_s, per_tenant=per_tenant))
-
-    def sequence(self, name: str, *, block: int = 100, per_tenant: bool = False) -> Sequence:
-        """Return the sequence `name` of unique numbers: `await sequence.next()`. See `Sequence`."""
-        return self.adopt(Sequence(name, block=block, per_tenant=per_tenant))
 
     def _named(self, kind: str, lock: L) -> L:
         if len(self.locks) < _MAX_LOCKS:
@@ -97,18 +78,3 @@ class CoordinationDeclarations(Declarations):
             return function
 
         return declare
-
-    def config(
-        self,
-        model: type[M],
-        *,
-        name: str | None = None,
-        validate: Callable[[M], None] | None = None,
-        keep: int = 50,
-    ) -> Settings[M]:
-        """Declare a configuration of type `model` that all nodes share. See `Settings`.
-
-        `validate` raises `ValueError` for a value that makes no sense. The newest `keep` versions can be read
-        again and rolled back to.
-        """
-        return self.declare("configuration", Settings(model, name=name, validate=validate, keep=keep))

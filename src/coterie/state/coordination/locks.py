@@ -9,10 +9,11 @@ import msgspec
 
 from ...errors import InvalidArgument
 from ...kernel.synchronous import Synchronous
+from ...kernel.tenancy import tenant_prefix
 from .coordination import DEFAULT_WAIT_S, bound
 from .lease import Lease
 from .lock_machine import Mode
-from .names import checked_name, scoped
+from .names import checked_name
 from .queueing import QueueSpec
 from .sections import end_section
 
@@ -40,7 +41,9 @@ class Lockable(Synchronous):
         """The queue that the calling code uses."""
         if not self.per_tenant:
             return self._declared
-        kind, name = scoped(self._declared.kind, self.name, per_tenant=True)
+        # Tenants get another kind, so that no shared name collides.
+        kind = f"tenant-{self._declared.kind}"
+        name = tenant_prefix(f"the {self._declared.kind} {self.name!r}") + self.name
         return msgspec.structs.replace(self._declared, kind=kind, name=name)
 
     def __repr__(self) -> str:

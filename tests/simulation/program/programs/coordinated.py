@@ -35,18 +35,6 @@ async def holds() -> None:
         await asyncio.sleep(0.1 * random.random())
 
 
-numbered = App("numbered")
-_invoices = numbered.sequence("invoices", block=20)
-_strict = numbered.sequence("strict", block=1)
-
-
-@numbered.workload(clients=3, pause_s=0.2)
-async def counts() -> None:
-    await _invoices.next()
-    await _invoices.reserve(random.randint(1, 5))
-    await _strict.next()
-
-
 ticking = App("ticking")
 _runs = ticking.map("runs", int)
 

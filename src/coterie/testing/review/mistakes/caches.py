@@ -8,14 +8,13 @@ from collections.abc import Iterator
 from ....node import App
 from ....ports.guarantees import Durability, Scope
 from ....state.coordination.locks import Lockable, ReadWriteLock
-from ....state.coordination.sequence import Sequence
 from ..findings import Finding
 from ..program import Place, Program, place_of
 from ..source import function_of
 
 __all__ = ["caches_that_coordinate"]
 
-_MAKERS = (App.lock, App.read_write_lock, App.semaphore, App.election, App.sequence)
+_MAKERS = (App.lock, App.read_write_lock, App.semaphore, App.election)
 
 
 def caches_that_coordinate(program: Program) -> Iterator[Finding]:
@@ -26,8 +25,8 @@ def caches_that_coordinate(program: Program) -> Iterator[Finding]:
         yield Finding(
             "cache-as-coordinator",
             places[0],
-            f"{store.engine} is set up as a cache, and may forget locks, leaders and sequences; "
-            "after its restart, two nodes can hold the same lock, or draw the same number",
+            f"{store.engine} is set up as a cache, and may forget locks and leaders; "
+            "after its restart, two nodes can hold the same lock",
             "let it sync each write, or keep the state on another engine: see docs/engines.md",
             tuple(places),
         )
@@ -40,5 +39,5 @@ def _coordination(program: Program) -> Iterator[Place]:
                 yield place_of(code, code.node)
             for node in (each for each in code.nodes if isinstance(each, ast.Name | ast.Attribute)):
                 value = function_of(code.value_of(node))
-                if isinstance(value, Lockable | ReadWriteLock | Sequence) or any(value is m for m in _MAKERS):
+                if isinstance(value, Lockable | ReadWriteLock) or any(value is m for m in _MAKERS):
                     yield place_of(code, node)

@@ -20,7 +20,6 @@ __all__ = [
     "Passed",
     "Ran",
     "Rated",
-    "Reserved",
     "Scanned",
     "Seen",
     "Streamed",
@@ -192,17 +191,6 @@ class Acquired:
     """The name that its fenced writes go by."""
     beside: tuple[Noted, ...] = ()
     """Other holders at that time, by the Store's own view, that should not have held it."""
-
-
-@dataclass(slots=True, eq=False)
-class Reserved:
-    """Numbers that a sequence gave out: from `first` to `last`. The key of `noted` is the sequence."""
-
-    noted: Noted
-    first: int
-    last: int
-    block: int
-    """How many a node takes at a time."""
 
 
 @dataclass(slots=True, eq=False)

@@ -10,7 +10,7 @@
   as long as replies are kept.
 * What an idempotent call or a scheduled run changes is changed once, whichever node dies when.
 * A scan finds every entry once and in order: see `judge_scans`.
-* Locks, sequences and schedules: see `judge_coordination`. Rate limits: see `judge_rates`.
+* Locks and schedules: see `judge_coordination`. Rate limits: see `judge_rates`.
 """
 
 from __future__ import annotations

@@ -1,21 +1,18 @@
-"""Checks what locks, sequences and schedules did. Pure.
+"""Checks what locks and schedules did. Pure.
 
 * Tokens of a lock, a semaphore or an election are unique, and rise from one acquisition to the next.
 * By the Store's own view, there are never more holders than a lock allows.
 * A write with a token is made where the token was given: at most one leader acts per token.
-* No number of a sequence is given out twice. Those of one node rise; with `block=1` all do.
 * A tick is run once for each attempt, not after its run is over, and with `crashed="leave"` once.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator
 
 from ...history import MODELS
-from ...history.checkers.common import falls
 from .broken import Broken
-from .evidence import Acquired, Ran, Reserved
+from .evidence import Acquired, Ran
 from .notebook import Notebook
 
 __all__ = ["judge_coordination"]
@@ -24,7 +21,6 @@ __all__ = ["judge_coordination"]
 def judge_coordination(notebook: Notebook) -> Iterator[Broken]:
     """Yield each promise of coordination that was broken."""
     yield from _locks(notebook)
-    yield from _sequences(notebook)
     yield from _ticks(notebook)
 
 
@@ -68,41 +64,6 @@ def _holders_write(notebook: Notebook) -> Iterator[Broken]:
                 f"which {holder.noted.host} was given",
                 (holder.noted.interval(), write.noted.interval()),
             )
-
-
-def _sequences(notebook: Notebook) -> Iterator[Broken]:
-    named: defaultdict[str, list[Reserved]] = defaultdict(list)
-    for each in notebook.reserved:
-        named[each.noted.key or ""].append(each)
-    for name, given in named.items():
-        furthest: Reserved | None = None
-        for each in sorted(given, key=lambda each: each.first):
-            if furthest is not None and each.first <= furthest.last:
-                yield Broken(
-                    "sequences",
-                    f"{furthest.noted.host} and {each.noted.host} were both given the number {each.first} "
-                    f"of the sequence {name!r}",
-                    (furthest.noted.interval(), each.noted.interval()),
-                )
-            if furthest is None or each.last > furthest.last:
-                furthest = each
-        nodes: defaultdict[tuple[str, int], list[Reserved]] = defaultdict(list)
-        for each in given:
-            nodes[each.noted.host, each.block].append(each)
-        for group in ([each for each in given if each.block == 1], *nodes.values()):
-            yield from _rising(name, group)
-
-
-def _rising(name: str, group: list[Reserved]) -> Iterator[Broken]:
-    found = falls([(each.noted.interval(), each.first) for each in group])
-    if found is not None:
-        before, after = found
-        yield Broken(
-            "sequences",
-            f"{after.process} was given a lower number of the sequence {name!r} "
-            f"than {before.process} before it asked",
-            found,
-        )
 
 
 def _is_retry(ran: Ran, before: Ran) -> bool:

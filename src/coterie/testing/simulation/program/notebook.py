@@ -32,7 +32,6 @@ from .evidence import (
     Passed,
     Ran,
     Rated,
-    Reserved,
     Scanned,
     Seen,
     Streamed,
@@ -77,7 +76,6 @@ class Notebook:
         self.keyed: dict[tuple[str, str], Keyed] = {}
         """By method and idempotency key."""
         self.acquired: list[Acquired] = []
-        self.reserved: list[Reserved] = []
         self.ran: list[Ran] = []
         self.over: dict[tuple[str, float], int] = {}
         """By schedule and tick, the revision of the Store that first says that its run is over."""
@@ -154,10 +152,9 @@ class Notebook:
             self._lacks_room()
 
     def other(self) -> Iterator[Noted]:
-        """Yield operations of merged maps, locks, sequences, schedules, scans, streams and rate limits."""
+        """Yield operations of merged maps, locks, schedules, scans, streams and rate limits."""
         yield from self.merged
         yield from (each.noted for each in self.acquired)
-        yield from (each.noted for each in self.reserved)
         yield from (each.noted for each in self.ran)
         yield from (each.noted for each in self.scanned)
         yield from (each.noted for each in self.streams)

@@ -17,7 +17,7 @@ from ....work.schedules import TickStatus
 from ....work.schedules.machine import read_record
 from ..loop.loop import VirtualLoop
 from ..loop.scope import Scope, drop
-from .evidence import Acquired, Noted, Passed, Ran, Rated, Reserved, Scanned
+from .evidence import Acquired, Noted, Passed, Ran, Rated, Scanned
 from .notebook import Notebook
 
 __all__ = ["Holders", "Journal", "Schedules", "Snapshot", "UnderWay", "recorders"]
@@ -30,7 +30,7 @@ def recorders(host: str, notebook: Notebook, holders: Holders) -> list[Observer]
     """Return the observers of one host; `holders` are those of the whole universe."""
     return [
         _Acquisitions(host, notebook, holders),
-        *(kind(host, notebook) for kind in (_Executions, _Numbers, _Runs, _Scans, _Transactions, _Units)),
+        *(kind(host, notebook) for kind in (_Executions, _Runs, _Scans, _Transactions, _Units)),
     ]
 
 
@@ -113,19 +113,6 @@ class _Executions(_Recorder):
         who = None if operation.call is None else operation.call.principal
         self._notebook.under(operation.name, operation.subject, who).runs.append(ran)
         return ran
-
-
-class _Numbers(_Recorder):
-    kinds: frozenset[Kind] = frozenset({"reserve"})
-
-    def note(self, operation: Operation) -> Noted:
-        return self._notebook.begin(self._host, "reserve", operation.name, operation.subject[1])
-
-    def succeeded(self, operation: Operation, noted: Noted, evidence: Any) -> None:
-        first, last = operation.result[0], operation.result[-1]
-        self._notebook.ok(noted, [first, last])
-        reserved = Reserved(noted, first, last, operation.subject[0].block)
-        self._notebook.add(reserved, self._notebook.reserved)
 
 
 class _Runs(_Recorder):
