@@ -37,7 +37,7 @@ class _List:
 
 def as_appends(notebook: Notebook) -> list[Interval]:
     """Return the commits and the single reads as operations of the model `append`."""
-    lists = {key: _list(notebook.writes_of(key), notebook.labels) for key in notebook.versions}
+    lists = {key: _list(known, notebook.labels) for key, known in _versions(notebook).items()}
     for commit in notebook.commits:
         for key, number in commit.writes:
             if number == DELETED:
@@ -51,6 +51,21 @@ def as_appends(notebook: Notebook) -> list[Interval]:
         left -= len(elements)
         found.append(_interval(seen.noted, [], [["r", notebook.name(seen.key), elements]]))
     return sorted(found, key=lambda interval: interval.start)
+
+
+def _versions(notebook: Notebook) -> dict[str, dict[int, int]]:
+    """Return which write made each version of each key.
+
+    If the answer to a commit was lost, a read may show only one of its writes. All have the same version.
+    """
+    versions = {key: notebook.writes_of(key) for key in notebook.versions}
+    seen = {number: version for known in versions.values() for version, number in known.items()}
+    for commit in notebook.commits:
+        puts = [(key, number) for key, number in commit.writes if number != DELETED]
+        if version := next((seen[number] for _, number in puts if number in seen), 0):
+            for key, number in puts:
+                versions.setdefault(key, {}).setdefault(version, number)
+    return versions
 
 
 def _list(known: dict[int, int], labels: dict[int, str]) -> _List:
