@@ -35,12 +35,9 @@ LEFT_OUT = {
     "Ledger": "tile signer policy",
     "Query": "set",
     "Schedules": "definition_of records failing key_ids rekey prefix_for",
-    "Settings": "feed read",
     "SqlStep": "attempt settle",
     "Starter": "staged check_staged",
     "StoredSchedule": "label run prefix first_record",
-    "StrongCounter": "draft_add",
-    "StrongMap": "index multi_index cache",
     "Task": "check_awaited delay of as_step call inputs",
     "Topic": "make_internal is_like with_dead_letters staged stored_id outgoing key_for binding "
     "subscribe subscribe_events subscribe_many",
@@ -48,7 +45,7 @@ LEFT_OUT = {
     "continue_as_new runs",
 }
 """Methods that declare something, or that only Coterie or the body of a workflow calls."""
-OF_APP = {"lock", "read_write_lock", "semaphore", "barrier", "election", "sequence", "session", "connect"}
+OF_APP = {"lock", "read_write_lock", "semaphore", "election", "session", "connect"}
 """The methods of an app that declare nothing."""
 ATTRIBUTES = {
     "Batch": {"id": "str"},

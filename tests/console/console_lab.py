@@ -30,7 +30,6 @@ VIEWS = (
     "maps",
     "actors",
     "schedules",
-    "config",
     "errors",
 )
 

@@ -43,7 +43,7 @@ _MODULES = (
 )
 _GROUPS = {
     "actors": "Show where actors live, which are hot, and their reminders.",
-    "config": "Show the settings of a node, and change the configuration that all nodes share.",
+    "config": "Show the settings of a node.",
     "data": "Move the data of an app to another engine.\n\n"
     "That is its runs, schedules and maps, the replies of idempotent "
     "calls, and topics. Eventual and causal maps come with the changes that the nodes have delivered to the "
@@ -52,7 +52,7 @@ _GROUPS = {
     "ledger": "Show ledgers, prove an event, and check that nothing was rewritten.",
     "locks": "Show who holds and waits for locks, and take one away by force.",
     "logs": "Show the errors of all nodes, and change what they log.",
-    "maps": "Read, write and watch the entries of maps, and show their copies and indexes.\n\n"
+    "maps": "Read, write and watch the entries of maps, and show their copies.\n\n"
     "Values are JSON of the map's type. Eventual and causal maps need a running node and have no versions.",
     "schedules": "Show what is scheduled, pause it, and start runs of workflows for past ticks.",
     "security": "Manage keys and logins, and explain permissions.",

@@ -56,7 +56,7 @@ async def scan(mapping: StrongMap[Any], request: Scan) -> Page:
 
 
 async def write(mapping: StrongMap[Any], request: Write) -> int:
-    """Write through the map's handle, which checks the type and keeps the indexes."""
+    """Write through the map's handle, which checks the type."""
     admit("write", mapping.name)
     binding, key = binding_of(mapping), request.key
     stored = binding.locate(key, "write")

@@ -12,7 +12,7 @@ import msgspec
 from ..calls.services import MethodSpec, ParameterSpec
 from ..calls.services.contracts import Export
 from ..events import Topic
-from ..ports.codec import EncryptionKeys, codec_for, fields_of, parts
+from ..ports.codec import EncryptionKeys, fields_of, parts
 from ..state.crdt.shapes import mismatch, shape_of
 from ..state.large.maps import LargeMap
 from ..state.merged.maps import MergedMap
@@ -51,7 +51,6 @@ def compare(old: App, new: App) -> list[Change]:
         _exports,
         _maps,
         _merged_maps,
-        _configs,
         _functions,
         _workflows,
         _signals_and_queries,
@@ -139,24 +138,6 @@ def _maps(old: App, new: App) -> Iterator[Change]:
     yield from _stored("map", before, after, put)
     for name in before.keys() & after.keys():
         yield from _encryption(f"the map {name!r}", old.maps[name].encrypt, new.maps[name].encrypt)
-        for index in old.maps[name].indexes.values():
-            what, now = (
-                f"the index {index.name!r} of the map {name!r}",
-                new.maps[name].indexes.get(index.name),
-            )
-            if index.unique and not (now and now.unique):
-                reason = (
-                    f"it is unique until you run `coterie maps drop-index TARGET {index.path} --only-unique`"
-                )
-                yield Change(Verdict.TWO_STEPS, what, f"{reason}; otherwise new nodes cannot put entries")
-            elif now and now.id != index.id:
-                yield Change(
-                    Verdict.COMPATIBLE, what, "it is built again: until then, lookups in a large map fail"
-                )
-            elif now and now.code != index.code:
-                yield Change(
-                    Verdict.COMPATIBLE, what, "its code has changed: raise its version if its terms do"
-                )
 
 
 def _merged_maps(old: App, new: App) -> Iterator[Change]:
@@ -186,13 +167,6 @@ def _encryption(what: str, old: EncryptionKeys | None, new: EncryptionKeys | Non
     elif old and new and any(a.decrypt_only and not b.accept_plaintext for a, b in ((old, new), (new, old))):
         between = "first release a version with EncryptionKeys(..., accept_plaintext=True)"
         yield Change(Verdict.TWO_STEPS, what, f"one version refuses the other's plaintext: {between}")
-
-
-def _configs(old: App, new: App) -> Iterator[Change]:
-    before, after = (
-        {name: codec_for(each.model).info for name, each in app.configs.items()} for app in (old, new)
-    )
-    yield from _stored("configuration", before, after)
 
 
 def _stored(kind: str, old: Mapping[str, Any], new: Mapping[str, Any], further: str = "") -> Iterator[Change]:

@@ -22,7 +22,6 @@ from ..ports import Engine, Entropy, Log, LogGuarantees, Store, StoreGuarantees,
 from ..ports.background import Background, wait_at_most
 from ..ports.participant import Branch, is_host
 from ..ports.store import Batch, Change, Entry, Page, Watch
-from ..state.coordination.settings import Settings
 from ..state.merged.directories import replicas_directory
 from ..state.merged.journal import sync_directory
 from .engines import Opened
@@ -38,7 +37,7 @@ class Saved(msgspec.Struct):
     store: StoreGuarantees
     log: LogGuarantees | None
     entries: dict[str, dict[str, Entry]]
-    """By prefix: configurations, and the key of sessions."""
+    """By prefix. So far that is only the key of causal sessions."""
 
 
 class OfflineStart:
@@ -58,9 +57,7 @@ class OfflineStart:
         self._connect = connect
         self._url = mask_url(config.store or config.engine_url(app.name))
         self._path = replicas_directory(app.name, config) / ".engine"
-        self._prefixes = [f"{app.name}/config/{name}/newest" for name in app.declared(Settings)]
-        if "sessions" in app.features:
-            self._prefixes.append(f"{app.name}/session-key")
+        self._prefixes = [f"{app.name}/session-key"] if "sessions" in app.features else []
         self._probe = f"{app.name}/probe"
         self._engines: list[Engine] = []
         self._tried = asyncio.Event()

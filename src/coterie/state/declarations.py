@@ -13,7 +13,6 @@ from ..ports.guarantees import Durability
 from .crdt import Mergeable
 from .large.maps import LargeMap
 from .merged.maps import MergedMap
-from .strong.counters import StrongCounter
 from .strong.maps import StrongMap
 from .strong.transactions import Transaction, Transactional
 from .strong.two_phase import Database
@@ -112,22 +111,6 @@ class StateDeclarations(Declarations):
                 f"the strong map {name!r} takes no ttl_s=", hint="give it to each put or update"
             )
         return self.declare("map", StrongMap(name, tp, durability=durability, encrypt=encrypt))
-
-    def counter(
-        self,
-        name: str,
-        *,
-        durability: Durability = Durability.NONE,
-        read: Who | None = None,
-        write: Who | None = None,
-        encrypt: EncryptionKeys | None = None,
-    ) -> StrongCounter:
-        """Declare exact counters by key, which any number of writers can add to without conflicts.
-
-        They are stored in a strong map of this name, so the options are those of `map`.
-        """
-        deltas = self.map(name, str, durability=durability, read=read, write=write, encrypt=encrypt)
-        return self.declare("counter", StrongCounter(deltas))
 
     @property
     def databases(self) -> Mapping[str, Database]:

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -28,7 +29,6 @@ from coterie.testing import Cluster, cluster_fixture
 
 app = App("shop")
 stock = app.map("stock", int)
-by_count = stock.index("count", lambda count: count)
 sold, approved = app.topic("sold", str), app.signal("approved", bool)
 cluster = cluster_fixture(app, nodes=2, lease_s=30)
 
@@ -78,11 +78,6 @@ class Door(Actor[Visits]):
         return self.state.count
 
 
-@dataclass
-class Limits:
-    most: int = 1
-
-
 @app.workflow
 async def quote() -> int:
     price.set(1)
@@ -92,12 +87,12 @@ async def quote() -> int:
 
 @app.every(3600)
 def sweep() -> None:
-    swept.sync.add("floors")
+    swept.sync.update("floors", lambda count: count + 1, default=0)
 
 
 till, door = app.client(Till), app.client(Door)
-price, swept, limits = app.query("price", int), app.counter("swept"), app.config(Limits)
-cached, likes = stock.cache(max_staleness_s=60), app.map("likes", PNCounter, consistency="causal")
+price, swept = app.query("price", int), app.map("swept", int)
+likes = app.map("likes", PNCounter, consistency="causal")
 sums, api = app.schedules(add), app.rate_limit("api", rate=1, per=3600)
 
 
@@ -127,7 +122,6 @@ def test_maps_and_topics(cluster: Any) -> None:
     sold.sync.publish("tea")
     cluster.run_until_idle()
     assert {item.key: stock.sync.get(item.key) for item in stock.sync.scan()} == {"rum": 5, "tea": 1}
-    assert [item.key for item in by_count.sync.find(5)] == ["rum"]
     assert next(sold.sync.read(start="earliest")).value == "tea"
 
 
@@ -147,15 +141,13 @@ def test_following_a_run(cluster: BlockingCluster) -> None:
     assert len(quote.sync.find("done")) == 1
 
 
-def test_watches_and_caches(cluster: BlockingCluster) -> None:
+def test_watches(cluster: BlockingCluster) -> None:
     stock.sync.put("tea", 1)
     changes = stock.sync.watch()
-    assert next(changes).value == cached.sync.get("tea") == 1
+    assert next(changes).value == 1
     stock.sync.update("tea", lambda count: count + 1, default=0)
     assert next(changes).value == 2
     changes.close()
-    by_count.sync.wait_ready()
-    assert [item.key for item in by_count.sync.range(2)] == ["tea"]
 
 
 def test_merged_maps_in_a_session(cluster: BlockingCluster) -> None:
@@ -176,10 +168,8 @@ def test_schedules_and_subscriptions(cluster: BlockingCluster) -> None:
 
 
 def test_coordination(cluster: BlockingCluster) -> None:
-    with ThreadPoolExecutor(2) as threads:
-        assert len(list(threads.map(lambda _: app.sync.barrier("both", 2).wait(), range(2)))) == 2
     with app.sync.read_write_lock("prices").read, app.sync.semaphore("tills", 2):
-        assert app.sync.sequence("orders").next() not in app.sync.sequence("orders").reserve(2)
+        pass
     with (election := app.sync.election("boss")):
         assert next(election.watch()) == election.leader() is not None
     lock = app.sync.lock("tea", wait_s=0)
@@ -188,13 +178,6 @@ def test_coordination(cluster: BlockingCluster) -> None:
     api.sync.acquire()
     with pytest.raises(RateLimited):
         api.sync.acquire()
-
-
-def test_a_thread_that_belongs_to_no_node_reads_a_configuration(cluster: BlockingCluster) -> None:
-    limits.sync.set(Limits(2))
-    with ThreadPoolExecutor(1) as thread:
-        assert thread.submit(lambda: limits.sync.current).result() in (Limits(1), Limits(2))
-    assert any(version.value == Limits(2) for version in limits.sync.watch())
 
 
 @pytest.mark.slow
@@ -362,11 +345,11 @@ async def test_a_view_can_hand_a_call_back_to_the_loop_with_asgiref() -> None:
 
 def test_a_retry_does_not_repeat_what_a_pool_has_done_in_another_order() -> None:
     pooled, attempts = App("pooled"), list[list[float]]()
-    counts = pooled.counter("counts")
+    counted = pooled.topic("counted", str, partitions=1)
 
     def count(name: str, delay_s: float) -> None:
         time.sleep(delay_s)
-        counts.sync.add(name)
+        counted.sync.publish(name)
 
     with ThreadPoolExecutor(4) as pool:  # It outlives the attempts, as one of a module does.
 
@@ -380,18 +363,22 @@ def test_a_retry_does_not_repeat_what_a_pool_has_done_in_another_order() -> None
         with Cluster(pooled, nodes=1).sync:
             fan_out.sync()
             fan_out.sync()
-            pool.submit(counts.sync.add, "c").result()
-            assert [counts.sync.get(name) for name in "abc"] == [2, 4, 3]
+            pool.submit(counted.sync.publish, "c").result()
+            counted.sync.publish("end")
+            read = takewhile(lambda event: event.value != "end", counted.sync.read(start="earliest"))
+            names = sorted(event.value for event in read)
+            del read  # Closes the reader while the node still runs.
+            assert names == list("aabbbbccc")
 
 
 @pytest.mark.parametrize("way", ["itself", "in a further thread", "in a pool"])
 def test_a_thread_that_a_task_starts_cannot_have_effects_that_a_retry_would_repeat(way: str) -> None:
     stray, refused = App("stray"), []
-    counts = stray.counter("counts")
+    counts = stray.map("counts", int)
 
     def add() -> None:
         try:
-            counts.sync.add("times")
+            counts.sync.update("times", lambda count: count + 1, default=0)
         except InvalidArgument as error:
             refused.append(error.hint)
 

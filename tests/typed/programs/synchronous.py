@@ -23,9 +23,7 @@ class Limits:
 app = App("shop")
 stock, loose = app.map("stock", int), app.map("loose", dict[str, Any])
 likes = app.map("likes", PNCounter, consistency="eventual")
-by_count, cached = stock.index("count", lambda count: count), stock.cache(max_staleness_s=1)
 sold, approved, progress = app.topic("sold", str), app.signal("approved", bool), app.query("progress", float)
-limits = app.config(Limits)
 db, async_db = app.sqlalchemy(create_engine("")), app.sqlalchemy(create_async_engine(""), name="other")
 
 
@@ -182,11 +180,8 @@ def state() -> None:
     assert_type(stock.sync.update("tea", lambda count: count + 1, default=0), int)
     assert_type(stock.sync.scan(), Generator[Item[int], None, None])
     assert_type(loose.sync.get_many(["tea"]), dict[str, dict[str, Any]])
-    assert_type(by_count.sync.get(1), Item[int] | None)
-    assert_type(cached.sync.get("tea", 0), int)
     assert_type(likes.sync.get("tea"), PNCounter)
     assert_type(sell.sync("tea"), int)
-    assert_type(limits.sync.current, Limits)
     assert_type(sold.sync.dead_letters.read(), Iterator[Event[str]])
     with app.sync, app.sync.lock("stock") as lease, app.read_write_lock("prices").read.sync:
         assert_type(lease, Lease)

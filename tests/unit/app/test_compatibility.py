@@ -199,23 +199,14 @@ def test_types(old: Any, new: Any, verdict: str | None) -> None:
     assert readable == (verdict != "breaks")
 
 
-class Prices(msgspec.Struct):
-    tea: int = 1
-
-
-class NewPrices(msgspec.Struct):
-    tea: int | None = 1
-
-
 async def job() -> None: ...
 
 
 async def lead(lease: object) -> None: ...
 
 
-def coordinating(prices: Any, *, seconds: float, grace_s: float, places: int, name: str) -> App:
+def coordinating(*, seconds: float, grace_s: float, places: int, name: str) -> App:
     app = App("shop")
-    app.config(prices, name="prices")
     app.every(seconds, name="sweep", policy=SchedulePolicy(grace_s=grace_s))(job)
     app.cron("0 2 * * *", name=f"count {name}".replace(" ", "-"))(job)
     app.leader(name)(lead)
@@ -227,12 +218,11 @@ def coordinating(prices: Any, *, seconds: float, grace_s: float, places: int, na
     return app
 
 
-def test_schedules_leaders_locks_and_configurations() -> None:
-    old = coordinating(Prices, seconds=60, grace_s=9, places=2, name="old")
-    assert verdicts(old, coordinating(Prices, seconds=60, grace_s=9, places=2, name="old")) == {}
-    changes = compare(old, coordinating(NewPrices, seconds=30, grace_s=5, places=3, name="new"))
+def test_schedules_leaders_and_locks() -> None:
+    old = coordinating(seconds=60, grace_s=9, places=2, name="old")
+    assert verdicts(old, coordinating(seconds=60, grace_s=9, places=2, name="old")) == {}
+    changes = compare(old, coordinating(seconds=30, grace_s=5, places=3, name="new"))
     assert [(change.verdict.value, change.what, change.reason.partition(":")[0]) for change in changes] == [
-        ("two steps", "the configuration 'prices'", "the old version cannot read what the new one may write"),
         ("two steps", "the lock 'old'", "new nodes do not wait for it while old ones hold it"),
         ("compatible", "the function 'count-new'", "it is new"),
         ("compatible", "the function 'count-old'", "it is gone"),
@@ -396,18 +386,3 @@ def test_changes_of_topics_and_groups(changed: dict[str, Any], verdict: str, rea
     assert worst.verdict == verdict
     assert reason in worst.reason
     assert not compare(publishing(**changed), publishing(**changed))
-
-
-def test_indexes() -> None:
-    def indexed(term: Any = abs, **options: Any) -> App:
-        app = app_of()
-        app.maps["values"].index("size", term, **options)
-        return app
-
-    what = "the index 'size' of the map 'values'"
-    assert verdicts(indexed(), indexed(unique=True)) == verdicts(indexed(), app_of()) == {}
-    assert (
-        verdicts(indexed(), indexed(version=2)) == verdicts(indexed(), indexed(str)) == {what: "compatible"}
-    )
-    for new in (indexed(), app_of()):
-        assert verdicts(indexed(unique=True), new) == {what: "two steps"}

@@ -1,7 +1,6 @@
 // The views, in the order of the menu. The keys 1 to 9 and 0 open the first ten.
 
 import { actors } from "./actors.js";
-import { config } from "./config.js";
 import { errors } from "./errors.js";
 import { capitalize } from "./format.js";
 import { maps } from "./maps.js";
@@ -29,7 +28,6 @@ export const views = () => [
     draw: schedules,
     needs: ["scheduled function", "set of schedules"],
   },
-  { name: "config", title: "Configuration", draw: config, needs: ["configuration"] },
   { name: "errors", title: "Errors", draw: errors },
 ];
 
