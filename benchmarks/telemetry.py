@@ -23,6 +23,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from unittest.mock import patch
 
+from coterie.node.tracing import TracingBlock
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.trace import TracerProvider, sampling
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
@@ -33,7 +34,6 @@ from coterie import App
 from coterie.kernel import NodeConfig
 from coterie.kernel.telemetry.tracing import Tracer
 from coterie.node import Node, connect
-from coterie.node.tracing import TracingBlock
 from coterie.ports.system import SystemClock
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker

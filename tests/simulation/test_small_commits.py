@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from coterie.node.data_file import DataFile
 from msgspec.structs import replace
 from safeguards.wrapping import await_nothing
 from unit.topics.test_moved_topics import node
@@ -27,7 +28,6 @@ from coterie.engines.memory.watches import MemoryWatch
 from coterie.errors import Overloaded, TooLarge
 from coterie.node import NodeConfig, opening
 from coterie.node.data import EngineData, export_data, import_data
-from coterie.node.data_file import DataFile
 from coterie.ports.log import Record
 from coterie.ports.queue import Message
 from coterie.ports.store import Batch, Commit, Put, StoreGuarantees, validate_commit

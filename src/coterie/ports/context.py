@@ -106,7 +106,6 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     """The execution that makes the call. It is not passed on."""
 
 
-
 class Scope(Protocol):
     """What decides how the operations of some code are recorded. See `coterie.kernel.executions`."""
 

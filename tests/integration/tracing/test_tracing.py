@@ -255,6 +255,11 @@ async def test_a_mounted_gateway_nests_below_the_span_of_its_framework(spans: Sp
 
 
 @pytest.mark.slow
+def test_a_worker_process_continues_the_trace_of_each_task() -> None:
+    subprocess.run([sys.executable, Path(__file__).with_name("traced_worker.py")], check=True)
+
+
+@pytest.mark.slow
 def test_a_program_without_a_provider_does_not_import_opentelemetry() -> None:
     program = """
 import sys

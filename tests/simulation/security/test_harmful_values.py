@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
@@ -69,6 +68,3 @@ class Loose:
 def test_a_default_that_is_not_of_its_type_is_not_written_out() -> None:
     codec = codec_for(Loose)
     assert codec.decode(codec.encode(codec.decode_json(b'{"sku": "tea"}'))).sku == "tea"
-
-
-@virtual

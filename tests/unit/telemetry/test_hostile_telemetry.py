@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from coterie.kernel.telemetry.spans import SpanBuffer, SpanData
 
 from coterie.kernel.telemetry import logs
 from coterie.kernel.telemetry.metrics import Counter
-from coterie.kernel.telemetry.spans import SpanBuffer, SpanData
 from coterie.ports import mask_url
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from coterie.node.data_file import DataFile
 from virtual import virtual
 
 from coterie import App, Event, Transaction
@@ -18,7 +19,6 @@ from coterie.engines.memory.network import MemoryNetwork
 from coterie.errors import Unavailable
 from coterie.node import Node, NodeConfig, Ports, connect
 from coterie.node.data import EngineData, compare, export_data, import_data, open_data
-from coterie.node.data_file import DataFile
 from coterie.node.engines import open_engine
 from coterie.node.moved import serve_moved
 from coterie.node.moved_log import serve_moved_log

@@ -7,7 +7,6 @@ from types import TracebackType
 
 from ...errors import InvalidArgument
 from ...kernel.synchronous import Synchronous
-from ...kernel.tenancy import tenant_prefix
 from .coordination import DEFAULT_WAIT_S, bound
 from .lease import Lease
 from .lock_machine import Mode

@@ -14,6 +14,7 @@ from ...calls.services import ErrorRegistry
 from ...errors import InvalidConfiguration, Outcome
 from ...kernel.synchronous import Presence, is_plain
 from ...ports.codec import Codec
+from ...ports.context import Carrier
 
 __all__ = ["JOBS", "MAX_BYTES", "NUMBER", "SLICE_S", "Job", "Program", "Reply", "Request", "framed"]
 
@@ -83,6 +84,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
     job: str
     arguments: bytes
     step_key: str
+    trace: Carrier | None
     first: int | None = None
     """If `arguments` is a slice of a chunk, the position of its first input. The reply then has the results
     of as many inputs as there was time for, and False if it stopped at one that raised or took too long."""

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from ...errors import InvalidConfiguration, Outcome, Overloaded, RemoteError, TooLarge
+from ...kernel.telemetry.tracing import current_carrier
 from ...ports.threads import aside
 from ...ports.usage import Usage
 from ...ports.wire import Failure
@@ -136,7 +137,7 @@ class Workers:
         self._calls += 1
         try:
             async with self._places:
-                reply = await self._call(job, Request(job.id, arguments, step_key, first))
+                reply = await self._call(job, Request(job.id, arguments, step_key, current_carrier(), first))
         finally:
             self._calls, self._last_used = self._calls - 1, loop.time()
             self._timer = self._timer or loop.call_later(_IDLE_S, self._end_if_idle, context=Context())

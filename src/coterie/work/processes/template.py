@@ -25,9 +25,10 @@ import msgspec
 
 from ...errors import InvalidArgument, NotRunning, TooLarge
 from ...kernel.synchronous import Presence
+from ...kernel.telemetry.tracing import resumed
 from ...ports.bindings import Bindings
 from ...ports.codec import ENCODER
-from ...ports.context import CURRENT, Call
+from ...ports.context import CURRENT, Call, Metadata
 from ...ports.system import SystemClock
 from .jobs import JOBS, MAX_BYTES, NUMBER, SLICE_S, Job, Program, Reply, Request, framed
 
@@ -112,7 +113,7 @@ def _fork(control: socket.socket, descriptor: int) -> int:
 def _work(link: socket.socket, reader: BinaryIO) -> NoReturn:
     while header := reader.read(NUMBER.size):
         request = _read_request(reader.read(NUMBER.unpack(header)[0]))
-        CURRENT.set(Call("worker", Bindings(), work=request.step_key))
+        CURRENT.set(Call("worker", Bindings(), metadata=Metadata(request.trace), work=request.step_key))
         reply = reply_to(JOBS[request.job], request)
         _flush()
         link.sendall(framed(reply))
@@ -128,7 +129,7 @@ def reply_to(
 ) -> Reply:
     """Call the function of a job, and return how that has ended. A memory limit holds for the process."""
     try:
-        with _limited(job.memory_mb if limits_memory else 0):
+        with resumed(request.trace), _limited(job.memory_mb if limits_memory else 0):
             if request.first is not None:
                 return Reply(_call_each(job, request, request.first))
             given = msgspec.structs.asdict(job.declared.arguments.decode(request.arguments))
