@@ -140,7 +140,7 @@ class Node:
         self.folder, self.data = folder, Path(folder, name)
         self._command = [sys.executable, "-m", "coterie", "run", "benchmarks.replication:app", "--json"]
         self._command += [f"--name={name}", f"--data={self.data}", f"--engine=sqlite:///{folder}/bench.db"]
-        self._command += ["--http=127.0.0.1:0", "--until-eof", "--tracing=off", "--log-level=error"]
+        self._command += ["--http=127.0.0.1:0", "--until-eof", "--log-level=error"]
         self.client = httpx.Client(timeout=PATIENCE_S, headers={"coterie-timeout": "60"})
         self.start()
 

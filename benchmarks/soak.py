@@ -6,8 +6,8 @@ Three nodes, and a primary with two standbys, one of which confirms each commit.
 killed and one is paused. Every ten minutes the primary is killed. The driver repeats each order until it has
 an answer, and adds up the answers itself. It exits with 1 if the books differ from its sums, or memory grows.
 
-Two nodes are never killed, and their memory is measured. One records no traces. The other records all, so
-that its buffer of 16 MB is full in the first half. Among the other benchmarks, the soak lasts two minutes.
+Two nodes are never killed, and their memory is measured. Among the other benchmarks, the soak lasts two
+minutes.
 """
 
 from __future__ import annotations
@@ -31,7 +31,6 @@ import asyncpg
 import psutil  # type: ignore[import-untyped]
 
 from coterie import CoterieError, idempotency_key
-from coterie.node import NodeConfig
 from coterie.testing import lab
 
 from ._harness import Row, figure, loop_factory, main, start_node
@@ -45,7 +44,8 @@ PATIENCE_S = 120
 """How long an order may wait for its answer, and the books for the last order."""
 FLAT_MB_PER_MINUTE = 0.1
 """A node keeps the metrics of its last hour, so even a sound one grows a little for that long."""
-NODES = {"untraced": ("--tracing", "off"), "traced": ("--trace-sample", "1"), "victim": ()}
+SURVIVORS = ("first", "second")
+NODES = (*SURVIVORS, "victim")
 SIZES = """
 SELECT 'connections', count(*) - 1 FROM pg_stat_activity WHERE datname = current_database()
 UNION ALL SELECT 'keys', count(*) FROM coterie.kv
@@ -110,9 +110,7 @@ class Site:
 
     async def start(self, name: str) -> None:
         options = ("--name", name, "--data", self._folder, "--replies-s", str(KEPT_S), "--workers", "1")
-        self._nodes[name] = await start_node(
-            "benchmarks._soak_shop:app", self._servers.url, *options, *NODES[name]
-        )
+        self._nodes[name] = await start_node("benchmarks._soak_shop:app", self._servers.url, *options)
 
     async def kill(self, *names: str) -> None:
         for name in names or list(self._nodes):
@@ -140,7 +138,7 @@ class Site:
 
     async def measure(self) -> dict[str, float]:
         sizes = {name: float(size) for name, size in await fetch(self._servers.url, SIZES)}
-        for name in ("untraced", "traced"):
+        for name in SURVIVORS:
             process = psutil.Process(self._nodes[name].pid)
             sizes[f"MB of the {name} node"] = process.memory_info().rss / 1e6
             sizes[f"files of the {name} node"] = process.num_fds()
@@ -164,7 +162,7 @@ async def disturb(site: Site, customers: Customers, minutes: int, minute_s: floa
         await asyncio.sleep(minute_s * random.uniform(0, 0.1))
         await site.start("victim")
         await asyncio.sleep(minute_s * random.uniform(0, 0.2))
-        await site.pause(random.choice(list(NODES)), random.uniform(1, 6))  # The lease is 3 s.
+        await site.pause(random.choice(NODES), random.uniform(1, 6))  # The lease is 3 s.
         if minute % 10 == 0:
             await site.promote()
         await asyncio.sleep(began + (minute + 1) * minute_s - time.monotonic())
@@ -183,7 +181,7 @@ async def soak(minutes: int, minute_s: float) -> list[Row]:
             site = Site(servers, folder)
             try:
                 await asyncio.gather(*map(site.start, NODES))
-                async with app.connect(servers.url, config=NodeConfig(trace_sample=1)):
+                async with app.connect(servers.url):
                     async with asyncio.TaskGroup() as load:
                         load.create_task(customers.come(until=over))
                         samples = await disturb(site, customers, minutes, minute_s)

@@ -10,7 +10,7 @@ import itertools
 import os
 import signal
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import pytest
@@ -57,6 +57,20 @@ def forget_secrets() -> Iterator[None]:
 def postgres_url() -> str:
     """Return the URL of an engine in an empty schema of this worker's PostgreSQL."""
     return servers.postgres_url()
+
+
+@pytest.fixture
+def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], Sequence[Any]]]:
+    """Set a global `TracerProvider`, and return what lists its spans. The public setter works only once."""
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+    from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+    provider, exporter = TracerProvider(), InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    monkeypatch.setattr("opentelemetry.trace._TRACER_PROVIDER", provider)
+    yield exporter.get_finished_spans
+    provider.shutdown()
 
 
 @pytest.fixture(params=["in C", "in Python"])

@@ -130,17 +130,13 @@ tests:
   - name: dropped telemetry
     interval: 1m
     input_series:
-      - {series: 'coterie_spans_dropped_total{instance="fine", reason="evicted"}', values: 0+9x20}
       - {series: 'coterie_log_dropped_total{instance="fine"}', values: 7x20}
-      - {series: 'coterie_spans_dropped_total{instance="spans", reason="export_failed"}', values: 0+9x20}
-      - {series: 'coterie_spans_dropped_total{instance="spans", reason="queue_full"}', values: 0+9x20}
       - {series: 'coterie_log_dropped_total{instance="logs"}', values: 0+9x20}
       - {series: 'coterie_metric_overflows_total{instance="labels"}', values: 0+9x20}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 15m
         exp_samples:
-          - {labels: '{alertname="CoterieTelemetryDropped", instance="spans"}', value: 1}
           - {labels: '{alertname="CoterieTelemetryDropped", instance="logs"}', value: 1}
           - {labels: '{alertname="CoterieTelemetryDropped", instance="labels"}', value: 1}
 

@@ -159,12 +159,10 @@ groups:
           summary: "{{ $labels.queue }} {{ $labels.name }} on {{ $labels.instance }} is nearly full."
           description: "When it is full, work waits or is refused with Overloaded. Run `coterie doctor APP`."
       - alert: CoterieTelemetryDropped
-        # Spans that a node evicts from its own memory are normal, and do not count.
         expr: |
-          sum by (job, instance) (increase(coterie_spans_dropped_total{reason=~"queue_full|export_failed"}[10m])) > 0
-          or sum by (job, instance) (increase(coterie_log_dropped_total[10m])) > 0
+          sum by (job, instance) (increase(coterie_log_dropped_total[10m])) > 0
           or sum by (job, instance) (increase(coterie_metric_overflows_total[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is dropping spans, log lines or metric labels."
-          description: "Check the collector and the log sink, and look for metrics with the label value _other."
+          summary: "{{ $labels.instance }} is dropping log lines or metric labels."
+          description: "Check the log sink, and look for metrics with the label value _other."

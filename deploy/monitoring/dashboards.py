@@ -40,7 +40,7 @@ def chart(title: str, unit: str, query: str) -> Panel:
         "type": "timeseries",
         "title": title,
         "datasource": SOURCE,
-        "targets": [{"refId": "A", "expr": query, "legendFormat": legend, "exemplar": "_bucket" in query}],
+        "targets": [{"refId": "A", "expr": query, "legendFormat": legend}],
         "fieldConfig": {"defaults": {"unit": unit, "min": 0}, "overrides": []},
     }
 

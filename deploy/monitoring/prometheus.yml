@@ -1,4 +1,4 @@
-# Scrapes the nodes of one app: prometheus --config.file=prometheus.yml --enable-feature=exemplar-storage
+# Scrapes the nodes of one app: prometheus --config.file=prometheus.yml
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -22,7 +22,6 @@ from requirements import program
 PATIENCE_S = 120
 VIEWS = (
     "overview",
-    "traces",
     "workflows",
     "topics",
     "services",
@@ -99,11 +98,10 @@ def running_shop(
         f"--nodes={nodes}",
         *options,
     ]
-    env = {**os.environ, "COTERIE_TRACE_SAMPLE": "1"}
     with (
         (folder / "events").open("w") as events,
         (folder / "errors").open("w") as errors,
-        subprocess.Popen(command, cwd=folder, env=env, stdout=events, stderr=errors) as up,
+        subprocess.Popen(command, cwd=folder, stdout=events, stderr=errors) as up,
     ):
         try:
             shop = Shop(folder)

@@ -14,7 +14,7 @@ from console_lab import VIEWS, Shop, chromium, running_shop, wait_loaded
 from playwright.sync_api import Page, expect
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
-HEIGHTS = {"overview": 900, "traces": 720, "workflows": 720}
+HEIGHTS = {"overview": 900, "workflows": 720}
 WARM_UP_S = 60
 
 
@@ -29,9 +29,9 @@ def keep_buying(shop: Shop, stop: threading.Event) -> None:
 
 
 def shoot(page: Page, view: str, file: Path, *, full_page: bool = False) -> None:
-    page.goto("#traces?search=buy&show=slowest" if view == "traces" else f"#{view}")
+    page.goto(f"#{view}")
     page.reload()
-    if view in {"traces", "workflows", "state", "errors"}:
+    if view in {"workflows", "state", "errors"}:
         page.locator(".pick").first.dispatch_event("click")
     wait_loaded(page)
     page.wait_for_timeout(1000)

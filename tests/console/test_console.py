@@ -10,7 +10,6 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import httpx
 import pytest
 from console_lab import PATIENCE_S, VIEWS, Shop, chromium, running_shop, wait_loaded, wait_until
 from playwright.sync_api import Browser, Locator, Page, Route, expect
@@ -324,20 +323,6 @@ def test_every_view_is_accessible_and_fits_the_screen(
         page.keyboard.press("Escape")
 
 
-def test_a_trace_reaches_from_the_request_to_the_event_handler(page: Page, shop: Shop) -> None:
-    trace_id = "4bf92f3577b34da6a3ce929d0e0e4736"
-    headers = {"traceparent": f"00-{trace_id}-00f067aa0ba902b7-01"}
-    order = {"order": {"id": "traced", "sku": "tea"}}
-    httpx.post(f"{shop.url()}/Shop/buy", json=order, headers=headers, timeout=PATIENCE_S).raise_for_status()
-    wait_until(lambda: shop.call("shipped", order="traced"))
-    page.goto(f"#traces?id={trace_id}")
-    expect(page.locator(".waterfall .label")).to_contain_text(
-        ["POST /Shop/buy", "checkout", "process orders"]
-    )
-    panel(page, "Trace").get_by_role("link", name="process orders").click()
-    expect(panel(page, "process orders")).to_contain_text("shipping")
-
-
 def test_a_team_with_only_jobs_sees_its_queues_and_retries_what_has_failed(
     page: Page, tmp_path: Path
 ) -> None:
@@ -349,9 +334,7 @@ def test_a_team_with_only_jobs_sees_its_queues_and_retries_what_has_failed(
         office.shell("python shop.py")
         page.goto(f"{office.url()}/console/")
         expect(page.locator("h1")).to_have_text("2 things need you. 4 runs have failed in the last hour.")
-        expect(page.locator("nav a")).to_have_text(
-            ["Overview2 to look at", "Tasks2 to look at", "Traces", "Errors"]
-        )
+        expect(page.locator("nav a")).to_have_text(["Overview2 to look at", "Tasks2 to look at", "Errors"])
         heavy = row(panel(page, "Queues"), "heavy")
         expect(heavy.locator("td")).to_contain_text(["heavy", "3", "2 of 2"])
         expect(row(panel(page, "Queues"), "mail")).to_contain_text("4 per node")

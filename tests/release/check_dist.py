@@ -74,7 +74,7 @@ CASES = [
     ),
     case("sqlalchemy", "aiosqlite greenlet", "integration/tables/test_sql_steps.py -k sqlite"),
     case("django", "sqlalchemy", "integration/tables/test_django.py -k 'sqlite and test_database'"),
-    case("otel", "", "integration/tracing/test_otlp.py integration/metrics/test_metrics_over_otlp.py"),
+    case("otel", "", "integration/metrics/test_metrics_over_otlp.py"),
     case("security", "uvloop", "integration/tls/test_authority.py integration/attacks/test_forged_tokens.py"),
     case("ethereum", "", "unit/ethereum"),
     case("spanner", "", "unit/engines/test_spanner_config.py"),

@@ -9,14 +9,12 @@ import asyncio
 import operator
 import random
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
 import pytest
-from coterie.node.data_file import DataFile
 from msgspec.structs import replace
 from safeguards.wrapping import await_nothing
-from unit.topics.test_moved_topics import node
+from unit.topics.test_moved_topics import move, node
 from virtual import FaultyCluster, deploy, entries, until, virtual
 
 from coterie import Actor, App, Retry, Sliding, idempotent, step
@@ -26,8 +24,7 @@ from coterie.engines.memory import store as memory
 from coterie.engines.memory.engine import MemoryEngine
 from coterie.engines.memory.watches import MemoryWatch
 from coterie.errors import Overloaded, TooLarge
-from coterie.node import NodeConfig, opening
-from coterie.node.data import EngineData, export_data, import_data
+from coterie.node import opening
 from coterie.ports.log import Record
 from coterie.ports.queue import Message
 from coterie.ports.store import Batch, Commit, Put, StoreGuarantees, validate_commit
@@ -102,10 +99,7 @@ async def test_events_views_and_a_move_to_another_engine() -> None:
         await old.stop(0)
         await asyncio.sleep(5)
         new = MemoryEngine(clock=SystemClock())
-        config = NodeConfig()
-        await import_data(
-            EngineData("small", config, old.store, old.log), EngineData("small", config, new.store, new.log)
-        )
+        await move("small", old, new)
     assert sorted(values(events)) == sorted(NUMBERS * 2)
     async with node(new, app):
         assert {item.key: item.value async for item in sums.scan()} == {str(n): 2 * n for n in NUMBERS}
@@ -221,20 +215,6 @@ async def test_a_new_key() -> None:
         assert await seats.get("7") == [7, -8]
 
 
-@virtual
-async def test_restoring_a_file_over_other_data(tmp_path: Path) -> None:
-    app, engines = App("small"), [MemoryEngine(clock=SystemClock()) for _ in range(2)]
-    marks = app.map("marks", int)
-    for number, engine in enumerate(engines):
-        async with node(engine, app):
-            await marks.put_many({f"{number} {n}": n for n in NUMBERS}, ttl_s=600, atomic=False)
-    saved, target = (EngineData("small", NodeConfig(), each.store, each.log) for each in engines)
-    await export_data(saved, tmp_path / "backup")
-    await import_data(DataFile(tmp_path / "backup", "small"), target, replace=True)
-    async with node(engines[1], app):
-        assert {item.key async for item in marks.scan()} == {f"0 {n}" for n in NUMBERS}
-
-
 def noise(size: int) -> bytes:
     """Return bytes that cannot be compressed."""
     return random.Random(size).randbytes(size)
@@ -260,7 +240,7 @@ async def test_a_call_that_reads_much_and_a_move_of_large_values() -> None:
         await old.stop(0)
         await asyncio.sleep(5)
         new = MemoryEngine(clock=SystemClock())
-        await import_data(*(EngineData("small", NodeConfig(), each.store, each.log) for each in (old, new)))
+        await move("small", old, new)
     async with node(new, app):
         assert await files.get("d") == noise(250_000)
 

@@ -157,9 +157,6 @@ class _Late:
 
 
 class _LateStore(_Late):
-    db_system = None
-    """Not known yet. Without this, `__getattr__` would give traces a method for a name."""
-
     def saved(self, prefix: str) -> list[Entry] | None:
         """Return the saved entries under `prefix`; None if it is not saved, or if the engine is open."""
         if self._start.opened is None and self._start.saved is not None:

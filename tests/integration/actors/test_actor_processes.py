@@ -153,8 +153,7 @@ def test_commands_http_and_moving_the_data(tmp_path: Path) -> None:
         assert run("services", "call", PROGRAM, "Diary.add", '{"actor_key": "a", "number": 1}') == "2\n"
         assert "Diary[a]" in run("actors", PROGRAM)
     other = ("--engine", f"sqlite:///{tmp_path}/other.db")
-    run("data", "export", PROGRAM, "dump")
-    run("data", "import", PROGRAM, "dump", *other)
+    run("data", "copy", PROGRAM, other[1])
     with start(tmp_path, *other) as node:
         assert add_once(node) == 1
         shown = run("actors", "show", PROGRAM, "Diary", "a", *other)

@@ -9,7 +9,7 @@ import pytest
 
 from coterie import App
 from coterie.node import NodeConfig
-from coterie.node.data import import_data, open_data
+from coterie.node.data import copy_data
 from coterie.testing import Cluster, lab
 
 pytestmark = pytest.mark.servers
@@ -27,11 +27,7 @@ async def test_the_features_work_after_a_move(engine: str, tmp_path: Path) -> No
         async with app.connect(config=NodeConfig(engine=before)):
             await seats.put("moved é|*", -5)
             await seats.put("brief", -1, ttl_s=1)
-        async with (
-            open_data("club", NodeConfig(), url=before) as source,
-            open_data("club", NodeConfig(), url=url) as target,
-        ):
-            await import_data(source, target)
+        await copy_data("club", NodeConfig(engine=before), url)
         await stack.enter_async_context(Cluster(app, nodes=2, engine=url, lease_s=60))
 
         many = {f"{n:03}": n for n in range(150)}

@@ -150,7 +150,7 @@ class Shop:
     async def told(self) -> list[str | None]:
         """Return what travelled with the call."""
         seen = self.seen
-        return [seen.traceparent, seen.idempotency_key] if seen else []
+        return [(seen.trace or {}).get("traceparent"), seen.idempotency_key] if seen else []
 
 
 class Teapot(Exception):

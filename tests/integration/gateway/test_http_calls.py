@@ -217,10 +217,9 @@ async def test_trace_and_idempotency_key_travel_with_the_call(client: httpx.Asyn
     trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
     reply = await client.post("/Shop/told", headers={"traceparent": trace, "Idempotency-Key": '"k 1"'})
     assert reply.json() == [trace, "k 1"]
-    reply = await client.post("/Shop/told", headers={"traceparent": "00-zz", "Idempotency-Key": "k"})
+    reply = await client.post("/Shop/told", headers={"traceparent": "0" * 9000, "Idempotency-Key": "k"})
     assert reply.json() == [None, "k"]
-    reply = await client.post("/Shop/told", headers={"traceparent": trace.replace("00-", "ff-", 1)})
-    assert reply.json() == []
+    assert (await client.post("/Shop/told")).json() == [None, None]
     for key in ("", "k" * 256, "é", '""'):
         reply = await client.post("/Shop/told", headers={"Idempotency-Key": key.encode()})
         assert reply.status_code == 400, key

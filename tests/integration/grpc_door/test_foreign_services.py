@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 
 import grpc
 import pytest
+from opentelemetry.trace import get_current_span
 
 from coterie import App
 from coterie.calls.resilience import BreakerConfig, Policy, Retry, deadline
 from coterie.errors import DeadlineExceeded, Outcome, Unavailable
 from coterie.integrations.grpc import channel
-from coterie.kernel.telemetry.tracing import trace_headers
 from coterie.testing import Cluster
 
 GET, PAY = "/x.Prices/Get", "/x.Prices/Pay"
@@ -78,6 +78,7 @@ async def test_faults_open_the_breaker_and_answers_do_not(foreign: Foreign) -> N
     assert (set(raised[:51]), raised[-1]) == ({grpc.aio.AioRpcError}, Unavailable)
 
 
+@pytest.mark.usefixtures("spans")
 async def test_the_deadline_and_the_trace_are_passed_on(foreign: Foreign) -> None:
     app = App("shop")
 
@@ -88,11 +89,11 @@ async def test_the_deadline_and_the_trace_are_passed_on(foreign: Foreign) -> Non
                 with deadline(100):
                     await prices.unary_unary(GET)(b"", metadata=[("own", "kept")])
                     assert [each async for each in prices.unary_stream("/x.Prices/Watch")(b"1")] == [b"1"]
-                return trace_headers()["traceparent"]
+                return f"{get_current_span().get_span_context().trace_id:032x}"
 
     shop = app.client(Shop, policy=PATIENT)
     async with Cluster(app, nodes=1):
-        trace = (await shop.ask()).split("-")[1]
+        trace = await shop.ask()
     assert [(left_s or 999) <= 101 for left_s, _ in foreign.calls] == [True, True]
     assert [sent["traceparent"].split("-")[1] for _, sent in foreign.calls] == [trace, trace]
     assert foreign.calls[0][1]["own"] == "kept"

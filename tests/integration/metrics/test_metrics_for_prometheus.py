@@ -32,7 +32,6 @@ QUERIES = [
     for panel in json.loads(text)["panels"]
     for target in panel.get("targets", ())
 ]
-TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 
 
 def promtool(*arguments: str, given: str = "") -> None:
@@ -52,11 +51,9 @@ async def scrape(folder: Path) -> list[tuple[str, str]]:
     client = front.client(Shop)
     front.map("likes", PNCounter, consistency="eventual")
     front.database("books", "postgres://127.0.0.1:1/books")
-    async with running(folder, app, trace_sample=1) as node, httpx.AsyncClient(timeout=None) as http:
+    async with running(folder, app) as node, httpx.AsyncClient(timeout=None) as http:
         await work()
-        node.runtime.operations.tracer.dropped.add(("queue_full",))  # Only a node that exports has it.
-        traced = {"traceparent": f"00-{TRACE}-00f067aa0ba902b7-01"}
-        await http.post(f"{node.http_address}/Shop/buy", json={"amount": 1}, headers=traced)
+        await http.post(f"{node.http_address}/Shop/buy", json={"amount": 1})
         await until(lambda: value(node, "saturation_ratio", "workflow_queue", "mails") is not None)
         await until(lambda: value(node, "group_lag_events", "shipping", "orders", "0") is not None)
         await until(lambda: value(node, "loop_lag_seconds"))
@@ -93,15 +90,6 @@ def samples(scrapes: list[tuple[str, str]]) -> list:
 def test_promtool_accepts_a_scrape(scrapes: list[tuple[str, str]]) -> None:
     for text, _ in scrapes:
         promtool("check", "metrics", given=text)
-
-
-@pytest.mark.slow
-def test_exemplars_lead_to_traces(samples: list) -> None:
-    linked = [each for each in samples if each.exemplar]
-    assert all(each.exemplar.value <= float(each.labels["le"]) for each in linked)
-    ours = {each.labels["method"] for each in linked if each.exemplar.labels["trace_id"] == TRACE}
-    assert ours == {"Shop.buy", "buy"}  # The call, and its HTTP request.
-    assert any(each.labels.get("group") == "shipping" for each in linked)
 
 
 def test_the_docs_list_every_metric_and_queue(scrapes: list[tuple[str, str]]) -> None:

@@ -42,7 +42,7 @@ def collector(monkeypatch: Any) -> Iterator[Any]:
 
 async def test_a_node_that_stops_pushes_everything(tmp_path: Path, collector: Any) -> None:
     collector.awake.set()
-    async with running(tmp_path, trace_sample=1) as node:
+    async with running(tmp_path) as node:
         await shop.buy(1)
         names = {each.name for each in node.collect() if each.samples}
     assert names | {"coterie_http_requests_running"} <= collector.metrics.keys()
@@ -57,9 +57,6 @@ async def test_a_node_that_stops_pushes_everything(tmp_path: Path, collector: An
     assert [each.value.string_value for each in buy.attributes] == ["Shop", "Shop.buy"]
     assert (sum(buy.bucket_counts), len(buy.bucket_counts)) == (1, len(buy.explicit_bounds) + 1)
     assert buy.start_time_unix_nano < buy.time_unix_nano
-    assert buy.exemplars[0].trace_id.hex() in {
-        each.trace_id for each in node.runtime.operations.tracer.buffer.latest
-    }
 
 
 async def test_calls_continue_while_the_collector_hangs(

@@ -14,8 +14,9 @@ import pytest
 from coterie import App, Retry, idempotent, step
 from coterie.errors import InvalidArgument, NotFound, RemoteError
 from coterie.gateway.admin.logs import errors, log_levels, set_log_level
+from coterie.kernel.telemetry.tracing import trace_ids
 from coterie.node import NodeConfig, connect
-from coterie.ports.context import CURRENT, current, trace_ids
+from coterie.ports.context import CURRENT, current
 from coterie.testing import Cluster
 
 app = App("bugs")
@@ -93,6 +94,7 @@ async def test_whoever_calls(way: str, method: str, caplog: pytest.LogCaptureFix
 
 @pytest.mark.parametrize("through_service", [False, True])
 @pytest.mark.parametrize("way", ["handler", "step", "job", "leader"])
+@pytest.mark.usefixtures("spans")
 async def test_background_work(way: str, through_service: bool, caplog: pytest.LogCaptureFixture) -> None:
     own, twice = App("background"), Retry(attempts=2, base_s=0.001)
 
@@ -107,7 +109,7 @@ async def test_background_work(way: str, through_service: bool, caplog: pytest.L
 
     async def work(_: int) -> None:
         if len(raised) < 2:
-            traces.append(ids.trace_id if (ids := trace_ids()) else "")
+            traces.append(trace_ids().trace_id)
             await (inner.fail() if through_service else bug())
 
     @own.workflow

@@ -109,7 +109,6 @@ async def test_commands_ask_the_nodes_while_the_engine_has_no_connection_or_is_d
             assert said["findings"][0]["summary"].startswith(
                 "This machine cannot reach the engine, nor can a-1"
             )
-            assert (await ask("trace"))["unreachable"] == []
             assert (await ask("logs errors", "--data", "other", "--via", node.wire_address))["silent"] == []
 
 

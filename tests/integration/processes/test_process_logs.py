@@ -58,7 +58,7 @@ def test_from_a_500_to_its_traceback(start: Callable[..., Coterie], tmp_path: Pa
 
     shown = command("logs", "errors", "shop.py", request, folder=tmp_path).stdout
     assert "2 on shop-1" in shown
-    assert f"coterie trace shop.py {'a' * 32}" in shown
+    assert "a" * 32 in shown
     assert "raise KeyError(sku)" in shown
     sick = command("doctor", "shop.py", folder=tmp_path)
     assert sick.returncode == 1

@@ -12,11 +12,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 from coterie.cli.main import main
-from coterie.ports.log import Stored
 
 pytestmark = pytest.mark.slow
 
@@ -37,6 +35,7 @@ VALUES = {
     "cards": {"ada": "4111-1111"},
 }
 AGREED = "All copies agree with the engine"
+COPY = "sqlite:///copy.db"
 
 
 class Shell:
@@ -133,18 +132,15 @@ def test_the_engine_alone_survives_the_loss_of_all_disks(shell: Shell) -> None:
     assert shell.values() == VALUES
 
 
-def test_an_export_has_all_maps_and_keeps_them_encrypted(shell: Shell) -> None:
+def test_a_copy_has_all_maps_and_keeps_them_encrypted(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = shell.node("a"), shell.node("b")
     shell.fill()
     stop(*nodes)
-    shell("data export", "all.data")
-    assert "the same" in shell("data compare", "all.data")
-    lines = map(json.loads, Path("all.data").read_text().splitlines())
-    records = [msgspec.convert(each["record"], Stored) for each in lines if each["is"] == "record"]
-    saved = b"".join(each.record.value for each in records)
+    assert "copied and verified" in shell("data copy", COPY)
+    saved = b"".join(each.read_bytes() for each in Path().glob("copy.db*"))
     assert (b"cleo" in saved, b"4111-1111" in saved) == (True, False)
     shutil.rmtree(".coterie")
-    shell("data import", "all.data")
+    monkeypatch.setenv("COTERIE_ENGINE", COPY)
     c = shell.node("c")
     assert (shell.values(), shell("maps get", "stock", "tea")) == (VALUES, "5\n")
     stop(c)
@@ -154,16 +150,15 @@ def test_an_export_has_all_maps_and_keeps_them_encrypted(shell: Shell) -> None:
     assert "a key that this program does not have" in shell.refusal(1)
 
 
-def test_an_import_that_replaces_the_data_wins_against_the_disks_of_nodes(shell: Shell) -> None:
+def test_a_copy_wins_against_newer_disks_of_nodes(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     node = shell.node("a")
     shell.fill()
     stop(node)
-    shell("data export", "all.data")
+    shell("data copy", COPY)
     node = shell.node("a")
     shell("maps delete", "carts", "ada")
     shell("maps put", "likes", "1", "100")
     stop(node)
-    shell("data compare", "all.data", code=1)
-    shell("data import", "all.data", "--replace")
+    monkeypatch.setenv("COTERIE_ENGINE", COPY)
     shell.node("a")
     assert shell.values() == VALUES

@@ -161,7 +161,7 @@ class Place:
 
     def _config(self, name: str) -> NodeConfig:
         listen = "127.0.0.1:0" if self.kind == "tcp" else "memory:0"
-        return NodeConfig(name=name, listen=listen, http="off", lease_s=3600, gossip_s=0, tracing="off")
+        return NodeConfig(name=name, listen=listen, http="off", lease_s=3600, gossip_s=0)
 
     def _ports(self, wire: Any) -> Ports:
         store, log = self._engine.store, self._engine.log

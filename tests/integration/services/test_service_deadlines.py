@@ -190,7 +190,7 @@ async def test_metadata_travels_but_the_key_and_the_count_of_retries_stay(
     place: Place, worker: Worker
 ) -> None:
     outer, inner = await chain(place, worker)
-    trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
+    trace = {"traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}
     with place.calling(metadata=Metadata(trace, "key", retry=3)):
         await outer.remaining_below()
         async for _ in outer.items():

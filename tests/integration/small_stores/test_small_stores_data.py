@@ -1,4 +1,4 @@
-"""`coterie data` moves an app to ZooKeeper or Consul and back, in commits that they can take."""
+"""`coterie data copy` moves an app to ZooKeeper or Consul and back, in commits that they can take."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ app = App("club")
 blobs = app.map("blobs", bytes)
 
 
-async def data(verb: str, *words: object) -> None:
-    command = [sys.executable, "-m", "coterie", "data", verb, __file__, *map(str, words)]
+async def copy(source: str, to: str) -> None:
+    command = [sys.executable, "-m", "coterie", "data", "copy", __file__, to, "--engine", source]
     done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -33,8 +33,7 @@ async def test_data_moves_there_and_back(name: str, tmp_path: Path) -> None:
     async with app.connect(config=NodeConfig(engine=before)):
         await blobs.put_many(entries, atomic=False)
     async with lab.start(name) as cluster:
-        await data("import", before, "--engine", cluster.url)
-        await data("export", tmp_path / "club.data", "--engine", cluster.url)
-    await data("import", tmp_path / "club.data", "--engine", after)
+        await copy(before, cluster.url)
+        await copy(cluster.url, after)
     async with app.connect(config=NodeConfig(engine=after)):
         assert await blobs.get_many(entries) == entries

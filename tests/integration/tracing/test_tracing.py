@@ -6,7 +6,7 @@ import asyncio
 import logging
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -16,9 +16,7 @@ import sqlalchemy as sa
 from fastapi import FastAPI
 from opentelemetry import baggage, trace
 from opentelemetry.instrumentation.fastapi import FastAPIInstrumentor
-from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.sdk.trace import ReadableSpan
 from sqlalchemy.orm import Session
 
 from coterie import App, Event, Retry
@@ -33,14 +31,10 @@ tracer = trace.get_tracer("program")
 
 
 @pytest.fixture
-def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[Spans]:
-    """Set a global provider, and return what lists its spans. The public setter works only once."""
-    provider, exporter = TracerProvider(), InMemorySpanExporter()
-    provider.add_span_processor(SimpleSpanProcessor(exporter))
-    monkeypatch.setattr("opentelemetry.trace._TRACER_PROVIDER", provider)
-    monkeypatch.setitem(globals(), "tracer", provider.get_tracer("program"))
-    yield exporter.get_finished_spans
-    provider.shutdown()
+def spans(spans: Spans, monkeypatch: pytest.MonkeyPatch) -> Spans:
+    """Also give this module a tracer of the test's provider."""
+    monkeypatch.setitem(globals(), "tracer", trace.get_tracer("program"))
+    return spans
 
 
 async def path_to(name: str, spans: Spans) -> list[str]:

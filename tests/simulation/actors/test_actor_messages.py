@@ -170,17 +170,15 @@ async def test_a_reentrant_call_waits_for_the_activation_but_not_for_the_first_m
 
 
 @virtual
-async def test_a_redirect_is_no_error_in_metrics_or_traces() -> None:
+async def test_a_redirect_is_no_error_in_metrics_or_traces(spans: Any) -> None:
     async with Pads(2) as c:
         pad, leaving = c.pad(await c.key_on(1)), c.nodes[1]
-        spans: list[Any] = []
-        leaving.runtime.operations.tracer.record = lambda span, *_: spans.append(span)
         await asyncio.gather(pad.slow("x", 1), *(pad.add("y") for _ in range(20)), leaving.drain())
         shown = {family.name: family.samples for family in leaving.collect()}
         assert sum(each.value for each in shown["coterie_calls_total"] if "add" in each.labels[-1]) >= 20
         assert not shown["coterie_calls_failed_total"]
-        assert spans
-        assert not [each for each in spans if each.error]
+        assert spans()
+        assert not [each.name for each in spans() if not each.status.is_ok]
 
 
 @pytest.mark.parametrize("size", [2, 3])

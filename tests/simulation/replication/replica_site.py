@@ -60,7 +60,7 @@ class Site:
         host, stopping = socket.gethostname(), asyncio.Event()
         self._contexts.pop(host, None)
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
-        config = NodeConfig(name=host, listen=f"{host}:7400", http="off", data=DATA, tracing="off")
+        config = NodeConfig(name=host, listen=f"{host}:7400", http="off", data=DATA)
         async with open_ports(None if "edge" in settings else self.engine) as ports:
             node = self.nodes[host] = Node(program, replace(config, **settings), ports=ports)
             try:

@@ -39,7 +39,6 @@ async def test_a_node_alone_stays_ready_restarts_and_merges_later(site: Site) ->
     assert await site.contents("a") == {"ann": {"apple", "pear"}}
     with pytest.raises(Unavailable, match="has not reached its engine"):
         await site.on("a", stock.put("apple", 1))
-    assert getattr(site.nodes["a"].runtime.ports.store, "db_system", None) is None, "spans would be invalid"
     site.world.heal()
     await site.agree("abc", {"ann": {"fig", "pear"}})
     await until(lambda: site.nodes["a"].runtime.status()["membership"] == {"members": 3})

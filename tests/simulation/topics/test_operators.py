@@ -15,15 +15,13 @@ import pytest
 from seeds import few_or_all
 from simulation.topics.numbers_topic import DAY_S, WrongClock, by_chance, collect, declare, values
 from stores import WrappedStore
-from unit.topics.test_moved_topics import node
+from unit.topics.test_moved_topics import move, node
 from virtual import FaultyCluster, entries, simulate, until, virtual
 
 from coterie import CoterieError, Event, Retry, Transaction, Tumbling
 from coterie.engines.memory.engine import MemoryEngine
 from coterie.events.rewinding import plan_rewind, rewind
 from coterie.gateway.admin.topics import dead_letters, replay_dead_letters
-from coterie.node import NodeConfig
-from coterie.node.data import EngineData, import_data
 from coterie.ports.store import Commit
 from coterie.ports.system import SystemClock
 
@@ -225,8 +223,7 @@ async def test_parked_keys_and_open_windows_survive_a_move_to_another_engine() -
         await asyncio.sleep(5)
         stuck.clear()
         new = MemoryEngine(clock=SystemClock())
-        data = partial(EngineData, "post", NodeConfig())
-        await import_data(data(old.store, old.log), data(new.store, new.log))
+        await move("post", old, new)
     async with node(new, app):
         await until(lambda: results)
     assert values(results) == [sum(range(EVENTS + 1))]

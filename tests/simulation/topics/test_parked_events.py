@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from seeds import exhaustive
 from simulation.topics.numbers_topic import collect, declare, values
-from unit.topics.test_moved_topics import node
+from unit.topics.test_moved_topics import move, node
 from virtual import Fault, FaultyCluster, entries, simulate, until, virtual
 
 from coterie import Actor, Retry, Transaction
@@ -18,8 +18,6 @@ from coterie.engines.memory.engine import MemoryEngine
 from coterie.errors import Unavailable
 from coterie.gateway.admin.doctor import doctor
 from coterie.gateway.admin.topics import dead_letters, drop_dead_letters, replay_dead_letters
-from coterie.node import NodeConfig
-from coterie.node.data import EngineData, import_data
 from coterie.ports.codec.encryption import MissingKey
 from coterie.ports.context import current
 from coterie.ports.system import SystemClock
@@ -286,8 +284,8 @@ async def test_the_journal_of_a_letter_moves_to_another_engine() -> None:
         await asyncio.sleep(5)
         await old.nodes.pop().close()
         await asyncio.sleep(5)
-        new, data = MemoryEngine(clock=SystemClock()), partial(EngineData, "post", NodeConfig())
-        await import_data(data(old.store, old.log), data(new.store, new.log))
+        new = MemoryEngine(clock=SystemClock())
+        await move("post", old, new)
     old.broken.clear()
     async with node(new, old.app) as moved:
         assert await replay_dead_letters(moved.runtime, "numbers", all_=True) == 3

@@ -15,7 +15,7 @@ from coterie.testing.simulation.standin import StandIn
 @asynccontextmanager
 async def operating(engine: StandIn, app: App) -> AsyncIterator[Connection]:
     """Let the app's handles work, and give what operators' queries need."""
-    config = NodeConfig(http="off", tracing="off")
+    config = NodeConfig(http="off")
     async with open_ports(engine) as ports, connect(app, config=config, ports=ports) as connection:
         yield connection
 

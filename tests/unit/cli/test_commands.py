@@ -48,7 +48,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
 COMMANDS = (
     "run", "up", "services call", "status", "config", "check",
     "schedules pause", "schedules backfill",
-    "maps get", "maps put", "maps delete", "maps scan", "data export", "data import", "data compare",
+    "maps get", "maps put", "maps delete", "maps scan", "data copy",
 )  # fmt: skip
 
 
@@ -84,7 +84,7 @@ def test_the_help_lists_commands_and_exit_codes(run: Run) -> None:
     }
     assert {title: names for title, names in listed.items() if names} == {
         "Develop": "init run up sim check",
-        "Look": "doctor status trace logs",
+        "Look": "doctor status logs",
         "Manage": "services workflows schedules topics maps actors locks config security ledger",
         "Engines": "lab verify data",
     }
@@ -340,19 +340,11 @@ def test_an_app_without_services_and_a_file_with_two_apps(run: Run, tmp_path: Pa
 
 def test_data_moves(run: Run) -> None:
     run("maps", "put", "APP", "numbers", "a", "1")
-    assert run("data", "export", "APP", "file", "--json").json == {
-        "entries": 1, "records": 0, "missing": 0, "extra": 0,
-    }  # fmt: skip
-    there = ("--engine", "sqlite:///there.db")
-    assert run("data", "compare", "APP", "file", *there).returncode == 1
-    assert run("data", "import", "APP", "file", *there).returncode == 0
-    assert run("data", "compare", "APP", "file", *there).stdout == "1 entry: the same\n"
-    assert run("maps", "get", "APP", "numbers", "a", *there).stdout == "1\n"
-    assert "--replace" in run("data", "import", "APP", "file", *there).stderr
-    ran = run("data", "import", "APP", "sqlite:///there.db", *there)
-    assert ran.returncode == 2
-    assert "the source is the engine itself" in ran.stderr
-    assert "has no data of the app 'sample'" in run("data", "export", "APP", "x", "--data", "empty").stderr
+    there = "sqlite:///there.db"
+    assert run("data", "copy", "APP", there, "--json").json == {"entries": 1, "events": 0}
+    assert run("maps", "get", "APP", "numbers", "a", "--engine", there).stdout == "1\n"
+    assert "the target has data of the app 'sample' already" in run("data", "copy", "APP", there).stderr
+    assert "has no data of the app 'sample'" in run("data", "copy", "APP", there, "--data", "empty").stderr
 
 
 def test_no_node_is_told(run: Run) -> None:
@@ -396,13 +388,12 @@ def test_a_damaged_and_a_newer_database_are_told_and_left(run: Run, tmp_path: Pa
     assert path.read_bytes() == b"not a database" * 1000
 
 
-def test_the_source_of_an_import_may_be_in_the_environment(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_target_of_a_copy_may_be_in_the_environment(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """Others can see a password in the command line."""
-    assert run("maps", "put", "APP", "numbers", "a", "1", "--engine", "sqlite:///old.db").returncode == 0
-    monkeypatch.setenv("COTERIE_SOURCE", "sqlite:///old.db")
-    assert run("data", "import", "APP").stdout == "1 entry: imported\n"
-    assert run("data", "compare", "APP").stdout == "1 entry: the same\n"
-    assert "COTERIE_SOURCE is no setting" not in run("config", "APP").stderr
+    assert run("maps", "put", "APP", "numbers", "a", "1").returncode == 0
+    monkeypatch.setenv("COTERIE_COPY_TO", "sqlite:///new.db")
+    assert run("data", "copy", "APP").stdout.startswith("1 entry copied and verified.")
+    assert "COTERIE_COPY_TO is no setting" not in run("config", "APP").stderr
 
 
 @pytest.mark.parametrize(

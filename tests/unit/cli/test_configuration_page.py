@@ -96,7 +96,6 @@ def test_each_setting_can_be_given_in_each_place(tmp_path: Path, without: tuple[
         "lease_s": 7.0, "gossip_s": 0.25, "drain_s": 8.0, "replies_s": 9.0, "runs_s": 7200.0,
         "queues": "default", "threads": 3, "workers": 2,
         "zone": "east", "weight": 2.0, "advertise": "host", "shutdown_delay_s": 1.0,
-        "tracing": "off", "trace_sample": 0.5, "trace_slow_s": 2.0, "trace_incoming_per_s": 5.0,
         "log_level": "info", "release": "1.4", "grpc": "127.0.0.1:9000",
         "log_format": "json",
         "edge_maps": "m", "edge": "wss://c", "sync": "m=a/", "sync_every_s": 60.0, "edge_token": "t",

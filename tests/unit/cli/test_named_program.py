@@ -58,7 +58,7 @@ def test_commands_work_without_their_target(run: Run) -> None:
         ("workflows cancel checkout/1 checkout/2", "named.py"),
         ("maps get stock other.py", "named.py"),
         ("locks release --force -- -x", "named.py"),
-        ("data import redis://127.0.0.1:1/0", "named.py"),
+        ("data copy redis://127.0.0.1:1/0", "named.py"),
         ("logs level stock.orders=debug", "named.py"),
         ("schedules pause stock:1", "named.py"),
         ("run absent", "absent"),
@@ -81,7 +81,7 @@ def test_which_program_is_chosen(run: Run, line: str, chosen: str) -> None:
         ("topics stock", "not clear which program"),
         ("security login stock:api", "not clear which program"),
         ("security login absent:app", "missing argument 'NAME'"),
-        ("data export stock.py", "missing argument 'FILE'"),
+        ("data copy stock.py", "missing argument 'URL'"),
     ],
 )
 def test_what_may_be_another_program_is_not_taken_for_a_name(run: Run, line: str, error: str) -> None:

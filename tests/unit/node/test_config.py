@@ -73,7 +73,7 @@ def test_no_message_shows_a_secret(tmp_path: Path) -> None:
             "lease_s must be a number, not True .lease_s from .*between 0.2 and 3600 seconds",
         ),
         ("retention.runs_s = inf", "runs_s must be a finite number, not inf .runs_s from .*366 days"),
-        ("telemetry.trace_sample = nan", "trace_sample must be a finite number, not nan"),
+        ("node.lease_s = nan", "lease_s must be a finite number, not nan"),
         (
             "security.tls = 'mash'",
             "tls must be auto, always or mesh, not 'mash' .tls from .*did you mean 'mesh'",

@@ -68,7 +68,7 @@ async def test_versions_and_tokens_go_on() -> None:
     await check_versions(MovedStore)
 
 
-async def test_a_half_imported_store_is_not_served() -> None:
+async def test_a_half_copied_store_is_not_served() -> None:
     store = MemoryEngine(clock=SystemClock()).store
     assert await serve_moved(store, "shop") is store
     await write_move(store, "shop", Move(0, done=False))

@@ -121,6 +121,7 @@ def test_only_a_comment_with_the_rule_and_a_reason_silences(check: Check) -> Non
     assert "its comment gives no reason" in printed
 
 
+@pytest.mark.usefixtures("spans")
 def test_the_answers_have_their_evidence(check: Check) -> None:
     code, printed = check(PROGRAMS / "answered.py", "--json")
     said = answers(printed)
@@ -144,8 +145,9 @@ def test_the_answers_have_their_evidence(check: Check) -> None:
     assert "Front.report has 2 s, and gives Reports.build 30 s" in said["fit"][1]
 
 
+@pytest.mark.usefixtures("spans")
 def test_the_answers_follow_the_settings(check: Check) -> None:
-    Path("coterie.toml").write_text('telemetry.tracing = "off"\n')
+    Path("coterie.toml").write_text('gateway.http = "off"\n')
     source = (PROGRAMS / "answered.py").read_text()
     Path("quicker.py").write_text(source.replace("timeout_s=30", "timeout_s=1"))
     said = answers(check("quicker.py", "--json")[1])

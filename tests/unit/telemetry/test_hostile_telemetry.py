@@ -1,12 +1,10 @@
-"""What a caller puts into an error or a span must not stall the node or fail other calls."""
+"""What a caller puts into an error must not stall the node or fail other calls."""
 
 from __future__ import annotations
 
 import pytest
-from coterie.kernel.telemetry.spans import SpanBuffer, SpanData
 
 from coterie.kernel.telemetry import logs
-from coterie.kernel.telemetry.metrics import Counter
 from coterie.ports import mask_url
 
 
@@ -22,13 +20,3 @@ def test_crafted_urls_cost_bounded_work(start: str, repeats: int, monkeypatch: p
     monkeypatch.setattr(logs, "mask_url", counting)
     assert "hunter2" not in logs.redact(f"{start}{'?key' * repeats} " * 40)
     assert sum(work) <= 16 * 300**3
-
-
-def test_a_span_that_cannot_be_encoded_does_not_block_the_buffer() -> None:
-    class OrderId(str):
-        __slots__ = ()
-
-    buffer = SpanBuffer(Counter("dropped_total", "Dropped.", ("reason",)), 1)
-    for id_ in (OrderId("odd"), *["plain"] * 100):
-        buffer.add(SpanData("trace", "span", "", "start", "producer", "one", 0.0, {"id": id_}))
-    assert len(buffer.spans(["trace"])) == 100

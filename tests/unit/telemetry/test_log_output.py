@@ -49,7 +49,9 @@ class Sink(io.StringIO):
 
 def test_a_line_has_the_context_of_its_call_and_its_extra_fields() -> None:
     sink = Sink()
-    metadata = Metadata(f"00-{'a' * 32}-{'b' * 16}-00", principal=Principal("user", "ada"), request_id="r1")
+    metadata = Metadata(
+        {"traceparent": f"00-{'a' * 32}-{'b' * 16}-00"}, principal=Principal("user", "ada"), request_id="r1"
+    )
     token = CURRENT.set(Call("shop-1", Bindings(), None, metadata))
     sink.log.info("sold %s", "tea", extra={"pieces": 3, "principal": "forged"})
     CURRENT.reset(token)

@@ -7,10 +7,11 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import pytest
-from coterie.node.data_file import DataFile
 from virtual import virtual
 
 from coterie import App, Event, Transaction
@@ -18,7 +19,7 @@ from coterie.engines.memory.engine import MemoryEngine
 from coterie.engines.memory.network import MemoryNetwork
 from coterie.errors import Unavailable
 from coterie.node import Node, NodeConfig, Ports, connect
-from coterie.node.data import EngineData, compare, export_data, import_data, open_data
+from coterie.node.data import copy_data
 from coterie.node.engines import open_engine
 from coterie.node.moved import serve_moved
 from coterie.node.moved_log import serve_moved_log
@@ -85,12 +86,18 @@ async def until_sold(numbers: set[int]) -> None:
     assert sorted(found) == sorted(numbers)
 
 
-def data_of(engine: Engine) -> EngineData:
-    assert engine.store is not None
-    return EngineData("shop", NodeConfig(), engine.store, engine.log)
+async def move(name: str, old: Engine | Cluster, new: Engine) -> None:
+    """Run `copy_data` on engines that are open already, such as those in memory, and leave them open."""
+    sides = {"memory://old": old, "memory://new": new}
+
+    async def opened(url: str, **_: object) -> SimpleNamespace:
+        return SimpleNamespace(store=sides[url].store, log=sides[url].log, close=AsyncMock())
+
+    with patch("coterie.node.engines.open_engine", opened):
+        await copy_data(name, NodeConfig(engine="memory://old"), "memory://new")
 
 
-async def check_move(old: Engine, new: Engine, last: Engine, path: Path) -> None:
+async def check_move(old: Engine, new: Engine, last: Engine) -> None:
     stuck.clear()
     seen.clear()
     stuck.update((30, 31))
@@ -103,23 +110,18 @@ async def check_move(old: Engine, new: Engine, last: Engine, path: Path) -> None
         log = old.log
         assert log is not None
         for partition in range(2):
-            await log.trim("shop.orders", partition, 5)
-        await import_data(data_of(old), data_of(new), running=True)
-        for partition in range(2):
             await log.trim("shop.orders", partition, 10)
         await orders.publish_many(range(60, 70))
         waiting |= {number for number in range(60, 70) if number % 7 in {2, 3}}
         await until_sold(set(range(70)) - waiting)
         await running.drain(5.0)
-    await import_data(data_of(old), data_of(new))
-    assert not await compare(data_of(old), data_of(new))
+    await move("shop", old, new)
     async with node(new) as running:
         await orders.publish_many(range(70, 80))
         waiting |= {number for number in range(70, 80) if number % 7 in {2, 3}}
         await until_sold(set(range(80)) - waiting)
         await running.drain(5.0)
-    await export_data(await served(new), path)
-    await import_data(DataFile(path, "shop"), data_of(last))
+    await move("shop", new, last)
     stuck.clear()
     async with node(last):
         await orders.publish_many(range(80, 90))
@@ -132,11 +134,6 @@ async def check_move(old: Engine, new: Engine, last: Engine, path: Path) -> None
             if event.value == 89:
                 break
     assert {len(each) for each in seen.values()} == {1}
-
-
-async def served(engine: Engine) -> EngineData:
-    assert engine.store is not None
-    return EngineData("shop", NodeConfig(), await serve_moved(engine.store, "shop"), engine.log)
 
 
 @pytest.fixture
@@ -155,11 +152,9 @@ async def engines(tmp_path: Path) -> AsyncIterator[Callable[[str], Any]]:
 
 
 @pytest.mark.parametrize("names", [("one", "memory", "two"), ("memory", "one", "memory")])
-async def test_groups_go_on_after_a_move(
-    names: tuple[str, str, str], engines: Callable[[str], Any], tmp_path: Path
-) -> None:
+async def test_groups_go_on_after_a_move(names: tuple[str, str, str], engines: Callable[[str], Any]) -> None:
     old, new, last = [await engines(name) for name in names]
-    await check_move(old, new, last, tmp_path / "data")
+    await check_move(old, new, last)
 
 
 async def test_events_on_their_way_keep_their_order(tmp_path: Path) -> None:
@@ -170,11 +165,7 @@ async def test_events_on_their_way_keep_their_order(tmp_path: Path) -> None:
     async with connect(app, engine=old):
         for number in numbers[::3]:
             await publish_three(number)
-    async with (
-        open_data("shop", NodeConfig(engine=old), source=True) as source,
-        open_data("shop", NodeConfig(engine=new)) as target,
-    ):
-        await import_data(source, target)
+    await copy_data("shop", NodeConfig(engine=old), new)
     running = Node(app, NodeConfig(engine=new, http="off", lease_s=1.0))
     await running.start()
     try:
@@ -186,7 +177,7 @@ async def test_events_on_their_way_keep_their_order(tmp_path: Path) -> None:
         await running.close()
 
 
-async def test_a_cluster_sees_imported_data_as_nodes_do(
+async def test_a_cluster_sees_copied_data_as_nodes_do(
     engines: Callable[[str], Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     old = await engines("memory")
@@ -197,7 +188,7 @@ async def test_a_cluster_sees_imported_data_as_nodes_do(
         await running.drain(5.0)
     for partition in range(2):
         await old.log.trim("shop.orders", partition, 5)
-    await import_data(data_of(old), data_of(await engines("new")))
+    await move("shop", old, await engines("new"))
     async with Cluster(app, nodes=1, engine=f"sqlite:///{tmp_path}/new.db"):
         await orders.publish_many(range(20, 30))
         await until_sold(set(range(30)))
@@ -205,11 +196,11 @@ async def test_a_cluster_sees_imported_data_as_nodes_do(
 
 
 @virtual
-async def test_a_header_cannot_pass_for_that_of_an_import() -> None:
+async def test_a_header_cannot_pass_for_that_of_a_move() -> None:
     old, new = (MemoryEngine(clock=SystemClock()) for _ in range(2))
     async with node(old):
         await orders.publish(0, headers={"coterie-moved": "yes"})
-    await import_data(data_of(old), data_of(new))
+    await move("shop", old, new)
     async with node(new):
         await orders.publish(7, headers={"coterie-moved": "yes"})
         async with aclosing(orders.read(start="earliest")) as events:

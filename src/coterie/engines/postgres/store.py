@@ -60,9 +60,6 @@ _AT_ONCE = 50
 class PostgresStore(BaseStore):
     """Linearizable: every read is of the primary, and sees what was committed before it was sent."""
 
-    db_system: str = "postgresql"
-    """OpenTelemetry's name for it."""
-
     def __init__(
         self, database: Database, poller: Poller, guarantees: StoreGuarantees, entropy: Entropy
     ) -> None:

@@ -168,7 +168,6 @@ function timeline({ steps, status, started }) {
       key: `${number} ${step}`,
       label: [faint(number), " ", step],
       note: stuck ? h("span.need", {}, "stuck") : attempts > 1 ? `${state}, ${attempts} tries` : state,
-      depth: 0,
       start: stuck ? end : began,
       seconds: took_s,
       look: stuck ? "parked" : (LOOKS[state] ?? "work"),

@@ -11,7 +11,6 @@ import { footer } from "./widgets.js";
  * @property {string} key
  * @property {Content} label
  * @property {Content} note
- * @property {number} depth
  * @property {number | null} start In Unix seconds, or null if it has not started.
  * @property {number | null} seconds
  * @property {Look} look
@@ -25,12 +24,12 @@ export function waterfall(headings, bars, legend) {
   const share = (/** @type {number} */ seconds) => `${(100 * seconds) / length}%`;
   const ticks =
     times.length > 0 && [0, 1, 2, 3].map((n) => h("span", {}, n ? duration((length * n) / 4) : "0"));
-  const rows = bars.map(({ key, label, note, depth, start, seconds, look }) => {
+  const rows = bars.map(({ key, label, note, start, seconds, look }) => {
     const style = start !== null && { left: share(start - first), width: share(seconds ?? 0) };
     return h(
       "li",
       { key },
-      h("span.label", { style: { paddingLeft: `${Math.min(depth, 10) * 12}px` } }, label),
+      h("span.label", {}, label),
       h("span.faint", {}, note),
       h(
         "span.track",
