@@ -2,6 +2,8 @@
 
 import os
 
+import django
+
 INSTALLED_APPS = ["coterie.django", "orders"]
 ROOT_URLCONF = "orders.views"
 ALLOWED_HOSTS = ["localhost", "127.0.0.1"]
@@ -16,4 +18,8 @@ DATABASES: dict[str, dict[str, object]] = {
         "CONN_HEALTH_CHECKS": True,
     }
 }
-EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
+
+if django.VERSION >= (6, 1):
+    MAILERS = {"default": {"BACKEND": "django.core.mail.backends.console.EmailBackend"}}
+else:
+    EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"

@@ -159,6 +159,7 @@ async def send(letter: int) -> list[int]:
     return found
 
 
+@pytest.mark.exhaustive
 @pytest.mark.servers("kafka")
 async def test_snapshots_of_brokers(tmp_path: Path) -> None:
     """A copy of a frozen broker's files stands for a snapshot of its volume. Try COTERIE_BROKERS=3."""
