@@ -111,8 +111,9 @@ class ActorRemote(Remote):
 
     # The parts of `Remote.run`.
 
-    async def _attempt(self, call: Pending, peer: Peer, metadata: Metadata | None, timeout_s: float) -> Any:
+    async def attempt(self, call: Pending, peer: Peer) -> Any:
         assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
+        timeout_s, metadata = min(call.deadline - self._time(), call.plan.attempt_timeout_s), call.metadata
         if timeout_s <= 0:
             raise too_late(call.plan.method, Outcome.NOT_APPLIED)
         if not peer.address:
