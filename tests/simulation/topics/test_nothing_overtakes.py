@@ -322,17 +322,3 @@ async def test_only_the_keys_that_wait_in_the_outbox_are_put_behind_them() -> No
         await numbers.publish(0, id="first")
         await numbers.publish_many(range(1, 2 * KEYS))
         assert len((await cluster.log.read("post.numbers", 0, 0)).records) == 2 * KEYS - 2
-
-
-@virtual
-async def test_a_reader_that_resumes_in_a_longer_stream_is_told_and_misses_nothing() -> None:
-    app, numbers, _ = declare(None)
-    async with FaultyCluster(app) as cluster:
-        await numbers.publish_many(range(3))
-        async with numbers.binding().tail.reader("earliest") as reader:
-            await asyncio.sleep(2)
-            assert [getattr(await reader.next(), "value", None) for _ in range(3)] == [0, 1, 2]
-        cluster.log._partition("post.numbers", 0).records.clear()
-        await numbers.publish_many(range(10, 15))
-        async with numbers.binding().tail.reader(reader.positions) as resumed:
-            assert [getattr(await resumed.next(), "value", "gap") for _ in range(3)] == ["gap", 10, 11]

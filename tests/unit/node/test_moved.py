@@ -72,7 +72,7 @@ async def test_a_half_copied_store_is_not_served() -> None:
     store = MemoryEngine(clock=SystemClock()).store
     assert await serve_moved(store, "shop") is store
     await write_move(store, "shop", Move(0, done=False))
-    with pytest.raises(Unavailable, match="not finished"):
+    with pytest.raises(Unavailable, match="not complete"):
         await serve_moved(store, "shop")
     assert await serve_moved(store, "bank") is store
     await write_move(store, "shop", Move(BASE, done=True))
