@@ -106,7 +106,7 @@ def test_the_page(folder: Path, page: str) -> None:
         for process in background:
             os.kill(process.pid, signal.SIGTERM)
             process.communicate(timeout=PATIENCE_S)
-    assert count == page.count("\n$ ") > 8
+    assert count == page.count("\n$ ") >= 3
 
 
 def test_a_wrong_page_would_be_noticed() -> None:

@@ -12,7 +12,6 @@ import {
   facts,
   footer,
   headline,
-  link,
   loaded,
   missingNodes,
   padded,
@@ -81,8 +80,7 @@ function detail({ type, logger, message, first, last, nodes, traces, traceback }
         Nodes: Object.entries(nodes)
           .map(([node, n]) => `${node} (${number(n)})`)
           .join(", "),
-        Traces:
-          traces.length > 0 && row(traces.map((id) => code(id))),
+        Traces: traces.length > 0 && row(traces.map((id) => code(id))),
       }),
       traceback && block(traceback),
     ),
