@@ -18,7 +18,7 @@ FOR_SLOW := console-tools system-packages promtool tls-servers $(firstword $(PYT
   $(addprefix server-,etcd kafka pgbouncer rabbitmq redis valkey)
 FOR_ALL := $(FOR_SLOW) $(PYTHONS) anvil client-generators integrations ledger-verifiers varnish \
   $(addprefix server-,cassandra consul etcdutl hadoop lambda spark zookeeper)
-FOR_RUN := run $(addprefix server-,$(if $(findstring :,$(ENGINE)),,$(subst +, ,$(ENGINE))))
+FOR_RUN := run $(addprefix server-,$(if $(findstring :,$(ENGINE)),,$(filter-out sqlite,$(subst +, ,$(ENGINE)))))
 
 .PHONY: help run check test test-slow test-all universe bench docs dist format clean
 .DEFAULT_GOAL := help
@@ -75,6 +75,7 @@ clean: ## Remove what the targets above have made
 $(call installed,run): pyproject.toml constraints.txt scripts/install.sh
 	@scripts/install.sh run && touch $@
 
+$(call installed,anvil client-generators console-tools peers): $(call installed,dev)
 $(call installed,ledger-verifiers): $(wildcard tests/integration/ledger/checker/*)
 .venv/.installed-%: $(call installed,run)
 	@scripts/install.sh $* && touch $@

@@ -40,9 +40,10 @@ unpack_debian() {
 
 # Coterie itself, and what the main job imports.
 install_run() {
+  need "$PYTHON" Coterie
   "$PYTHON" -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
     fail "Coterie needs Python 3.11 or newer, and $PYTHON is $("$PYTHON" --version 2>&1). Try: make PYTHON=python3.12 ..."
-  [ -x "$BIN/python" ] || "$PYTHON" -m venv "$VENV"
+  [ -x "$BIN/pip" ] || "$PYTHON" -m venv "$VENV"
   "$BIN/pip" install --quiet --disable-pip-version-check --upgrade 'pip>=25.1'
   pip_install "$VENV" -c constraints.txt -e '.[fast]' httpx
   "$BIN/python" -m compileall -q src # pip does this for all but editable packages.
@@ -65,6 +66,7 @@ install_system_packages() {
   local -A packages=(
     [java]=default-jre-headless [mvn]=maven [nft]=nftables [ip]=iproute2 [mariadbd]=mariadb-server-core
     [chromium]="chromium fonts-liberation" [haproxy]=haproxy [systemd-analyze]=systemd [curl]=curl
+    [openssl]=openssl
   )
   local program missing=()
   for program in "${!packages[@]}"; do
@@ -174,12 +176,14 @@ install_release_tools() {
   conda_install "$VENV/release/conda" actionlint=1.7
 }
 
-[ $# != 0 ] || fail "usage: $0 PART...   for example: $0 dev server-etcd python-3.13"
+[[ ${1:--} != -* ]] || fail "usage: $0 PART...   for example: $0 run dev server-etcd python-3.13"
 for part in "$@"; do
+  [[ $part = run || -x $BIN/coterie ]] || fail "Install Coterie first: $0 run"
   echo "Installing $part ..."
   case $part in
     server-*) install_server "${part#server-}" ;;
     python-*) install_python "${part#python-}" ;;
+    server | python) fail "$0: name one, such as server-etcd or python-3.13." ;;
     *)
       declare -F "install_${part//-/_}" >/dev/null || fail "$0: there is no part '$part'."
       "install_${part//-/_}"

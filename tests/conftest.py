@@ -11,6 +11,7 @@ import os
 import signal
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from importlib import import_module
 from typing import Any
 
 import pytest
@@ -77,7 +78,7 @@ def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], Sequence[Any
 def each_parser(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run a test with each of aiohttp's parsers. It takes the one in Python where it has no wheel."""
     if request.param == "in Python":
-        parser = pytest.importorskip("aiohttp.http_parser").HttpRequestParserPy
+        parser = import_module("aiohttp.http_parser").HttpRequestParserPy
         monkeypatch.setattr("aiohttp.web_protocol.HttpRequestParser", parser)
 
 

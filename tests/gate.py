@@ -41,8 +41,6 @@ def servers_of(item: pytest.Item) -> set[str]:
     """Return the real servers that a test says it needs."""
     found: set[str] = set()
     for mark in item.iter_markers("servers"):
-        if unknown := set(mark.args) - SERVERS:
-            raise pytest.UsageError(f"{item.nodeid}: no server {min(unknown)!r}; there are {sorted(SERVERS)}")
         found |= set(mark.args) or SERVERS.intersection(re.findall("[a-z]+", item.name.partition("[")[2]))
     return found
 
@@ -52,7 +50,7 @@ def tier_of(item: pytest.Item) -> Tier:
     servers = servers_of(item)
     if item.get_closest_marker("end_to_end"):
         return "fast"
-    if item.get_closest_marker("exhaustive") or servers - SERVERS_IN_CI:
+    if item.get_closest_marker("exhaustive") or servers & (SERVERS - SERVERS_IN_CI):
         return "all"
     return "slow" if servers or item.get_closest_marker("slow") else "fast"
 
@@ -69,8 +67,6 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
-        if item.get_closest_marker("flaky"):
-            raise pytest.UsageError(f"{item.nodeid}: only tests with real servers are repeated")
         if servers_of(item):
             item.add_marker(pytest.mark.flaky(reruns=1, rerun_except=NOT_TESTED))
     if (tier := config.getoption("tier")) != "all":
@@ -90,7 +86,13 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
 @pytest.hookimpl(tryfirst=True)  # Before a fixture tries to start the server.
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    for name in sorted(servers_of(item) - {"browser"}):
+    # Wrong markers fail their test. An error during the collection would crash pytest-xdist.
+    servers = servers_of(item)
+    if unknown := servers - SERVERS:
+        pytest.fail(f"there is no server {min(unknown)!r}, only {sorted(SERVERS)}", pytrace=False)
+    if item.get_closest_marker("flaky") and not servers:
+        pytest.fail("only tests with real servers may be repeated", pytrace=False)
+    for name in sorted(servers - {"browser"}):
         if reason := _why_missing(name):
             not_tested(reason)
 
@@ -173,7 +175,7 @@ class Summary:
         for test, cpu_s in self._cpu_s.items():
             folders = test.partition("::")[0].split("/")[:-1]
             by_folder["/".join(folders[:3])] += cpu_s
-        terminal.write_sep("-", f"CPU time by folder: {by_folder.total():.0f} s in all")
+        terminal.write_sep("-", f"CPU time by folder: {by_folder.total():.0f} s in tests")
         folders = by_folder.most_common()
         others_s = sum(cpu_s for _, cpu_s in folders[20:])
         for folder, cpu_s in [*folders[:20], *([("all other folders", others_s)] if others_s else [])]:
@@ -200,5 +202,7 @@ class Summary:
         for tier, target in TARGETS.items():
             if count := self._left_out[tier]:
                 terminal.write_line(f"{count:7}  of the tests of `{target}`")
+        if self._left_out and not self._cpu_s:
+            terminal.write_line("`.venv/bin/pytest FILE` runs the tests in a file, whatever their tier.")
         if not self._left_out:
             terminal.write_line("No test was left out by its markers.")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -22,7 +23,7 @@ FILE = Path(__file__).parent / "library_scenarios.py"
     ],
 )
 def test_libraries(scenario: str, library: str) -> None:
-    pytest.importorskip(library)
+    import_module(library)
     first, second = (run_pinned(Target(f"{FILE}:{scenario}"), Request(seed=1)) for _ in range(2))
     assert first.verdict is Verdict.OK, f"{first.message}\n{first.detail}\n{first.output}"
     assert first.digest == second.digest

@@ -121,7 +121,7 @@ def test_a_blocking_handle_does_not_connect_to_the_configured_engine() -> None:
 
 
 def test_worker_threads_of_anyio_take_turns() -> None:
-    anyio = pytest.importorskip("anyio")
+    import anyio
 
     async def program() -> None:
         def work(number: int) -> int:

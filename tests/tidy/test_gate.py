@@ -49,6 +49,10 @@ def test_long(seeds):
 def test_lacks_a_program():
     program("no-such-program")
 
+@pytest.mark.servers("postgress")
+def test_misspelt():
+    pass
+
 @pytest.mark.servers
 @pytest.mark.parametrize("engine", ["sqlite", "postgres", "spanner+postgres"])
 def test_on(engine):
@@ -74,7 +78,7 @@ def test_the_fast_tier_reports_its_cpu_time_and_what_it_left_out(tmp_path: Path)
     printed = run("fast", tmp_path, "-n2")
     assert named("PASSED", printed) == {"test_whole", "test_finds_no_server_that_it_has_not_named"}, printed
     assert named("FAILED", printed) == {"test_plain", "test_on[sqlite]"}
-    assert "3  of the tests of `make test-slow`\n      2  of the tests of `make test-all`" in printed
+    assert "4  of the tests of `make test-slow`\n      2  of the tests of `make test-all`" in printed
     [cpu_s] = re.findall(r"([\d.]+) s  test_sample.py::test_whole", printed)
     assert float(cpu_s) >= 0.5
 
@@ -82,7 +86,9 @@ def test_the_fast_tier_reports_its_cpu_time_and_what_it_left_out(tmp_path: Path)
 def test_the_slow_tier_fails_without_a_program_and_repeats_only_tests_with_servers(tmp_path: Path) -> None:
     printed = run("slow", tmp_path)
     assert named("PASSED", printed) == {"test_long[1]", "test_on[postgres]"}, printed
-    assert named("FLAKY, and repeated:", printed) == {"test_on[postgres]"}
+    assert named("FLAKY, and repeated:", printed) - {"test_misspelt"} == {"test_on[postgres]"}
+    assert named("ERROR", printed) == {"test_misspelt"}
+    assert "there is no server 'postgress'" in printed
     assert named("FAILED", printed) == {"test_lacks_a_program"}
     assert "NOT TESTED: no-such-program is not installed" in printed
 

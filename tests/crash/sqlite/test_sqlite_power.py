@@ -39,7 +39,7 @@ async def recorded(folder: Path, query: str) -> list[Step]:
         engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
         try:
             for number in range(1, COMMITS + 1):
-                value = b"%d " % number + random.randbytes(SIZE)
+                value = b"%d " % number + random.Random(number).randbytes(SIZE)
                 await engine.store.commit(Commit((Put(f"key-{number % KEYS}", value),)))
                 record.note(str(number))
         finally:

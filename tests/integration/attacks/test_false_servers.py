@@ -10,9 +10,12 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
+from requirements import program
 
 from coterie import App, CoterieError
 from coterie.events.registry import Registry
+
+pytestmark = pytest.mark.slow
 
 PASSWORD = "hunter2"
 
@@ -21,9 +24,9 @@ def certify(folder: Path, flaw: str) -> ssl.SSLContext:
     """Write the authority that clients trust to `ca.crt`, and return the context of a server."""
 
     def make(name: str, options: str) -> None:
-        command = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:prime256v1"
+        command = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:prime256v1"
         command += f" -subj /CN={name} -keyout {name}.key -out {name}.crt {options}"
-        subprocess.run(command.split(), cwd=folder, check=True, capture_output=True)
+        subprocess.run([program("openssl"), *command.split()], cwd=folder, check=True, capture_output=True)
 
     make("ca", "" if flaw == "no key usage" else "-addext keyUsage=keyCertSign")
     issuer = "" if flaw == "another authority" else "-CA ca.crt -CAkey ca.key"

@@ -6,10 +6,12 @@ import socket
 import sys
 
 import pytest
+from requirements import not_tested
 
 from coterie.gateway.server import _ignore_new_connections
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="socket filters need Linux")
 def test_a_late_client_is_refused_and_an_early_one_is_served() -> None:
     with (
@@ -20,7 +22,7 @@ def test_a_late_client_is_refused_and_an_early_one_is_served() -> None:
         try:
             _ignore_new_connections(port)
         except PermissionError:
-            pytest.skip("this kernel lets only root filter a TCP socket")
+            not_tested("this kernel lets only root filter a TCP socket")
         late.setblocking(False)
         late.connect_ex(port.getsockname())
         early.sendall(b"x")

@@ -16,6 +16,7 @@ import httpx
 import pytest
 from process_harness import Coterie
 from process_lab import NODES, SECRET, Lab, running
+from seeds import SEED
 
 pytestmark = pytest.mark.servers("redis")
 KEYS = [f"k{n}" for n in range(12)]
@@ -24,6 +25,9 @@ KEYS = [f"k{n}" for n in range(12)]
 @pytest.fixture
 def lab(start: Callable[..., Coterie], tmp_path: Path) -> Iterator[Lab]:
     yield from running(str(Path(__file__).with_name("process_ledger.py")), start, tmp_path)
+
+
+CHOICES = random.Random(SEED)
 
 
 class Clients:
@@ -46,7 +50,7 @@ class Clients:
     async def write(self, key: str) -> None:
         while self.gateways:
             number = next(self._numbers)
-            if place := await self.call(random.choice(self.gateways), "enter", key, number=number):
+            if place := await self.call(CHOICES.choice(self.gateways), "enter", key, number=number):
                 self.lengths[key] = self.places[key, number] = place
 
     async def read(self, node: str, key: str) -> None:

@@ -8,10 +8,13 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
+from requirements import program
 
 from coterie import App, CoterieError
 from coterie.node import Node, NodeConfig
 from coterie.security.pki.certificates import parse_pem
+
+pytestmark = pytest.mark.slow
 
 app = App("shop")
 
@@ -26,11 +29,11 @@ shop = app.client(Shop)
 
 
 def sign(folder: Path, name: str, issuer: str, days: int, *extensions: str, subject: str = "") -> bytes:
-    command = f"openssl req -x509 -nodes -subj /CN={subject or name} -keyout {name}.key -out {name}.crt"
+    command = f"req -x509 -nodes -subj /CN={subject or name} -keyout {name}.key -out {name}.crt"
     command += f" -days {days} -newkey ec -pkeyopt ec_paramgen_curve:prime256v1"
     command += f" -CA {issuer}.crt -CAkey {issuer}.key" if issuer else ""
     command += "".join(f" -addext {each}" for each in extensions)
-    subprocess.run(command.split(), cwd=folder, check=True, capture_output=True)
+    subprocess.run([program("openssl"), *command.split()], cwd=folder, check=True, capture_output=True)
     return (folder / f"{name}.crt").read_bytes()
 
 
@@ -47,7 +50,6 @@ def host(folder: Path, name: str, issuer: str) -> NodeConfig:
     )
 
 
-@pytest.mark.slow
 async def test_an_intermediate_is_replaced_without_the_root_s_key(tmp_path: Path) -> None:
     sign(tmp_path, "root", "", 3650, "keyUsage=keyCertSign")
     for name, days in (("old", 2), ("new", 90)):

@@ -240,6 +240,7 @@ def test_half_rotated_files_are_not_used(pki: Pki, name: str, why: str) -> None:
     assert mine.contexts() is before
 
 
+@pytest.mark.slow
 async def test_certificates_of_another_pki(wires: Wires, tmp_path: Path) -> None:
     names = {"shop": "URI:spiffe://example.org/ns/shop", "printer": "DNS:printer.example.org"}
     foreign_pki(tmp_path, names)

@@ -13,6 +13,7 @@ from typing import Any, Self
 
 import msgspec
 from authority import Authority
+from requirements import program
 
 from coterie.engines.tcp import TcpWire, WireConfig
 from coterie.engines.tcp._handshake import CallerHandshake
@@ -259,11 +260,11 @@ def foreign_pki(directory: Path, names: dict[str, str]) -> None:
     """Have the openssl command make a root, an intermediate, and a folder of SPIRE's files for each name."""
 
     def make(name: str, issuer: str, *extensions: str) -> bytes:
-        command = f"openssl req -x509 -nodes -subj /CN={name} -keyout {name}.key -out {name}.crt -days 2"
+        command = f"req -x509 -nodes -subj /CN={name} -keyout {name}.key -out {name}.crt -days 2"
         command += " -newkey ec -pkeyopt ec_paramgen_curve:prime256v1"
         command += f" -CA {issuer}.crt -CAkey {issuer}.key" if issuer else ""
         command += "".join(f" -addext {extension}" for extension in extensions)
-        subprocess.run(command.split(), cwd=directory, check=True, capture_output=True)
+        subprocess.run([program("openssl"), *command.split()], cwd=directory, check=True, capture_output=True)
         return (directory / f"{name}.crt").read_bytes()
 
     root, middle = make("root", "", "keyUsage=keyCertSign"), make("middle", "root", "keyUsage=keyCertSign")

@@ -8,6 +8,7 @@ from itertools import count
 from pathlib import Path
 
 import pytest
+from requirements import not_tested
 
 from coterie.engines.sqlite.engine import SqliteEngine, open_engine
 from coterie.engines.sqlite.follower import Follower
@@ -80,8 +81,10 @@ async def test_somebody_removes_the_lock_or_the_socket(tmp_path: Path, removed: 
         await engine.close()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to another user")
+@pytest.mark.slow
 async def test_a_writer_that_is_root_does_not_lock_out_the_owner(tmp_path: Path) -> None:
+    if os.geteuid() != 0:
+        not_tested("only root can give files to another user")
     await (await opened(tmp_path / "a.db")).close()
     os.chown(tmp_path / "a.db", 12345, 12345)
     engine = await opened(tmp_path / "a.db")
