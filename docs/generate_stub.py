@@ -34,7 +34,7 @@ LEFT_OUT = {
     "Schedule": "label run starts_runs is_repeatable is_final prefix first_record",
     "Ledger": "tile signer policy",
     "Query": "set",
-    "Schedules": "definition_of records failing key_ids rekey prefix_for",
+    "Schedules": "definition_of records failing prefix_for",
     "SqlStep": "attempt settle",
     "Starter": "staged check_staged",
     "StoredSchedule": "label run prefix first_record",

@@ -1,14 +1,12 @@
 """Who may do what: principals, roles, and receipts of what was done."""
 
 from .kernel.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
-from .ports.codec import EncryptionKeys
 from .ports.context import Principal
 from .security.ledger import Ledger, Receipt, verify_receipt
 
 __all__ = [
     "ANYONE",
     "MEMBERS",
-    "EncryptionKeys",
     "Ledger",
     "Principal",
     "Question",

@@ -2,6 +2,7 @@
 
 from .kernel.sessions.session import Session
 from .ports import SqlConnection
+from .ports.codec import PayloadCodec
 from .state.strong import Database, Item, MapChange
 from .work.workflows import Batch, Query, Queue, RunStatus, Signal
 
@@ -10,6 +11,7 @@ __all__ = [
     "Database",
     "Item",
     "MapChange",
+    "PayloadCodec",
     "Query",
     "Queue",
     "RunStatus",

@@ -10,17 +10,16 @@ import operator
 import random
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
 import pytest
 from coterie.node.data_file import DataFile
 from msgspec.structs import replace
+from payload_codecs import Encrypting
 from safeguards.wrapping import await_nothing
 from unit.topics.test_moved_topics import node
 from virtual import FaultyCluster, deploy, entries, until, virtual
 
 from coterie import Actor, App, Retry, Sliding, idempotent, step
-from coterie.access import EncryptionKeys
 from coterie.crdt import Register
 from coterie.engines.memory import store as memory
 from coterie.engines.memory.engine import MemoryEngine
@@ -32,7 +31,6 @@ from coterie.ports.log import Record
 from coterie.ports.queue import Message
 from coterie.ports.store import Batch, Commit, Put, StoreGuarantees, validate_commit
 from coterie.ports.system import SystemClock
-from coterie.security.rekey import rekey
 from coterie.state.coordination.inspection import force_release
 from coterie.testing.verify.target import Target
 from coterie.work.workflows.history import fork
@@ -203,24 +201,6 @@ async def test_messages_of_a_queue_that_come_twice(monkeypatch: pytest.MonkeyPat
     assert sorted(handled) == NUMBERS
 
 
-def seats_app(*keys: str) -> tuple[App, Any]:
-    app = App("small")
-    seats = app.map("seats", list[int], encrypt=EncryptionKeys(*(key * 32 for key in keys)))
-    return app, seats
-
-
-@virtual
-async def test_a_new_key() -> None:
-    app, seats = seats_app("o")
-    async with FaultyCluster(app) as cluster:
-        await seats.put_many({str(n): [n, -n - 1] for n in NUMBERS}, atomic=False)
-        app, seats = seats_app("n", "o")
-        await deploy(cluster, app)
-        found = await rekey(cluster.nodes[0].runtime)
-        assert [(each.state, each.values) for each in found] == [("rewritten", MANY)]
-        assert await seats.get("7") == [7, -8]
-
-
 @virtual
 async def test_restoring_a_file_over_other_data(tmp_path: Path) -> None:
     app, engines = App("small"), [MemoryEngine(clock=SystemClock()) for _ in range(2)]
@@ -334,8 +314,8 @@ async def test_batches_large_payloads_and_a_full_mailbox() -> None:
 
 @virtual
 async def test_the_snapshot_of_a_merged_map() -> None:
-    app = App("small")
-    files = app.map("files", Register[bytes], consistency="eventual", encrypt=EncryptionKeys("k" * 32))
+    app = App("small", payload_codec=Encrypting())
+    files = app.map("files", Register[bytes], consistency="eventual")
     async with FaultyCluster(app) as cluster:
         for number in range(15):
             await files.put(str(number), noise(100_000 + number), durable=True)

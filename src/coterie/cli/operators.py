@@ -23,7 +23,6 @@ from . import (
     locks,
     maps,
     proto,
-    rekey,
     replicas,
     schedules,
     status,
@@ -38,7 +37,7 @@ __all__ = ["commands"]
 
 _MODULES = (
     *(actors, api_keys, call, can, config, data, doctor, envoy, errors, in_doubt, key),
-    *(ledger, locks, maps, proto, rekey, replicas, schedules, status, topics),
+    *(ledger, locks, maps, proto, replicas, schedules, status, topics),
     *(workflow_replays, workflows),
 )
 _GROUPS = {

@@ -39,7 +39,7 @@ def export(
     """Print what runs have done as JSON, for `coterie workflows replay` and tests.
 
     Without RUNs, it takes the latest ones that have ended, then others, but none that are parked. The file
-    has the arguments of runs and the results of their steps. Those of an encrypted workflow stay encrypted.
+    has the arguments of runs and the results of their steps in plain text, even with a payload codec.
 
     Examples:
         coterie workflows export shop:app checkout/order-7 checkout/order-8 > tests/runs.json

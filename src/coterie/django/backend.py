@@ -157,7 +157,9 @@ class Backend(BaseTaskBackend):
         rows = Outbox.objects.using(db.name).filter(source=db.source, lane=lane_of(run.path))
         try:
             if (body := rows.values_list("body", flat=True).first()) is not None:
-                return _result(_call_in(arguments_in(bytes(body))), TaskResultStatus.READY, [])
+                return _result(
+                    _call_in(arguments_in(app.payload_hook, bytes(body))), TaskResultStatus.READY, []
+                )
             return _result(*app.sync(_look_up)(run))
         except NotFound as error:
             raise TaskResultDoesNotExist(result_id) from error

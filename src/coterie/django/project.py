@@ -6,9 +6,11 @@ import os
 from pathlib import Path
 
 from django.conf import ENVIRONMENT_VARIABLE, settings
+from django.utils.module_loading import import_string
 
 from ..errors import NotRunning
 from ..node import App
+from ..ports.codec import PayloadCodec
 from .connections import is_testing, keep_async_connections, managed
 from .tables import DjangoTables
 
@@ -20,11 +22,21 @@ SIMULATED = f"{__package__}.simulation"
 """The one that `coterie sim` loads it by."""
 
 
+def _setting(name: str, default: str) -> str:
+    has_settings = settings.configured or ENVIRONMENT_VARIABLE in os.environ
+    return getattr(settings if has_settings else None, name, default)
+
+
 def app_name() -> str:
     """Return the setting `COTERIE_APP`. Projects that share an engine need different ones."""
-    has_settings = settings.configured or ENVIRONMENT_VARIABLE in os.environ
-    name: str = getattr(settings if has_settings else None, "COTERIE_APP", "django")
-    return name
+    return _setting("COTERIE_APP", "django")
+
+
+def _payload_codec() -> PayloadCodec | None:
+    """Return the object whose dotted path is in the setting `COTERIE_PAYLOAD_CODEC`."""
+    path = _setting("COTERIE_PAYLOAD_CODEC", "")
+    codec: PayloadCodec | None = import_string(path) if path else None
+    return codec
 
 
 def _refuse_in_tests() -> None:
@@ -35,7 +47,7 @@ def _refuse_in_tests() -> None:
         )
 
 
-app: App = App(app_name())
+app: App = App(app_name(), payload_codec=_payload_codec())
 db: DjangoTables = DjangoTables(app)
 
 app.lifespan(keep_async_connections)

@@ -51,9 +51,10 @@ class Disk:
         maps, ports = runtime.app.declared(MergedMap), runtime.ports
         self._subscribed = subscriptions(runtime.app, runtime.config.sync)
         directory = runtime.config.edge_directory(runtime.app.name)
-        keys = {name: each.encrypt for name, each in maps.items()}
         self.clock: CheckedClock = CheckedClock(ports.clock)
-        self.storage: Storage[Durable] = Storage(directory, keys, ports.entropy, Durable)
+        self.storage: Storage[Durable] = Storage(
+            directory, maps, runtime.app.payload_hook, ports.entropy, Durable
+        )
         self.copies: dict[str, Copy] = {}
         self.writer: int = FIRST_WRITER + self.storage.new_writer()
         self.parked: Park | None = None

@@ -15,7 +15,7 @@ from ..ports.store import Entry, Page
 from ..ports.wire import Request
 from ..state.strong import StrongMap
 from ..state.strong.binding import binding_of
-from ..state.strong.deadlines import deadline_of
+from ..state.strong.deadlines import deadline_of, without_deadline
 from .checks import admit
 from .protocol import BATCH_BYTES, Read, Scan, Write
 
@@ -28,7 +28,7 @@ async def _plain(mapping: StrongMap[Any], entry: Entry | None) -> Entry | None:
     """Leave out the time to live, which the edge's clock could not judge."""
     if (entry := await binding_of(mapping).unexpired(entry)) is None or not deadline_of(entry):
         return entry
-    return Entry(entry.key, mapping.sealed(entry.key, mapping.opened(entry)), entry.version)
+    return Entry(entry.key, without_deadline(entry.value), entry.version)
 
 
 async def read(mapping: StrongMap[Any], request: Read) -> Entry | None:
@@ -66,7 +66,7 @@ async def write(mapping: StrongMap[Any], request: Write) -> int:
     if request.expect and deadline_of(await binding.store.get(stored)):
         raise Unsupported(f"an edge node cannot update {key!r}, because it has a time to live")
     entry = Entry(stored, request.value, 0)
-    _screen(mapping.codec, mapping.opened(entry))
+    _screen(mapping.codec, mapping.payload_of(entry))
     return await mapping.put(key, mapping.decode(entry), expect=request.expect)
 
 

@@ -57,9 +57,9 @@ def open_journal(
     on_doubt: Callable[[], None],
 ) -> Journal:
     """Return the journal of a partition. Its records need no lease, since their consumer deletes them."""
-    prefix, keys = Keys(runtime.app.name).done(subscription.name, partition), subscription.topic.encrypt
+    prefix = Keys(runtime.app.name).done(subscription.name, partition)
     return Journal(
-        runtime.ports.store, prefix, owner=owner, payloads=runtime.results, encrypt=keys, on_doubt=on_doubt
+        runtime.ports.store, prefix, owner=owner, payload_hook=runtime.app.payload_hook, on_doubt=on_doubt
     )
 
 

@@ -10,11 +10,11 @@ from typing import Any, TypeVar
 from ..errors import InvalidConfiguration
 from ..kernel.declarations import Declarations
 from ..kernel.rules import Who
-from ..ports.codec import EncryptionKeys
 from ..state.strong import StrongMap, Transaction
 from .formats import Format
 from .topic import Subscription, Topic
 from .views import Hopping, Latest, SessionWindow, Sliding, Source, Tumbling, View, fold_over, join_over
+from .views.operators import Operator
 
 __all__ = ["TopicDeclarations"]
 
@@ -53,7 +53,6 @@ class TopicDeclarations(Declarations):
         format: Format | None = None,  # noqa: A002
         publish: Who | None = None,
         subscribe: Who | None = None,
-        encrypt: EncryptionKeys | None = None,
         wait_for_groups: bool = False,
     ) -> Topic[E]:
         """Declare a topic of events of type `tp`, which are kept for `retention_s`.
@@ -67,7 +66,6 @@ class TopicDeclarations(Declarations):
         JSON unless `format` says otherwise.
 
         `publish` says who may publish. `subscribe` says who may `read` it, or follow it over HTTP.
-        With `encrypt`, values are stored encrypted.
         """
         partitions = partitions or (1 if at else 16)
         topic = Topic(
@@ -79,7 +77,7 @@ class TopicDeclarations(Declarations):
             subscribe=partial(self.declare, "subscription"),
             at=at,
             format=format,
-            encrypt=encrypt,
+            payload_hook=self.payload_hook,
             wait_for_groups=wait_for_groups,
         )
         for other in self.topics.values():
@@ -120,10 +118,9 @@ class TopicDeclarations(Declarations):
         Raises `InvalidConfiguration` if there is no key, or if the map already has a view, and
         `InvalidArgument` if `initial` is not of the map's type.
         """
-        _check_viewable(topic, into)
         sources = [Source(topic, key, at)]
-        operator = fold_over(window)(sources, into, fold, into.encode(initial), then, window)
-        return self._declare_view(View(into.name, operator, into, version, partial_rebuild=partial_rebuild))
+        operator = fold_over(window)(sources, into, fold, into.encode_plain(initial), then, window)
+        return self._declare_view(into.name, operator, into, version, partial_rebuild=partial_rebuild)
 
     def join(
         self,
@@ -149,22 +146,23 @@ class TopicDeclarations(Declarations):
         `unmatched(txn, left)` gets each left event whose window closes without a partner. What both write and
         publish happens exactly once. Keys, times, versions and errors are as for `view`.
         """
-        _check_viewable(left, right)
         sources = [Source(left, left_key, left_at), Source(right, right_key, right_at)]
         operator = join_over(window)(sources, window, then, unmatched)
-        return self._declare_view(View(name, operator, None, version, partial_rebuild=partial_rebuild))
+        return self._declare_view(name, operator, None, version, partial_rebuild=partial_rebuild)
 
-    def _declare_view(self, view: View) -> View:
+    def _declare_view(
+        self,
+        name: str,
+        operator: Operator,
+        into: StrongMap[Any] | None,
+        version: int,
+        *,
+        partial_rebuild: bool,
+    ) -> View:
+        view = View(
+            name, operator, into, version, partial_rebuild=partial_rebuild, payload_hook=self.payload_hook
+        )
         self.declare("view", view)
         for subscription in view.subscriptions:
             self.declare("subscription", subscription)
         return view
-
-
-def _check_viewable(*parts: Topic[Any] | StrongMap[Any]) -> None:
-    for part in parts:
-        if part.encrypt is not None:
-            raise InvalidConfiguration(
-                f"a view or join cannot use {part!r}: its own state is not encrypted",
-                hint="update the map in a subscriber that takes a transaction",
-            )

@@ -8,7 +8,6 @@ from typing import Generic, TypeVar
 from urllib.parse import urlsplit
 
 from ..errors import (
-    CorruptData,
     CoterieError,
     InvalidArgument,
     InvalidConfiguration,
@@ -16,8 +15,7 @@ from ..errors import (
     Unavailable,
 )
 from ..kernel import checked_name
-from ..ports.codec import Codec, codec_for, type_name
-from ..ports.codec.encryption import EncryptionKeys, MissingKey
+from ..ports.codec import PLAIN_PAYLOADS, Codec, PayloadHook, UndecodablePayload, codec_for, type_name
 from ..ports.external import TOMBSTONE
 from ..ports.log import Record
 from ..ports.ranges import Range
@@ -44,7 +42,7 @@ class TopicDefinition(Generic[E]):
         retention_s: float,
         at: str = "",
         format: Format | None = None,  # noqa: A002
-        encrypt: EncryptionKeys | None = None,
+        payload_hook: PayloadHook = PLAIN_PAYLOADS,
         wait_for_groups: bool = False,
         holds_dead_letters: bool = False,
     ) -> None:
@@ -54,11 +52,11 @@ class TopicDefinition(Generic[E]):
         check_plain_functions(f"the topic {name!r}", key=key)
         if not isinstance(format, Format | None):
             raise InvalidConfiguration(f"format= takes a format such as Json(), not {format!r}")
-        if at and encrypt is not None:
-            raise InvalidConfiguration(f"the external topic {name!r} cannot be encrypted")
         if at and wait_for_groups:
             raise InvalidConfiguration(f"the retention of the external topic {name!r} cannot wait for groups")
-        self.encrypt: EncryptionKeys | None = encrypt
+        self.payload_hook: PayloadHook = PLAIN_PAYLOADS if at else payload_hook
+        self.holds_foreign_events: bool = bool(at)
+        """Whether it is an external topic, or holds the dead letters of one. Those are never encoded."""
         self.type: type[E] = tp
         self.codec: Codec[E] = codec_for(tp)
         self.declared_partitions: int = partitions
@@ -83,35 +81,34 @@ class TopicDefinition(Generic[E]):
     @property
     def layout(self) -> tuple[object, ...]:
         """All that decides how its records are read."""
-        return self.type, type(self.format), self.encrypt and self._ruled_as
+        return self.type, type(self.format), self.payload_hook.is_active
 
     @property
     def _ruled_as(self) -> str:
         """The topic whose rules apply: dead letters hold the same events as their topic."""
         return self.name.removesuffix(_DEAD) if self.holds_dead_letters else self.name
 
-    @property
-    def _scope(self) -> str:
-        return f"topic/{self._ruled_as}"
-
     def plain(self, record: Record) -> Record:
-        """Return a record without its encryption, if the topic has one."""
-        if self.encrypt is None:
+        """Undo what the payload codec has done to a record. Raises `Unavailable` if that is not possible."""
+        if self.holds_foreign_events:
             return record
         try:
-            value = self.encrypt.decrypt(record.value, self._scope, record.key)
-        except MissingKey as error:  # The event is fine, so it waits for the key.
+            return Record(self.payload_hook.decode(record.value), record.key, record.headers)
+        except UndecodablePayload as error:  # The event may be fine, so it waits for the key.
             raise Unavailable(error.message, hint=error.hint, outcome=Outcome.NOT_APPLIED) from None
-        except CorruptData as error:
-            raise InvalidArgument(error.message, hint=error.hint) from None
-        return Record(value, record.key, record.headers)
 
     def decode(self, record: Record) -> E:
         """Return the event that a record holds; raise `InvalidArgument` if it is of another type."""
-        return self.decode_plain(self.plain(record))
+        if self.payload_hook.is_active:
+            return self.decode_plain(self.plain(record))
+        try:
+            return self.decode_plain(record)
+        except Exception:
+            self.plain(record)  # This raises if a version of the program with a codec has published it.
+            raise
 
     def decode_plain(self, record: Record) -> E:
-        """Like `decode`, for a record that is not encrypted."""
+        """Like `decode`, for a record that `plain` has returned."""
         if self._native:
             return self.codec.decode(record.value)
         if not record.value and TOMBSTONE in record.headers:

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 from ..kernel import Journal, StepRecord, read_all
 from ..kernel.commits import piece_bytes
+from ..kernel.executions import RAW
 from ..kernel.partitions.groups import Ownership
 from ..ports.codec import record_decoder
 from ..ports.log import Stored
@@ -45,7 +46,7 @@ class ParkedJournal:
         if await self._journal.store.get(self.prefix + PARKED) is None:
             body, size = encode(events), piece_bytes(self._journal.store)
             for part, at in enumerate(range(0, len(body), size)):
-                record = StepRecord(BATCH, body[at : at + size])
+                record = StepRecord(BATCH, RAW + body[at : at + size])
                 await self._owner.commit(
                     Commit((await self._journal.put(f"{self.prefix}{BATCH}{part:04}", record),))
                 )
@@ -60,4 +61,4 @@ class ParkedJournal:
         parts = [
             await journal.open(each.value) for each in await read_all(journal.store, self.prefix + BATCH)
         ]
-        return _read_batch(b"".join(part.result for part in parts)) if parts else ()
+        return _read_batch(b"".join(part.result[1:] for part in parts)) if parts else ()

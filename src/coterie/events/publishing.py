@@ -154,7 +154,7 @@ class Publisher:
 
     async def _publish(self, records: Sequence[Record], id_: str, after_s: float, known_as: object) -> None:
         topic = self._topic
-        async with begin_step(f"publish {topic.name}", known_as, id_, after_s, keys=topic.encrypt) as step:
+        async with begin_step(f"publish {topic.name}", known_as, id_, after_s) as step:
             if step.record is not None:
                 return
             with self.operations.begin("publish", topic.name, Publication(topic, records, id_, after_s)):

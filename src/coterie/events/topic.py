@@ -86,10 +86,10 @@ class Topic(TopicDefinition[E], Synchronous):
             retention_s=self.retention_s,
             subscribe=self._subscribe,
             format=self.format,
-            encrypt=self.encrypt,
+            payload_hook=self.payload_hook,
             holds_dead_letters=True,
         )
-        letters.presence = self.presence
+        letters.presence, letters.holds_foreign_events = self.presence, self.holds_foreign_events
         return letters
 
     def is_like(self, other: object) -> bool:
@@ -175,10 +175,8 @@ class Topic(TopicDefinition[E], Synchronous):
             raise
         except UNENCODABLE as error:
             raise InvalidArgument(f"an event of the topic {self.name!r}: {error}") from error
+        value = self.payload_hook.encode(value)
         key = self.key_for(event, key, len(value))
-        if self.encrypt is not None:
-            random = self.binding().entropy.secret
-            value = self.encrypt.encrypt(value, self._scope, key, random)
         merged = _merged(own, headers, is_external=self.is_external) if headers else (*own.items(),)
         return self._stamped(Record(value, key, merged))
 
@@ -420,6 +418,6 @@ def _dead_letter_topic(topic: Topic[E], given: Topic[E] | bool) -> Topic[E] | No
         raise InvalidConfiguration(
             f"the dead letters of {topic!r} cannot go to {given!r}",
             hint="dead_letter= takes True, False, or another topic of the app with the same type and format;"
-            " an encrypted topic can only use its own",
+            " with a payload codec, both must be external or neither",
         )
     return given

@@ -9,7 +9,7 @@ from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from ..errors import InvalidConfiguration
 from ..ports.annotations import signature_of
-from ..ports.codec import EncryptionKeys
+from ..ports.codec import PLAIN_PAYLOADS, PayloadHook
 from .operations import Observer
 from .rules import Action, Grant, Role, Rule, Who, allow
 from .sessions.session import Session, open_session
@@ -60,8 +60,8 @@ class Declarations:
         self.rules: dict[tuple[Action, str], Rule] = {}
         """Who may do what, by action and target."""
         self.grants: list[Grant] = []
-        self.result_keys: EncryptionKeys | None = None
-        """What `encrypt_results` was given."""
+        self.payload_hook: PayloadHook = PLAIN_PAYLOADS
+        """Encodes the payloads that the app stores."""
         self.target: str = "TARGET"
         """How the command line has named this app, for the commands that the console shows."""
         self.features: set[str] = set()
@@ -113,14 +113,6 @@ class Declarations:
         """
         self.grants.append(Grant(role, to))
         return role
-
-    def encrypt_results(self, keys: EncryptionKeys) -> None:
-        """Encrypt the results that Coterie stores in order to return them again.
-
-        These are the replies of idempotent methods, and what transactions return within those methods, in
-        handlers of events and in scheduled functions. Workflows have their own `encrypt`.
-        """
-        self.result_keys = keys
 
     def session(
         self, seen: str | None = None, *, wait_s: float = 1.0, stale: bool = False

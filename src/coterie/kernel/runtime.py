@@ -31,7 +31,6 @@ from .declarations import Declarations
 from .executions import Supervisor, follow_branches
 from .operations import Observer, Operations
 from .requirement import Requirement
-from .results import EncryptedResults
 from .sessions.session import Sessions
 from .settings.config import NodeConfig
 from .synchronous import Presence, follow_threads
@@ -139,10 +138,6 @@ class Runtime:
             self.call.session = self.sessions.start()
         self.operations: Operations = Operations((*observers, *app.observers), ports.clock.monotonic)
         self.failures: Failures = Failures(ports.clock.monotonic)
-        self.results: EncryptedResults | None = None
-        """What encrypts the results in journals and replies; None if they are stored as they are."""
-        if app.result_keys is not None:
-            self.results = EncryptedResults(app.result_keys, ports.entropy)
         self.bindings[Supervisor] = Supervisor(ports.store, ports.clock, ports.entropy)
         self.answers: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
         """How this node answers each `Question`, by its target."""

@@ -44,6 +44,7 @@ class App(
     The declarations are handles. They work in any code that runs on a node of this app, or inside
     `async with app.connect():`. `policy` is the default policy of all clients. `limit` is how many calls one
     node answers at once, and `queue` says how further ones wait, for each service without its own limit.
+    `payload_codec` transforms the data that the app stores, usually to encrypt it: see `PayloadCodec`.
     """
 
     @property

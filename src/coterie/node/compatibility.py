@@ -12,7 +12,7 @@ import msgspec
 from ..calls.services import MethodSpec, ParameterSpec
 from ..calls.services.contracts import Export
 from ..events import Topic
-from ..ports.codec import EncryptionKeys, fields_of, parts
+from ..ports.codec import fields_of, parts
 from ..state.crdt.shapes import mismatch, shape_of
 from ..state.large.maps import LargeMap
 from ..state.merged.maps import MergedMap
@@ -47,6 +47,7 @@ def compare(old: App, new: App) -> list[Change]:
     """Return what has changed from `old` to `new`, the worst first."""
     parts = (
         _names,
+        _payload_codec,
         _services,
         _exports,
         _maps,
@@ -72,8 +73,17 @@ def _names(old: App, new: App) -> Iterator[Change]:
         yield Change(Verdict.BREAKS, f"the name of the app, {new.name!r}", reason)
 
 
+def _payload_codec(old: App, new: App) -> Iterator[Change]:
+    if new.payload_hook.is_active and not old.payload_hook.is_active:
+        reason = "it is new, and old nodes cannot read what new ones write: stop all old nodes first"
+        yield Change(Verdict.BREAKS, "the payload codec", reason)
+    elif old.payload_hook.is_active and not new.payload_hook.is_active:
+        yield Change(
+            Verdict.BREAKS, "the payload codec", "it is gone, so all that it has encoded is unreadable"
+        )
+
+
 def _services(old: App, new: App) -> Iterator[Change]:
-    yield from _encryption("encrypt_results", old.result_keys, new.result_keys)
     before, after = _methods(old), _methods(new)
     for name in before.keys() - after.keys():
         reason = "old callers still need it: first release a version that does not call it, then remove it"
@@ -136,8 +146,6 @@ def _maps(old: App, new: App) -> Iterator[Change]:
     before, after = ({name: each.codec.info for name, each in app.maps.items()} for app in (old, new))
     put = "; an old node removes new fields only if it puts an entry that it has not read"
     yield from _stored("map", before, after, put)
-    for name in before.keys() & after.keys():
-        yield from _encryption(f"the map {name!r}", old.maps[name].encrypt, new.maps[name].encrypt)
 
 
 def _merged_maps(old: App, new: App) -> Iterator[Change]:
@@ -146,7 +154,6 @@ def _merged_maps(old: App, new: App) -> Iterator[Change]:
         yield Change(Verdict.BREAKS, f"the map {name!r}", "its consistency has changed: use a new name")
     for name in before.keys() & after.keys():
         what, a, b = f"the map {name!r}", before[name], after[name]
-        yield from _encryption(what, a.encrypt, b.encrypt)
         if a.log != b.log or type(a) is not type(b):
             yield Change(Verdict.BREAKS, what, "its consistency has changed: use a new name")
         elif reason := mismatch(shape_of(b.kind), shape_of(a.kind)):
@@ -154,19 +161,6 @@ def _merged_maps(old: App, new: App) -> Iterator[Change]:
         else:
             for path in sorted(a.kind.codecs.keys() & b.kind.codecs.keys()):
                 yield from _type(what, a.kind.codecs[path].info, b.kind.codecs[path].info)
-
-
-def _encryption(what: str, old: EncryptionKeys | None, new: EncryptionKeys | None) -> Iterator[Change]:
-    first = "first release a version with EncryptionKeys(..., decrypt_only=True)"
-    if old is None and new is not None and not new.decrypt_only:
-        yield Change(Verdict.TWO_STEPS, what, f"old nodes cannot read what is encrypted: {first}")
-    elif new is None and old is not None and not old.decrypt_only:
-        yield Change(
-            Verdict.TWO_STEPS, what, f"its values are encrypted: {first}, and run `coterie security rekey`"
-        )
-    elif old and new and any(a.decrypt_only and not b.accept_plaintext for a, b in ((old, new), (new, old))):
-        between = "first release a version with EncryptionKeys(..., accept_plaintext=True)"
-        yield Change(Verdict.TWO_STEPS, what, f"one version refuses the other's plaintext: {between}")
 
 
 def _stored(kind: str, old: Mapping[str, Any], new: Mapping[str, Any], further: str = "") -> Iterator[Change]:
@@ -209,10 +203,6 @@ def _workflows(old: App, new: App) -> Iterator[Change]:
         yield Change(Verdict.TWO_STEPS, f"the workflow {name!r}", reason)
     for name in new.workflows.keys() - old.workflows.keys():
         yield Change(Verdict.COMPATIBLE, f"the workflow {name!r}", "it is new: only new nodes run it")
-        added = new.workflows[name]
-        earlier = [each for each in old.workflows.values() if each.base == added.base]
-        if earlier:  # All versions share their ids and their keys.
-            yield from _encryption(f"the workflow {name!r}", earlier[-1].encrypt, added.encrypt)
     for name in old.workflows.keys() & new.workflows.keys():
         yield from _workflow(f"the workflow {name!r}", old.workflows[name], new.workflows[name])
 
@@ -228,7 +218,6 @@ def _workflow(what: str, old: Workflow[..., Any], new: Workflow[..., Any]) -> It
     elif _outline(old.arguments.info) != _outline(new.arguments.info) or set(new.patches) - set(old.patches):
         reason = "its parameters or patches have changed: old nodes leave runs of the new version to new ones"
         yield Change(Verdict.COMPATIBLE, what, reason)
-    yield from _encryption(what, old.encrypt, new.encrypt)
     yield from _type(f"the result of {what}", old.result.info, new.result.info)
 
 
@@ -272,7 +261,6 @@ def _topics(old: App, new: App) -> Iterator[Change]:
 
 def _topic(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[Change]:
     yield from _type(what, old.codec.info, new.codec.info, "; old handlers do not see new fields")
-    yield from _encryption(what, old.encrypt, new.encrypt)
     before, after = urlsplit(old.at), urlsplit(new.at)
     if before.path != after.path or before.scheme.rstrip("s") != after.scheme.rstrip("s"):  # s: with TLS
         reason = "it has moved, and the offsets of its groups belong to the old place: declare a new topic"

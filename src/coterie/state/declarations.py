@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
-from ..errors import InvalidConfiguration
+from ..errors import InvalidConfiguration, Unsupported
 from ..kernel.declarations import Declarations, checked_function, checked_name
 from ..kernel.rules import Who
-from ..ports.codec import EncryptionKeys
 from ..ports.guarantees import Durability
 from .crdt import Mergeable
 from .large.maps import LargeMap
@@ -50,7 +49,6 @@ class StateDeclarations(Declarations):
         durability: Durability = Durability.NONE,
         read: Who | None = None,
         write: Who | None = None,
-        encrypt: EncryptionKeys | None = None,
     ) -> StrongMap[V]: ...
     @overload
     def map(
@@ -63,7 +61,6 @@ class StateDeclarations(Declarations):
         ttl_s: float | None = None,
         read: Who | None = None,
         write: Who | None = None,
-        encrypt: EncryptionKeys | None = None,
     ) -> MergedMap[M]: ...
     def map(
         self,
@@ -76,7 +73,6 @@ class StateDeclarations(Declarations):
         durability: Durability = Durability.NONE,
         read: Who | None = None,
         write: Who | None = None,
-        encrypt: EncryptionKeys | None = None,
     ) -> StrongMap[Any] | MergedMap[Any]:
         """Declare a map of values of type `tp`.
 
@@ -87,15 +83,18 @@ class StateDeclarations(Declarations):
 
         `durability` is the least that the engine must guarantee for its writes; a node does not start
         on an engine that gives less. `read` and `write` say which principals the app's code may do that for.
-        With `encrypt`, values are stored encrypted.
         """
         self.restrict("read", name, read)
         self.restrict("write", name, write)
         self.declare("map", _MapName(checked_name("a map", name)))
         if consistency != "strong":
-            merged = (MergedMap if copied else LargeMap)(
-                name, tp, consistency=consistency, ttl_s=ttl_s, encrypt=encrypt
-            )
+            merged = (MergedMap if copied else LargeMap)(name, tp, consistency=consistency, ttl_s=ttl_s)
+            if not copied and self.payload_hook.is_active:
+                raise Unsupported(
+                    f"the map {name!r} has copied=False, and cannot be used in an app with a payload codec: "
+                    "the engine has to compare the elements of its values",
+                    hint="use a copied or a strong map",
+                )
             if durability > Durability.POWER_LOSS:
                 raise InvalidConfiguration(
                     f"durability does not apply to the {consistency} map {name!r}",
@@ -110,7 +109,7 @@ class StateDeclarations(Declarations):
             raise InvalidConfiguration(
                 f"the strong map {name!r} takes no ttl_s=", hint="give it to each put or update"
             )
-        return self.declare("map", StrongMap(name, tp, durability=durability, encrypt=encrypt))
+        return self.declare("map", StrongMap(name, tp, durability=durability, payload_hook=self.payload_hook))
 
     @property
     def databases(self) -> Mapping[str, Database]:

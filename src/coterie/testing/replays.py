@@ -18,8 +18,6 @@ from ..kernel.executions import Variables
 from ..node import App
 from ..work.workflows import Head, Runs, Status
 from ..work.workflows.history import read_run
-from ..work.workflows.keys import Keys
-from ..work.workflows.payloads import Seals
 from ..work.workflows.records import Cause, Detail, encode, read_detail
 from ..work.workflows.replay import replay
 
@@ -62,7 +60,7 @@ class RecordedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class RecordedRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A run with all that its body got. What was encrypted still is."""
+    """A run with all that its body got."""
 
     run: str
     workflow: str
@@ -91,20 +89,19 @@ class RecordedRuns(msgspec.Struct, frozen=True, kw_only=True):
 async def record_run(runs: Runs, path: str) -> RecordedRun:
     """Return what there is to replay of a run; raise `NotFound` if there is none."""
     head, records = await read_run(runs, path)
-    seal = runs.payloads(path).seal
     return RecordedRun(
         run=path,
         workflow=head.workflow,
         status=head.status,
         began=head.began,
         patches=head.patches,
-        arguments=_readable(seal(head.arguments)),
-        steps=tuple(_step(position, record, seal(record.result)) for position, record in records.items()),
+        arguments=_readable(head.arguments),
+        steps=tuple(_step(position, record) for position, record in records.items()),
         error=_error(head.cause),
     )
 
 
-def _step(position: str, record: StepRecord, result: bytes) -> RecordedStep:
+def _step(position: str, record: StepRecord) -> RecordedStep:
     detail = read_detail(record.detail)
     return RecordedStep(
         position=position,
@@ -113,7 +110,7 @@ def _step(position: str, record: StepRecord, result: bytes) -> RecordedStep:
         arguments=detail.arguments.hex(),
         fingerprint=detail.fingerprint.hex(),
         variables=detail.variables,
-        result=_readable(result) if result else msgspec.UNSET,
+        result=_readable(record.result) if record.result else msgspec.UNSET,
         error=_error(detail.cause),
         number=detail.number,
         interrupted=detail.interrupted,
@@ -169,13 +166,11 @@ def read_runs(app: App, file: str | PathLike[str]) -> tuple[RecordedRun, ...]:
 
 async def replay_run(app: App, run: RecordedRun) -> str:
     """Play the body of a run as far as it was recorded; return why the code does not fit, or nothing."""
-    name, _, id_ = run.run.partition("/")
-    keys = (each.encrypt for each in app.workflows.values() if each.base == name and each.encrypt)
-    seals = Seals(Keys(app.name), run.run, next(keys, None))
+    id_ = run.run.partition("/")[2]
     records = {
         step.position: StepRecord(
             step.name,
-            seals.open(_encoded(step.result)),
+            _encoded(step.result),
             encode(
                 Detail(
                     step.at,
@@ -195,14 +190,14 @@ async def replay_run(app: App, run: RecordedRun) -> str:
         workflow=run.workflow,
         id=id_,
         status=run.status,
-        arguments=seals.open(_encoded(run.arguments)),
+        arguments=_encoded(run.arguments),
         digest=b"",
         created=run.began,
         began=run.began,
         patches=run.patches,
         cause=_cause(run.error),
     )
-    return replay(app.workflows, app.errors, head, records, seals).problem
+    return replay(app.workflows, app.errors, head, records).problem
 
 
 async def replay_workflows(app: App, *files: str | PathLike[str]) -> None:

@@ -9,17 +9,16 @@ from dataclasses import dataclass
 from typing import Any
 
 import httpx
+from payload_codecs import Encrypting
 
 from coterie import App, Retry, step, wait_for
 from coterie.node import Node, NodeConfig
-from coterie.ports.codec import EncryptionKeys
 
-app = App("desk")
-keys = EncryptionKeys("k" * 32)
+app = App("desk", payload_codec=Encrypting())
 stock = app.map("stock", int)
-cards = app.map("cards", str, encrypt=keys)
+cards = app.map("cards", str)
 orders = app.topic("orders", str, partitions=1)
-sealed = app.topic("sealed", str, partitions=1, encrypt=keys)
+sealed = app.topic("sealed", str, partitions=1)
 approved = app.signal("approved", bool)
 
 
@@ -54,7 +53,7 @@ async def ask() -> bool:
     return await wait_for(approved)
 
 
-@app.workflow(encrypt=keys)
+@app.workflow
 async def pay(card: str) -> str:
     return card
 

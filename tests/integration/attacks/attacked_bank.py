@@ -2,14 +2,21 @@
 
 from collections.abc import AsyncIterator
 
-from coterie import App
-from coterie.access import EncryptionKeys, Role, allow, principal
+from cryptography.fernet import Fernet
 
-app = App("bank")
+from coterie import App
+from coterie.access import Role, allow, principal
+
+
+class Encrypting:
+    fernet = Fernet("kQ3v9ZtL0pXw7RbN5mYc2HsD8fJg4UaEkQ3v9ZtL0pU=")
+    encode, decode = fernet.encrypt, fernet.decrypt
+
+
+app = App("bank", payload_codec=Encrypting())
 CUSTOMER = app.grant(Role("customer"), to=["user:ada", "service:*", "cert:localhost", "app:web"])
-keys = EncryptionKeys("k" * 32)
-boxes = app.map("boxes", str, write=CUSTOMER, encrypt=keys)
-visits = app.topic("visits", str, partitions=1, publish=CUSTOMER, subscribe=CUSTOMER, encrypt=keys)
+boxes = app.map("boxes", str, write=CUSTOMER)
+visits = app.topic("visits", str, partitions=1, publish=CUSTOMER, subscribe=CUSTOMER)
 
 
 @app.service(export="1.0")

@@ -20,13 +20,13 @@ from attack_hosts import HTTP_PORT, PORT, Hosts
 from authority import Authority
 from guarded_shop import bearer
 from identity_provider import NEW, Provider, forgeries
+from payload_codecs import Encrypting
 
 from coterie import App
-from coterie.access import EncryptionKeys, Principal, acting_as
+from coterie.access import Principal, acting_as
 from coterie.errors import CorruptData, PermissionDenied
 from coterie.kernel import Runtime
 from coterie.node import NodeConfig
-from coterie.ports.store import Commit, Put
 from coterie.ports.wire import Failure
 from coterie.security.api_keys import ApiKeys
 from coterie.testing.lab.linux import entered
@@ -174,12 +174,8 @@ async def test_a_stolen_backup(site: Site) -> None:
         hosts.run("attacker", f"cp {hosts.directory / name} {loot}")
     disk = b"".join(each.read_bytes() for each in loot.glob("vault.db*"))
     assert (b"lovelace" in disk, b"gold bars" in disk) == (True, False)
-    thief = App("bank")
-    boxes = thief.map("boxes", str, encrypt=EncryptionKeys("guess" * 8))
+    thief = App("bank", payload_codec=Encrypting("g"))
+    boxes = thief.map("boxes", str)
     async with thief.connect(f"sqlite:///{loot}/vault.db"):
-        with pytest.raises(CorruptData, match="does not have"):
+        with pytest.raises(CorruptData, match="cannot decode"):
             await boxes.get("lovelace")
-
-    store = site.operator.ports.store
-    await store.commit(Commit((Put("bank/map/boxes/lovelace", b"\xa4lead"),)))
-    assert (await site.call("all")).json() == {}  # A scan skips what it cannot read.

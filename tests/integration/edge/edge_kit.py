@@ -5,8 +5,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
+from payload_codecs import Encrypting
+
 from coterie import Actor, App, Policy, idempotent
-from coterie.access import EncryptionKeys, Principal, Role, allow
+from coterie.access import Principal, Role, allow
 from coterie.crdt import AddWinsSet, PNCounter
 from coterie.node import Node, NodeConfig
 from coterie.ports.context import current
@@ -17,13 +19,11 @@ from coterie.testing import Cluster
 
 T = TypeVar("T")
 
-app = App("halls")
+app = App("halls", payload_codec=Encrypting())
 SENSOR = app.grant(Role("sensor", "coterie:edge"), to="service:*")
 OWN = allow(SENSOR, when=lambda q: (q.key or q.arguments["prefix"]).startswith(f"{q.who.name}/"))
 counts = app.map("counts", PNCounter, consistency="eventual", read=OWN, write=OWN)
-tags = app.map(
-    "tags", AddWinsSet[str], consistency="eventual", read=SENSOR, write=OWN, encrypt=EncryptionKeys("k" * 32)
-)
+tags = app.map("tags", AddWinsSet[str], consistency="eventual", read=SENSOR, write=OWN)
 unruled = app.map("unruled", PNCounter, consistency="eventual")
 hidden = app.map("hidden", PNCounter, consistency="eventual", read=SENSOR)
 stock = app.map("stock", int, read=OWN, write=OWN)

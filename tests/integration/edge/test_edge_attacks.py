@@ -248,7 +248,7 @@ async def test_a_refused_change_waits_until_it_is_discarded_and_revocation_ends_
             await edge.edge.sync()
         assert "y" in await on(edge, tags.get("news"))
         files = [each for each in edge.config.edge_directory("halls").iterdir() if each.is_file()]
-        assert not any(b"news" in each.read_bytes() for each in files)  # The map is encrypted.
+        assert not any(b"news" in each.read_bytes() for each in files)  # The app has a payload codec.
         assert await edge.edge.discard(tags, "bob/") == 1
         await edge.edge.sync()
         assert [each.key async for each in tags.scan()] == ["eve/1", "news"]

@@ -12,7 +12,6 @@ from uuid import UUID
 from pydantic import BaseModel
 
 from coterie import App, Transaction
-from coterie.access import EncryptionKeys
 from coterie.crdt import PNCounter
 
 
@@ -55,9 +54,7 @@ class Order:
 
 app = App("warehouse")
 numbers = app.map("numbers", int)
-orders = app.map(
-    "orders", Order, encrypt=EncryptionKeys("the same 32 random characters or more on each node")
-)
+orders = app.map("orders", Order)
 likes = app.map("likes", PNCounter, consistency="eventual")
 sold = app.topic("sold", int, key=lambda number: str(number % 50), partitions=3)
 broken = app.topic("broken", int, partitions=1)

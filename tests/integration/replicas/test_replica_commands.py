@@ -21,15 +21,17 @@ from coterie.ports.log import Stored
 pytestmark = pytest.mark.slow
 
 PROGRAM = """
+from cryptography.fernet import Fernet
 from coterie import App
-from coterie.access import EncryptionKeys
 from coterie.crdt import AddWinsSet, PNCounter, Register
-app = App("shop")
-keys = EncryptionKeys("kQ3v9ZtL0pXw7RbN5mYc2HsD8fJg4UaE")
+class Encrypting:
+    fernet = Fernet("kQ3v9ZtL0pXw7RbN5mYc2HsD8fJg4UaEkQ3v9ZtL0pU=")
+    encode, decode = fernet.encrypt, fernet.decrypt
+app = App("shop", payload_codec=Encrypting())
 app.map("stock", int)
 app.map("carts", AddWinsSet[str], consistency="eventual")
 app.map("likes", PNCounter, consistency="eventual")
-app.map("cards", Register[str], consistency="causal", encrypt=keys)
+app.map("cards", Register[str], consistency="causal")
 """
 VALUES = {
     "carts": {"ada": ["tea"], "big": ["x" * 70_000], "cleo": ["jam"]},  # More than one chunk.
@@ -142,7 +144,7 @@ def test_an_export_has_all_maps_and_keeps_them_encrypted(shell: Shell) -> None:
     lines = map(json.loads, Path("all.data").read_text().splitlines())
     records = [msgspec.convert(each["record"], Stored) for each in lines if each["is"] == "record"]
     saved = b"".join(each.record.value for each in records)
-    assert (b"cleo" in saved, b"4111-1111" in saved) == (True, False)
+    assert (b"gAAAA" in saved, b"4111-1111" in saved) == (True, False)  # So begins what Fernet makes.
     shutil.rmtree(".coterie")
     shell("data import", "all.data")
     c = shell.node("c")
@@ -151,7 +153,7 @@ def test_an_export_has_all_maps_and_keeps_them_encrypted(shell: Shell) -> None:
     shell.change("AddWinsSet[str]", "PNCounter")
     assert "incompatible" in shell.refusal(2)
     shell.change("kQ3v", "Wrng")
-    assert "a key that this program does not have" in shell.refusal(1)
+    assert "cannot decode" in shell.refusal(1)
 
 
 def test_an_import_that_replaces_the_data_wins_against_the_disks_of_nodes(shell: Shell) -> None:

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 from own_shop import Shop
+from payload_codecs import Encrypting
 from safeguards import fails_without
 from sqlalchemy.orm import Session
 
 from coterie import wait_for
-from coterie.access import EncryptionKeys
 from coterie.errors import InvalidArgument, NotFound, Outcome, TooLarge, Unavailable
 from coterie.gateway.admin.diagnosis import Finding
 from coterie.gateway.admin.doctor import doctor
@@ -183,9 +183,9 @@ async def test_a_run_in_the_outbox_is_due(urls: Urls) -> None:
 
 
 async def test_a_row_keeps_its_secret(urls: Urls) -> None:
-    shop = Shop(urls)
+    shop = Shop(urls, Encrypting())
 
-    @shop.app.task(encrypt=EncryptionKeys("k" * 32))
+    @shop.app.task
     async def echo(secret: str) -> str:
         return secret
 

@@ -88,8 +88,8 @@ class ActorCluster(FaultyCluster):
 class Pads(ActorCluster):
     """`pad(key)` is an actor. `seen` lists what its methods have done outside of Coterie."""
 
-    def __init__(self, nodes: int = 1, **options: Any) -> None:  # noqa: C901
-        app = App("notes")
+    def __init__(self, nodes: int = 1, codec: Any = None, **options: Any) -> None:  # noqa: C901
+        app = App("notes", payload_codec=codec)
         app.error(Refused)
         self.counts = counts = app.map("counts", int)
         self.seen = seen = list[str]()

@@ -6,10 +6,11 @@ from typing import Any
 import pydantic
 import pytest
 from actor_kit import ActorCluster, Notes, Pads, Refused, outcomes, virtual
+from payload_codecs import Encrypting
 from virtual import simulate
 
 from coterie import Actor, App, deadline, idempotency_key
-from coterie.access import EncryptionKeys, Principal, Role, acting_as
+from coterie.access import Principal, Role, acting_as
 from coterie.errors import (
     CallCycle,
     DeadlineExceeded,
@@ -291,7 +292,7 @@ async def test_operators_see_a_hot_actor_and_can_edit_its_state() -> None:
 @virtual
 async def test_rules_and_encryption_apply() -> None:
     writer = Role("writer")
-    c = Pads(2, encrypt=EncryptionKeys("k" * 32), allow=writer)
+    c = Pads(2, codec=Encrypting(), allow=writer)
     c.app.grant(writer, to=["user:ann"])
     async with c:
         with acting_as(Principal("user", "ann")):

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 from actor_kit import ActorCluster, outcomes, virtual
+from payload_codecs import Encrypting
 from virtual import Fault, deploy, until
 
 from coterie import Actor, App, Retry, idempotency_key
-from coterie.access import EncryptionKeys
 from coterie.errors import Cancelled, Conflict, Outcome, Parked, Unavailable
 from coterie.gateway.admin import actors as admin
 from coterie.gateway.admin.doctor import doctor
@@ -25,8 +25,8 @@ class Till(ActorCluster):
     Before all that, it raises each of `early_errors` once.
     """
 
-    def __init__(self, **options: Any) -> None:
-        app = App("till")
+    def __init__(self, codec: Any = None, **options: Any) -> None:
+        app = App("till", payload_codec=codec)
         self.charged = charged = app.map("charged", int)
         self.orders = app.topic("orders", int, partitions=1)
         self.error: BaseException | None = None
@@ -162,7 +162,7 @@ async def test_a_parked_message_and_its_parked_caller_charge_once() -> None:
 
 @virtual
 async def test_the_reply_of_an_encrypted_actor_cannot_be_read_in_the_journal_of_its_caller() -> None:
-    async with Till(encrypt=EncryptionKeys("k" * 32)) as c:
+    async with Till(codec=Encrypting()) as c:
         c.handler_fails = True
         await c.orders.publish(1)
         await asyncio.sleep(5)
@@ -238,10 +238,9 @@ async def test_an_error_before_the_replay_has_ended_is_a_failed_attempt(errors: 
         assert (shown, await c.charged.get("ann")) == ([] if errors == 1 else ["ConnectionError"], 1)
 
 
-@pytest.mark.parametrize("encrypt", [None, EncryptionKeys("k" * 32)], ids=["plain", "encrypted"])
 @virtual
-async def test_the_doctor_says_how_a_message_has_diverged(encrypt: EncryptionKeys | None) -> None:
-    async with Till(**({"encrypt": encrypt} if encrypt else {})) as c:
+async def test_the_doctor_says_how_a_message_has_diverged() -> None:
+    async with Till() as c:
         c.error = Unavailable("not yet")
         await c.ann.later()
         await until(lambda: c.charged.get("ann"))
@@ -249,12 +248,8 @@ async def test_the_doctor_says_how_a_message_has_diverged(encrypt: EncryptionKey
         await asyncio.sleep(10)
         findings = (await doctor(c.nodes[0].runtime)).findings
         [summary] = [each.summary for each in findings if each.check == "actor_parked"]
-        if encrypt:
-            assert "Diverged" in summary
-            assert "private" not in f"{findings} {await c.entries()}"
-        else:
-            assert "asks for 'update charged/ann-private'" in summary
-            assert "once(function)" in summary
+        assert "asks for 'update charged/ann-private'" in summary
+        assert "once(function)" in summary
         [refusal] = await outcomes(c.ann.total())
         assert "private" not in str(refusal), "the caller may be somebody else"
 

@@ -8,17 +8,16 @@ from datetime import datetime
 from typing import Any
 
 import pytest
-from virtual import FaultyCluster, deploy, entries, until, virtual
+from payload_codecs import Encrypting
+from virtual import FaultyCluster, entries, until, virtual
 
 from coterie import App, SchedulePolicy, step
-from coterie.access import ANYONE, EncryptionKeys, Principal, acting_as, principal
+from coterie.access import ANYONE, Principal, acting_as, principal
 from coterie.errors import AlreadyExists, InvalidArgument, InvalidConfiguration, NotFound, TooLarge
 from coterie.gateway.admin.doctor import doctor
 from coterie.gateway.admin.schedules import pause_schedule, schedules
-from coterie.security.rekey import rekey
 
 EVERY_TICK = SchedulePolicy(missed="all", overlap="queue")
-KEY = "k" * 32
 
 
 class UndeliverableError(Exception):
@@ -28,8 +27,8 @@ class UndeliverableError(Exception):
 class Post(FaultyCluster):
     """`sent` has the argument and the principal of each run."""
 
-    def __init__(self, nodes: int = 1, limit: int = 100, **options: Any) -> None:
-        app = App("post")
+    def __init__(self, nodes: int = 1, limit: int = 100, codec: Any = None, **options: Any) -> None:
+        app = App("post", payload_codec=codec)
         app.error(UndeliverableError)
         self.sent: list[tuple[str, Principal]] = []
 
@@ -134,7 +133,7 @@ async def test_a_replay_changes_no_schedule_again() -> None:
 @virtual
 async def test_a_schedule_belongs_to_whoever_has_added_it_and_is_as_secret_as_its_runs() -> None:
     ada, eve = Principal("user", "ada"), Principal("user", "eve")
-    async with Post(allow=ANYONE, encrypt=EncryptionKeys(KEY)) as c:
+    async with Post(allow=ANYONE, codec=Encrypting()) as c:
         with acting_as(ada):
             job = await c.letters.add("one", "a secret", every_s=10)
         with acting_as(eve):
@@ -172,32 +171,6 @@ async def test_their_number_is_limited() -> None:
         await c.letters.add("more", "ada", every_s=1e6)
         with pytest.raises(TooLarge):
             await c.letters.add("7", "ada", every_s=1e6)
-
-
-@pytest.mark.parametrize("old", [None, EncryptionKeys("o" * 32)], ids=["plain", "encrypted"])
-@virtual
-async def test_rekey_rewrites_the_arguments_and_disturbs_no_tick(old: EncryptionKeys | None) -> None:
-    both, new = (
-        Post(encrypt=EncryptionKeys(KEY, "o" * 32, accept_plaintext=True)),
-        Post(encrypt=EncryptionKeys(KEY)),
-    )
-
-    async def states(**options: bool) -> list[tuple[str, int]]:
-        found = await rekey(c.nodes[0].runtime, **options)
-        return [(each.state, each.values) for each in found if "schedules" in each.place]
-
-    async with Post(encrypt=old) as c:
-        await c.letters.add("one", "slow", every_s=1e6)
-        await deploy(c, both.app)
-        await (await both.letters.get("one")).trigger()
-        await until(both.readers)
-        assert await states(dry_run=True) == [("remaining", 1)]
-        assert (await states(), await states()) == ([("rewritten", 1)], [])
-        await asyncio.sleep(40)
-        await deploy(c, new.app)
-        job = await new.letters.get("one")
-        assert job.arguments == {"reader": "slow"}
-        assert [(run.status, run.attempt) for run in await job.history()] == [("done", 1)]
 
 
 @virtual

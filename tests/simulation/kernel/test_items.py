@@ -18,10 +18,10 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
+from payload_codecs import Encrypting
 from virtual import FaultyCluster, virtual
 
 from coterie import App, gather, once, step
-from coterie.access import EncryptionKeys
 from coterie.errors import Parked
 
 pytestmark = pytest.mark.exhaustive
@@ -291,8 +291,8 @@ async def test_an_item_stays_one_if_it_replaces_the_previous_one_in_a_global(nam
 @virtual
 async def test_the_same_holds_with_encryption(again: str, keys: str) -> None:
     def encrypted(keys: str) -> tuple[App, Any]:
-        app = App("encrypted")
-        return app, app.task(encrypt=EncryptionKeys(*(each * 32 for each in keys)))(CODE[of_a_while])
+        app = App("encrypted", payload_codec=Encrypting(keys))
+        return app, app.task(CODE[of_a_while])
 
     first, work = encrypted("k")
     async with FaultyCluster(first, nodes=1) as cluster:

@@ -11,6 +11,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
+from payload_codecs import Encrypting
 from virtual import Fault, FaultyCluster, deploy, entries, increment, virtual
 
 from coterie import (
@@ -31,7 +32,7 @@ from coterie import (
     step,
     wait_for,
 )
-from coterie.access import EncryptionKeys, Principal, acting_as, principal
+from coterie.access import Principal, acting_as, principal
 from coterie.errors import (
     Conflict,
     DeadlineExceeded,
@@ -404,7 +405,7 @@ async def test_a_method_that_has_answered_does_not_run_again_after_a_crash() -> 
 @pytest.mark.parametrize("kind", ["message", "handler"])
 @virtual
 async def test_what_encrypted_work_learns_from_outside_is_not_readable(kind: str) -> None:
-    app = App("secrets")
+    app = App("secrets", payload_codec=Encrypting())
 
     async def code() -> None:
         await once(lambda: "the token")
@@ -414,10 +415,10 @@ async def test_what_encrypted_work_learns_from_outside_is_not_readable(kind: str
         return b"".join(entry.value for entry in await read_all(cluster.store, "secrets/"))
 
     stored = list[bytes]()
-    run = hosted(app, kind, code, encrypt=EncryptionKeys("k" * 43 + "="))
+    run = hosted(app, kind, code)
     async with FaultyCluster(app, nodes=1) as cluster:
         await run()
-        assert b"the value of once" in stored[0]
+        assert b"effect" in stored[0], "a page is stored"
         assert b"the token" not in stored[0]
 
 

@@ -16,10 +16,10 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
+from payload_codecs import Encrypting
 from virtual import FaultyCluster, entries, increment, virtual
 
 from coterie import Actor, App, Retry, Transaction, idempotent, once, step
-from coterie.access import EncryptionKeys
 from coterie.crdt import PNCounter
 from coterie.errors import DeadlineExceeded, InvalidArgument, Parked, RemoteError, Unavailable
 from coterie.kernel.executions import execution
@@ -382,8 +382,8 @@ async def test_a_transaction_may_read_through_handles_but_not_act(how: str, call
 
 @virtual
 async def test_what_comes_from_an_encrypted_map_is_not_readable_in_a_journal() -> None:
-    app, secret = App("secrets"), "4111 1111 1111 1111"
-    twice, cards = Twice(app), app.map("cards", str, encrypt=EncryptionKeys("k" * 43 + "="))
+    app, secret = App("secrets", payload_codec=Encrypting()), "4111 1111 1111 1111"
+    twice, cards = Twice(app), app.map("cards", str)
 
     @app.transactional
     async def copy(txn: Transaction) -> str:

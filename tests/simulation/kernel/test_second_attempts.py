@@ -14,6 +14,7 @@ from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
 import pytest
+from payload_codecs import Encrypting
 from virtual import FaultyCluster, deploy, entries, increment, until, virtual
 
 from coterie import (
@@ -31,7 +32,7 @@ from coterie import (
     sleep,
     step,
 )
-from coterie.access import EncryptionKeys, Principal, acting_as
+from coterie.access import Principal, acting_as
 from coterie.crdt import AddWinsSet, PNCounter
 from coterie.errors import Conflict, DeadlineExceeded, InvalidArgument, Parked, TimedOut, Unavailable
 from coterie.events.dead_letters import DeadLetters
@@ -39,7 +40,6 @@ from coterie.kernel import NodeConfig
 from coterie.kernel.commits import erase
 from coterie.node import Node
 from coterie.node.moved import Move, write_move
-from coterie.ports.codec.encryption import ENCRYPTED
 from coterie.testing import Cluster
 
 
@@ -325,8 +325,8 @@ async def test_a_dead_letter_keeps_its_time_offset_and_headers_and_the_result_of
 
 @virtual
 async def test_the_journal_of_an_encrypted_event_is_encrypted() -> None:
-    app, keys = App("cards"), EncryptionKeys("a" * 40)
-    seen, topic = app.map("seen", int), app.topic("orders", int, encrypt=keys)
+    app = App("cards", payload_codec=Encrypting())
+    seen, topic = app.map("seen", int), app.topic("orders", int)
 
     @app.service
     class Vault:
@@ -347,7 +347,7 @@ async def test_the_journal_of_an_encrypted_event_is_encrypted() -> None:
         await topic.publish(10)
         await until(lambda: seen.get("cards"))
         stored = b"".join(each.value for each in await entries(cluster.store, app))
-    assert ENCRYPTED + keys.current() in stored
+    assert b"effect" in stored, "a page is stored"
     assert b"4111-secret" not in stored
 
 

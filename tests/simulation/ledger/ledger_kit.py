@@ -143,10 +143,11 @@ def shop(
     *,
     origin: str = ORIGIN,
     topic: Any = None,
+    codec: Any = None,
     **options: Any,
 ) -> Shop:
     """Return a new program. Two of its witnesses, if it has any, are a quorum."""
-    signer, app = Signer(origin, sha256(origin.encode()).digest()), App("shop")
+    signer, app = Signer(origin, sha256(origin.encode()).digest()), App("shop", payload_codec=codec)
     quorum = (
         f"group two 2 {' '.join(each.name for each in witnesses)}\nquorum two" if witnesses else "quorum none"
     )

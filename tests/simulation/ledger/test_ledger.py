@@ -15,11 +15,12 @@ import msgspec
 import pytest
 from ledger_kit import ORIGIN, Cluster, Sale, Shop, root_of, shop, witnessing
 from msgspec.structs import replace
+from payload_codecs import Encrypting
 from seeds import exhaustive
 from virtual import deploy, entries, simulate, until, virtual
 
 from coterie import App, Event, Topic, Transaction, step
-from coterie.access import EncryptionKeys, Principal, Role, acting_as, verify_receipt
+from coterie.access import Principal, Role, acting_as, verify_receipt
 from coterie.errors import (
     CorruptData,
     CoterieError,
@@ -36,7 +37,6 @@ from coterie.ports.log import Record as LogRecord
 from coterie.ports.store import Commit, Put
 from coterie.security.ledger.receipts import Proof
 from coterie.security.ledger.records import id_key
-from coterie.security.rekey import rekey
 
 by_id = attrgetter("id")
 
@@ -93,8 +93,7 @@ def test_each_event_is_in_one_tree_once_under_faults(seed: int, tmp_path: Path) 
 
 @virtual
 async def test_a_transaction_appends_and_a_step_erases(tmp_path: Path) -> None:
-    keys = EncryptionKeys("k" * 32)
-    it, attempts = shop(tmp_path, id=by_id, topic={"encrypt": keys}), []
+    it, attempts = shop(tmp_path, id=by_id, codec=Encrypting()), []
 
     @it.app.transactional
     async def sell_two(txn: Transaction) -> None:
@@ -382,26 +381,6 @@ async def test_a_header_is_no_id(tmp_path: Path) -> None:
         assert await values(it) == [*[Sale("same")] * 3, Sale("named")]
         await until(lambda: len(headers) == 4)
         assert headers == [(("id", b"a"),)] * 4
-
-
-@pytest.mark.slow
-@virtual
-async def test_the_records_outlive_their_first_key(tmp_path: Path) -> None:
-    old, new = "o" * 32, "n" * 32
-    it = shop(tmp_path, topic={"encrypt": EncryptionKeys(old), "retention_s": 60}, id=by_id)
-    async with Cluster(it.app, nodes=1) as cluster:
-        await sell(it, 0, 3)
-        it = shop(tmp_path, topic={"encrypt": EncryptionKeys(new, old), "retention_s": 60}, id=by_id)
-        await deploy(cluster, it.app)
-        await asyncio.sleep(600)  # The topic has no old event any more.
-        found = await rekey(cluster.nodes[0].runtime)
-        assert [(each.place, each.state) for each in found] == [("map sales.records", "rewritten")]
-        assert await rekey(cluster.nodes[0].runtime) == []
-        it = shop(tmp_path, topic={"encrypt": EncryptionKeys(new), "retention_s": 60}, id=by_id)
-        await deploy(cluster, it.app)
-        assert await values(it) == [Sale("0"), Sale("1"), Sale("2")]
-        assert verify_receipt(await it.ledger.prove("1"), it.policy).position == 1
-        assert await it.ledger.verify() == 3
 
 
 def wider_shop() -> tuple[App, Topic[Sale]]:

@@ -10,15 +10,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from payload_codecs import Encrypting
 from replica_site import Site, add, carts, simulated, until
 
 from coterie import App, CoterieError
-from coterie.access import EncryptionKeys
 from coterie.crdt import Register
 from coterie.errors import AlreadyExists, CorruptData, Outcome, ProtocolError, Unavailable
+from coterie.ports.codec import PLAIN_PAYLOADS
 from coterie.ports.log import Record, Stored
 from coterie.ports.system import SystemEntropy
-from coterie.security.rekey import rekey
 from coterie.state.crdt import EMPTY, delete
 from coterie.state.merged.changes import Change, Layer, Mutator
 from coterie.state.merged.gossip import News
@@ -157,34 +157,24 @@ async def test_a_torn_journal_loses_only_the_write_that_was_torn(site: Site) -> 
 
 @pytest.mark.slow
 @simulated
-async def test_files_and_the_engine_are_encrypted_and_follow_a_new_key(site: Site) -> None:
-    async def start(*keys: str, host: str = "a") -> Any:
-        program, encrypt = App("shop"), EncryptionKeys(*keys) if keys else None
-        cards = program.map("cards", Register[str], consistency="eventual", encrypt=encrypt)
+async def test_files_and_the_engine_are_encrypted_and_need_their_key(site: Site) -> None:
+    async def start(keys: str, host: str = "a") -> Any:
+        program = App("shop", payload_codec=Encrypting(keys) if keys else None)
+        cards = program.map("cards", Register[str], consistency="eventual")
         await site.start(host, program)
         return cards
 
-    old, new = "o" * 32, "n" * 32
-    await site.on("a", (await start(old)).put("secret key", "secret value", durable=True))
+    await site.on("a", (await start("o")).put("secret key", "secret value", durable=True))
     await asyncio.sleep(TIDY_S)
     engine = site.engine.memory
     stored = [each.value or b"" for each in engine.store.snapshot("shop/").changes]
     stored += [each.record.value for each in (await engine.log.read("shop._copies.cards", 0, 0)).records]
     assert b"secret" not in b"".join([*site.files("a").values(), *stored])
-    await start(new, old, host="b")
-    findings = await site.on("b", rekey(site.nodes["b"].runtime))
-    assert {each.place for each in findings} == {"copy of cards on a", "map cards"}
-    site.world.kill("b")
-    with pytest.raises(Unavailable, match="b did not say"):
-        await site.on("a", rekey(site.nodes["a"].runtime))
-    for keys in ([], [new]):
-        with pytest.raises(CorruptData, match="is encrypted"):
-            await start(*keys)
-    await start(new, old)
-    await asyncio.sleep(4 * TIDY_S)
-    assert not await site.on("a", rekey(site.nodes["a"].runtime))
+    for keys in ("", "n"):
+        with pytest.raises(CorruptData, match="payload codec"):
+            await start(keys)
     for host in "ac":
-        assert await site.contents(host, await start(new, host=host)) == {"secret key": "secret value"}
+        assert await site.contents(host, await start("no", host=host)) == {"secret key": "secret value"}
 
 
 def forgeries() -> list[Change]:
@@ -229,7 +219,7 @@ async def test_all_nodes_skip_a_malformed_record(site: Site, caplog: pytest.LogC
     records = [Delivered(follower.replica.logged.generation, [each]) for each in forgeries()]
 
     async def append() -> None:
-        for value in (b"", b"\xc1", *map(follower.seal.encode, records)):
+        for value in (b"", b"\xc1", *map(follower.codec.encode, records)):
             await follower.log.append(follower.topic, 0, [Record(value)])
 
     await site.on("a", append())
@@ -240,7 +230,7 @@ async def test_all_nodes_skip_a_malformed_record(site: Site, caplog: pytest.LogC
 
 
 async def opened() -> Storage[Replica]:
-    storage = Storage(Path("/data/replica"), {"carts": None}, SystemEntropy(), Replica)
+    storage = Storage(Path("/data/replica"), ["carts"], PLAIN_PAYLOADS, SystemEntropy(), Replica)
     await storage.open()
     return storage
 

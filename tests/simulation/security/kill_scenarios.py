@@ -1,4 +1,4 @@
-"""A host loses power at the commit that the seed names, and starts again: `rekey` and exported calls.
+"""A host loses power at the commit that the seed names, and starts again, during calls to an export.
 
 Each scenario returns the number of commits. With the seed 0, nobody dies.
 """
@@ -11,18 +11,15 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from coterie import App, CoterieError, Transaction, idempotency_key, idempotent
-from coterie.access import EncryptionKeys, Role, principal
+from coterie.access import Role, principal
 from coterie.engines.memory.watches import MemoryWatch
 from coterie.errors import Unavailable
 from coterie.kernel import Runtime
 from coterie.node import NodeConfig, connect
 from coterie.ports.store import Batch
-from coterie.security.rekey import rekey
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import open_ports, run_node
 from coterie.testing.simulation.standin import StandIn
-
-OLD, NEW = "o" * 32, "n" * 32
 
 
 class Killer(MemoryWatch):
@@ -58,44 +55,6 @@ async def retried(call: Callable[[], Awaitable[Any]], error: type[Exception] = U
     return await call()
 
 
-async def rekeying(world: World, engine: StandIn, victim: str) -> Killer:
-    """After an interrupted and repeated `rekey`, the new key alone reads every value. No write is lost."""
-
-    def program(*keys: str) -> App:
-        app = App("shop")
-        app.map("notes", int, encrypt=EncryptionKeys(*keys))
-        return app
-
-    async def operator() -> None:
-        async with opened(engine, program(NEW, OLD)) as runtime:
-            await rekey(runtime)
-
-    async with opened(engine, app := program(OLD)):
-        for key in "abcdef":
-            await app.maps["notes"].put(key, 0)
-    killer = Killer(engine, victim)
-    async with opened(engine, app := program(NEW, OLD)):
-        scan = engine.memory.store.scan
-
-        async def scan_and_race(prefix: str, **options: Any) -> Any:
-            page = await scan(prefix, **options)
-            if prefix.startswith("shop/map/") and not scanned.is_set():
-                scanned.set()
-                await asyncio.sleep(0.5)
-            return page
-
-        engine.memory.store.scan, scanned = scan_and_race, asyncio.Event()
-        await world.start("operator", operator)
-        await scanned.wait()
-        await app.maps["notes"].put("b", 1)
-        await app.maps["notes"].delete("f")
-        await asyncio.sleep(30)
-    async with opened(engine, app := program(NEW)):
-        found = {item.key: item.value async for item in app.maps["notes"].scan()}
-    assert found == {"a": 0, "b": 1, "c": 0, "d": 0, "e": 0}, found
-    return killer
-
-
 async def exporting(world: World, engine: StandIn, victim: str) -> Killer:
     """Two apps call an export with the same idempotency key. Each is charged once, under its own name."""
     shop = App("shop")
@@ -125,7 +84,7 @@ async def exporting(world: World, engine: StandIn, victim: str) -> Killer:
     return killer
 
 
-SCENARIOS = {"operator": rekeying, "provider": exporting}
+SCENARIOS = {"provider": exporting}
 
 
 def dying(victim: str) -> Any:

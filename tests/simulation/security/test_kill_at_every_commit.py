@@ -1,4 +1,4 @@
-"""`rekey` and exported calls survive a loss of power at each of their commits."""
+"""Exported calls survive a loss of power at each of their commits."""
 
 from __future__ import annotations
 

@@ -11,12 +11,10 @@ from functools import partial
 from typing import Any
 
 from coterie import App, CoterieError, Transaction, idempotency_key, idempotent
-from coterie.access import EncryptionKeys
 from coterie.engines.memory.watches import MemoryWatch
 from coterie.errors import Unavailable
 from coterie.kernel.reading import read_all
 from coterie.ports.context import current
-from coterie.security.rekey import rekey
 from coterie.state.strong.catalog import Catalog
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import connected, run_node
@@ -30,9 +28,9 @@ FAULTS = ("partition", "latency", "pause", "kill", "clock", "engine", "schedule"
 class Program:
     """One version of the program."""
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(self) -> None:
         self.app = App("club")
-        self.seats = self.app.map("seats", int, **options)
+        self.seats = self.app.map("seats", int)
         self.total = self.app.map("total", int)
 
 
@@ -177,19 +175,6 @@ async def wrong_clock_alone(u: Universe) -> None:
         assert await program.seats.get("x") == 1
         await asyncio.sleep(4)
         assert await u.keys("map/") == []
-
-
-async def rotating_keys(u: Universe) -> None:
-    """After `rekey`, the new key alone reads the entries, and entries still expire."""
-    old, new = "o" * 32, "n" * 32
-    async with u.caller(Program(encrypt=EncryptionKeys(old))) as p:
-        await p.seats.put("x", 15, ttl_s=30)
-    async with u.caller(Program(encrypt=EncryptionKeys(new, old))):
-        assert {each.state for each in await rekey(runtime())} == {"rewritten"}
-    async with u.caller(Program(encrypt=EncryptionKeys(new))) as p:
-        assert await p.seats.get("x") == 15
-        await asyncio.sleep(32)
-    assert await u.keys("map/") == await u.keys("expiry/") == []
 
 
 async def killed_at_a_commit(u: Universe) -> int:

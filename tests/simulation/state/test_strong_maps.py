@@ -10,9 +10,10 @@ from functools import wraps
 from typing import Any
 
 import pytest
+from payload_codecs import Encrypting
 
 from coterie import App, Transaction
-from coterie.access import EncryptionKeys, Principal, Role, acting_as
+from coterie.access import Principal, Role, acting_as
 from coterie.errors import (
     Conflict,
     Fenced,
@@ -220,10 +221,9 @@ async def test_handlers_that_share_a_commit_keep_deadlines() -> None:
 
 @virtual
 async def test_rules_apply_and_encrypted_values_stay_hidden() -> None:
-    club = App("club")
+    club = App("club", payload_codec=Encrypting())
     staff = club.grant(Role("staff"), to=["user:ada"])
-    options = {"encrypt": EncryptionKeys("k" * 32), "read": staff, "write": staff}
-    notes = club.map("notes", str, **options)
+    notes = club.map("notes", str, read=staff, write=staff)
     async with Cluster(club, nodes=1) as cluster:
         await notes.put("of a", "diagnosis", ttl_s=60)
         assert await keys(notes.scan()) == ["of a"]

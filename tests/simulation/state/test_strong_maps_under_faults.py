@@ -10,7 +10,6 @@ from strong_map_scenarios import (
     batches_in_a_storm,
     expiry_in_a_storm,
     killed_at_a_commit,
-    rotating_keys,
     simulate,
     wrong_clock_alone,
     wrong_clocks,
@@ -28,7 +27,6 @@ STORMS = (
     [
         wrong_clock_alone,
         wrong_clocks,
-        rotating_keys,
     ],
 )
 def test_the_promise_holds(scenario: Any) -> None:

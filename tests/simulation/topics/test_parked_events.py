@@ -20,7 +20,7 @@ from coterie.gateway.admin.doctor import doctor
 from coterie.gateway.admin.topics import dead_letters, drop_dead_letters, replay_dead_letters
 from coterie.node import NodeConfig
 from coterie.node.data import EngineData, import_data
-from coterie.ports.codec.encryption import MissingKey
+from coterie.ports.codec import UndecodablePayload
 from coterie.ports.context import current
 from coterie.ports.system import SystemClock
 
@@ -251,7 +251,7 @@ async def test_a_batch_whose_journal_cannot_be_read_is_not_split(monkeypatch: py
 
         async def unreadable(prefix: str, **options: Any) -> Any:
             if prefix.endswith(f"/{1:016}/"):
-                raise MissingKey("its key is missing")
+                raise UndecodablePayload("its key is missing")
             return await scan(prefix, **options)
 
         with monkeypatch.context() as patch:

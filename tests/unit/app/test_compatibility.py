@@ -15,7 +15,6 @@ import pydantic
 import pytest
 
 from coterie import App
-from coterie.access import EncryptionKeys
 from coterie.cli import main
 from coterie.errors import InvalidArgument
 from coterie.events import Json
@@ -263,8 +262,7 @@ def test_workflows() -> None:
     assert verdicts(new, old)["the workflow 'wider'"] == "breaks"
 
 
-def test_versions_patches_and_keys_of_workflows() -> None:
-    keys = EncryptionKeys("k" * 32)
+def test_versions_and_patches_of_workflows() -> None:
 
     def program(**options: Any) -> App:
         app = App("shop")
@@ -280,9 +278,6 @@ def test_versions_patches_and_keys_of_workflows() -> None:
     what = "the workflow 'checkout'"
     assert verdicts(program(), program(patches=("gift",))) == {what: "compatible"}
     assert verdicts(program(patches=("gift",)), program()) == {what: "two steps"}
-    assert verdicts(program(), program(encrypt=keys)) == {what: "two steps"}
-    assert verdicts(program(encrypt=keys), program()) == {what: "two steps"}
-    assert verdicts(program(encrypt=keys), program(encrypt=keys)) == {}
 
 
 def test_signals_queries_and_queues() -> None:

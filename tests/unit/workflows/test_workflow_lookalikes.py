@@ -15,11 +15,11 @@ from uuid import uuid4
 
 import httpx
 import pytest
+from payload_codecs import Encrypting
 from sqlalchemy.orm import DeclarativeBase, Mapped, make_transient_to_detached, mapped_column
 from virtual import FaultyCluster, simulate, virtual
 
 from coterie import App, Workflow, first, gather, sleep, step
-from coterie.access import EncryptionKeys
 from coterie.errors import Parked
 
 pytestmark = pytest.mark.exhaustive
@@ -586,10 +586,10 @@ async def test_a_cancel_does_not_undo_the_wrong_item() -> None:
     assert "not b" not in sent
 
 
-def encrypted(*keys: str) -> tuple[App, Workflow[[], None]]:
-    app = App("encrypted")
+def encrypted(keys: str) -> tuple[App, Workflow[[], None]]:
+    app = App("encrypted", payload_codec=Encrypting(keys))
 
-    @app.workflow(encrypt=EncryptionKeys(*(each * 32 for each in keys)))
+    @app.workflow
     async def send_in_branches() -> None:
         await gather((step(Parsing(name).send) for name in names), limit=1)
 
@@ -603,7 +603,7 @@ async def test_the_same_holds_in_branches_and_with_encryption(again: str, keys: 
     app, workflow = encrypted("k")
     async with FaultyCluster(app, nodes=1) as cluster:
         await workflow.options(id="it").start()
-        cluster.app, workflow = encrypted(*keys)
+        cluster.app, workflow = encrypted(keys)
         await replace_node(cluster, again)
         if again == "ab":
             await workflow.handle("it").result()

@@ -6,15 +6,14 @@ import asyncio
 from typing import Any
 
 import pytest
+from payload_codecs import Encrypting
 from virtual import deploy, entries, on_cluster, virtual
 
 from coterie import App, step, wait_for
-from coterie.access import EncryptionKeys
-from coterie.errors import CorruptData, InvalidConfiguration, Parked, TooLarge
+from coterie.errors import CorruptData, Parked, TooLarge
 from coterie.ports.store import Entry
 from coterie.testing import Cluster
 
-OLD, NEW = "o" * 32, "n" * 40
 app = App("values")
 go = app.signal("go", str)
 shown = app.query("shown", str)
@@ -131,12 +130,12 @@ async def test_a_value_above_the_limit_is_refused(monkeypatch: pytest.MonkeyPatc
         await large("x", 200_000)
 
 
-def secret_app(keys: EncryptionKeys | None) -> tuple[App, Any]:
-    app = App("values")
+def secret_app(codec: Encrypting | None) -> tuple[App, Any]:
+    app = App("values", payload_codec=codec)
     app.signal("go", str)
     query = app.query("shown", str)
 
-    @app.workflow(encrypt=keys)
+    @app.workflow
     async def whisper(word: str) -> str:
         query.set(f"{word} shown")
         told = await step(grow, word, 2)
@@ -147,7 +146,7 @@ def secret_app(keys: EncryptionKeys | None) -> tuple[App, Any]:
 
 @virtual
 async def test_encrypted_values_can_be_read_only_with_the_key() -> None:
-    app, whisper = secret_app(EncryptionKeys(OLD))
+    app, whisper = secret_app(Encrypting("o"))
     async with Cluster(app, nodes=1) as cluster:
         run = await whisper.options(id="1").start("secret")
         await run.signal(go, " told secretly")
@@ -162,36 +161,17 @@ async def test_encrypted_values_can_be_read_only_with_the_key() -> None:
 
 @virtual
 async def test_keys_can_be_replaced_while_runs_wait() -> None:
-    app, whisper = secret_app(EncryptionKeys(OLD))
+    app, whisper = secret_app(Encrypting("o"))
     async with Cluster(app, nodes=1) as cluster:
         await whisper.options(id="1").start("secret")
         await asyncio.sleep(1)
 
         app, whisper = secret_app(None)
         await deploy(cluster, app)
-        with pytest.raises(CorruptData, match="are encrypted"):
+        with pytest.raises(CorruptData, match="this program has none"):
             await whisper.handle("1").query(shown)
 
-        app, whisper = secret_app(EncryptionKeys(NEW, OLD))
+        app, whisper = secret_app(Encrypting("no"))
         await deploy(cluster, app)
         await whisper.handle("1").signal(go, "!")
         assert await whisper.options(id="1").run("secret") == "secretsecret!"
-
-
-def test_keys_that_are_none_are_refused() -> None:
-    with pytest.raises(InvalidConfiguration, match="at least 32 random characters"):
-        EncryptionKeys("short")
-    keys, others = EncryptionKeys(OLD), EncryptionKeys(NEW)
-    sealed = keys.encrypt(b"x", "map", "a", bytes)
-    assert keys.decrypt(sealed, "map", "a") == b"x"
-    assert "secret" not in repr(keys) or OLD not in repr(keys)
-    for scope, place, value in (
-        ("map", "b", sealed),
-        ("top", "a", sealed),
-        ("map", "a", sealed[:-1]),
-        ("map", "a", sealed[:7]),
-    ):
-        with pytest.raises(CorruptData, match="was changed, or is in a wrong place"):
-            keys.decrypt(value, scope, place)
-    with pytest.raises(CorruptData, match="a key that this program does not have"):
-        others.decrypt(sealed, "map", "a")

@@ -12,11 +12,11 @@ from typing import Any
 
 import msgspec
 import pytest
+from payload_codecs import Encrypting
 from virtual import simulate
 
 from coterie import App, gather, now, patched, sleep, step, wait_for
-from coterie.access import EncryptionKeys
-from coterie.errors import CorruptData, InvalidArgument
+from coterie.errors import InvalidArgument
 from coterie.gateway.admin.workflows import runs_of
 from coterie.testing import Cluster, replay_workflows
 from coterie.testing.replays import RecordedRuns, record_run
@@ -62,8 +62,8 @@ async def thank(name: str) -> None:
 approved = App("shop").signal("approved", bool)
 
 
-def program(body: Body, **options: Any) -> App:
-    app = App("shop")
+def program(body: Body, codec: Any = None, **options: Any) -> App:
+    app = App("shop", payload_codec=codec)
     app.error(Declined)
     app.signal("approved", bool)
     app.workflow(name="checkout", **options)(body)
@@ -222,13 +222,10 @@ def test_versions_and_patches_that_are_gone(tmp_path: Path) -> None:
         replay(program(polite, version=2), file)
 
 
-def test_encrypted_values_stay_encrypted_in_the_file(tmp_path: Path) -> None:
-    keys = EncryptionKeys("k" * 32)
-    file = recorded(tmp_path, program(checkout, encrypt=keys), ("secret tea", 5))
-    assert "secret tea" not in file.read_text()
-    replay(program(checkout, encrypt=keys), file)
-    with pytest.raises(CorruptData, match="with a key that this program does not have"):
-        replay(program(checkout, encrypt=EncryptionKeys("n" * 32)), file)
+def test_the_file_has_decoded_values_and_needs_no_payload_codec(tmp_path: Path) -> None:
+    file = recorded(tmp_path, program(checkout, Encrypting()), ("secret tea", 5))
+    assert "secret tea" in file.read_text()
+    replay(program(checkout), file)
 
 
 @pytest.mark.parametrize(

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from payload_codecs import Encrypting
 from virtual import FaultyCluster, entries, on_cluster, until, virtual
 
 from coterie import App, step, wait_for
-from coterie.access import EncryptionKeys
 from coterie.errors import Conflict, InvalidArgument, InvalidConfiguration, KeyReused, Parked
 from coterie.testing import Cluster
 
-app = App("bank")
+app = App("bank", payload_codec=Encrypting())
 withdraw = app.update("withdraw", int, answer=str, validate=lambda cents: cents > 0)
 progress = app.query("progress", int)
 seen: list[object] = []
@@ -23,7 +23,7 @@ def _forget() -> None:
     seen.clear()
 
 
-@app.workflow(encrypt=EncryptionKeys("k" * 32))
+@app.workflow
 async def account(left: int) -> int:
     while left > 0:
         request = await wait_for(withdraw)

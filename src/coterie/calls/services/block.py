@@ -78,7 +78,7 @@ class ServiceBlock(Block):
             entropy=runtime.ports.entropy,
             retention_s=runtime.config.replies_s,
             claim_s=runtime.lease_s,
-            results=runtime.results,
+            payload_hook=runtime.app.payload_hook,
         )
         self.metrics: PolicyMetrics = runtime.operations.observe(PolicyMetrics())
         self._bindings: list[ServiceBinding] = []

@@ -10,6 +10,7 @@ from ...errors import InvalidConfiguration
 from ...kernel.declarations import Declarations, checked_name
 from ...kernel.rules import Rule, Who
 from ...ports.annotations import signature_of
+from ...ports.codec import PayloadCodec, PayloadHook
 from ..resilience import AdaptiveLimitConfig, Balancer, Policy, QueueConfig
 from .client import ClientSpec, make_client
 from .contracts import Export, Provider
@@ -33,8 +34,10 @@ class ServiceDeclarations(Declarations):
         policy: Policy | None = None,
         limit: int | AdaptiveLimitConfig | None = None,
         queue: QueueConfig | None = None,
+        payload_codec: PayloadCodec | None = None,
     ) -> None:
         super().__init__(name)
+        self.payload_hook: PayloadHook = PayloadHook(payload_codec)
         self.policy: Policy | None = policy
         """The policy of all clients, unless a service, a method or a client has its own."""
         self.admission: Admission | None = None

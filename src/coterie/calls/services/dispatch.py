@@ -480,12 +480,10 @@ class Dispatcher:
                 reply = hosted.encode(
                     await execution.answer(partial(hosted.call, *arguments), replies.is_kept)
                 )
-            return reply if replies.results is None else await replies.results.keep(reply)
+            return replies.payload_hook.encode(reply)
 
         reply = await replies.run(hosted.spec, key, arguments, work, caller)
-        if replies.results is not None:
-            reply = await replies.results.read(reply)
-        return hosted.spec.decode_result(reply)
+        return hosted.spec.decode_result(replies.payload_hook.decode_result(reply))
 
     def _unknown(self, target: str, *, streaming: bool) -> Failure:
         target = target.partition("(")[0]

@@ -146,7 +146,7 @@ class _Declared(msgspec.Struct, frozen=True, eq=False):
         # A replay runs the function again, for the sake of its steps, but the first value counts.
         value = spec.result.encode(await self.function(*args, **kwargs))
         name = f"the fallback of {spec.target}"
-        return spec.decode_result(await recorded(name, partial(_given, value), bytes, keys=spec.encrypt))
+        return spec.decode_result(await recorded(name, partial(_given, value), bytes))
 
     async def _send(
         self, binding: ServiceBinding, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call

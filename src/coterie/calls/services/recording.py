@@ -97,9 +97,7 @@ async def _call_recorded(
     by_quorum: bool,
 ) -> Any:
     key = here.key if method.keeps_replies or binding.deduplicates else None
-    ask = Ask(
-        f"call {method.target}", digest_of((arguments, key)), method.encrypt or scope.pages.journal.encrypt
-    )
+    ask = Ask(f"call {method.target}", digest_of((arguments, key)))
     # What another app has done cannot be seen from here. A kept reply may stand for an effect outside.
     is_effect = binding.is_foreign or key is not None or (method.keeps_replies and not binding.deduplicates)
     only_reads = method.is_reentrant or (by_quorum and not is_effect)
@@ -158,8 +156,7 @@ async def stream_in_scope(
     execution = recording()
     if execution is not None or isinstance(current_scope(), NoEffects):
         here = _with_caller(binding, here, Caller())
-    keys = method.encrypt or (None if execution is None else execution.pages.journal.encrypt)
-    ask, replayed = Ask(f"an item of {method.target}", digest_of(arguments), keys), deque[bytes]()
+    ask, replayed = Ask(f"an item of {method.target}", digest_of(arguments)), deque[bytes]()
     async with aclosing(stream(here)) as items:
         while execution is not None and recording() is execution:
             async with RecordedStep(execution, ask) as step:

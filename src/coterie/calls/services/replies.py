@@ -43,13 +43,12 @@ from ...errors import (
 from ...kernel import Execution, Journal, Retention
 from ...kernel.claims import Claim, LeasedClaim
 from ...kernel.commits import fitting
-from ...kernel.executions import Payloads
 from ...kernel.membership import Membership
 from ...kernel.node_lease import NodeLeases
 from ...kernel.telemetry import Counter
 from ...ports.background import Background, cancel_and_wait, ignore_error
 from ...ports.clock import Clock
-from ...ports.codec import UNREADABLE
+from ...ports.codec import UNREADABLE, PayloadHook
 from ...ports.context import CURRENT, Caller, current, load_session, save_session
 from ...ports.entropy import Entropy
 from ...ports.store import Check, Commit, Put, Store
@@ -123,9 +122,9 @@ class Replies:
         entropy: Entropy,
         retention_s: float,
         claim_s: float,
-        results: Payloads | None,
+        payload_hook: PayloadHook,
     ) -> None:
-        self.results: Payloads | None = results
+        self.payload_hook: PayloadHook = payload_hook
         self._store = store
         self._prefix = prefix
         self._membership = membership
@@ -182,13 +181,13 @@ class Replies:
 
         Its caller's journal has all that it needs.
         """
-        return Execution.called_by(caller, self._store, self.results)
+        return Execution.called_by(caller, self._store, self.payload_hook)
 
     def _execution(self, method: MethodSpec, name: str, claim: Claim, caller: Caller | None) -> Execution:
         if caller is not None and not method.repeatable:
             return self.execution_for(replace(caller, checks=(*caller.checks, *claim.checks), resent=True))
         prefix, lease = f"{self._prefix}~{name}/", self._retention.lease
-        journal = Journal(self._store, prefix, owner=claim, lease=lease, payloads=self.results)
+        journal = Journal(self._store, prefix, owner=claim, lease=lease, payload_hook=self.payload_hook)
         return Execution(journal, prefix, new=method.repeatable, repeatable=method.repeatable)
 
     def is_kept(self, error: BaseException) -> bool:

@@ -35,7 +35,6 @@ from ...ports.codec import (
     refuse_loss,
     type_name,
 )
-from ...ports.codec.encryption import EncryptionKeys
 from ..resilience import AdaptiveLimitConfig, Policy, Priority, QueueConfig
 from ..resilience.limit import check_limit
 from .methods import method_of, substituted, typevars_of
@@ -130,8 +129,6 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """Whether it is safe to run again from the top, and so needs no journal."""
     is_reentrant: bool = False
     """Whether it is a method of an actor that can only read."""
-    encrypt: EncryptionKeys | None = None
-    """The keys of the actor that it belongs to. They protect its replies in the journals of callers."""
     policy: Policy | None = None
     """The policy of the method itself (`@policy`), if it has one."""
     admission: Admission | None = None
@@ -445,7 +442,6 @@ def describe_method(service: str, name: str, function: Any, typevars: dict[Any, 
             keeps_replies=mark in {"kept", "repeatable"},
             repeatable=mark == "repeatable",
             is_reentrant=hasattr(function, "__coterie_reentrant__"),
-            encrypt=getattr(function, "__coterie_encrypt__", None),
             policy=getattr(function, "__coterie_policy__", None),
             priority=getattr(function, "__coterie_priority__", 1),
             admission=getattr(function, "__coterie_admission__", None),

@@ -327,7 +327,8 @@ class Coordinator:
         group, now = self._view.subscriptions[0], self._clock.time()
         place = group.topic.name, group.group, 0, int(now * 1e6)  # It has no offset, and needs an id.
         # It holds no event, so it is for no subscriber of the dead letters.
-        record, further = Record(encode(call), call.key), {CALL: self._view.name, ONLY: RELAY}
+        record = Record(self._view.payload_hook.encode(encode(call)), call.key)
+        further = {CALL: self._view.name, ONLY: RELAY}
         letter = letter_of(record, now, place, 1, error, store=txn.draft.store, **further)
         publisher = (group.dead_letter or group.topic).binding()
         put, outbox = await publisher.stage(letter)

@@ -208,7 +208,9 @@ class Fold(Operator):
         return self.then(txn, key.decode(), self.into.codec.decode(result)) if self.then else None
 
     def _folded(self, events: Iterable[Any], before: bytes = b"") -> bytes:
-        return self.into.encode(reduce(self.fold, events, self.into.codec.decode(before or self.initial)))
+        return self.into.encode_plain(
+            reduce(self.fold, events, self.into.codec.decode(before or self.initial))
+        )
 
     def _announce(self, key: str, results: Iterable[bytes], name: str = "") -> list[Call]:
         return [] if self.then is None else [Call(key, ((name or key).encode(), each)) for each in results]

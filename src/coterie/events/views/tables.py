@@ -7,7 +7,7 @@ import math
 import msgspec
 
 from ...kernel import Runtime
-from ...ports.codec import record_decoder
+from ...ports.codec import PayloadHook, record_decoder
 from ...state.strong import StrongMap
 from ...state.strong.catalog import Catalog
 from .operators import Buffered, Call, Cell
@@ -61,16 +61,16 @@ class Timer(msgspec.Struct, array_like=True, omit_defaults=True):
 class Tables:
     """The private maps of the view `name`. No map of a program can have a dot in its name."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, payload_hook: PayloadHook) -> None:
         self.control: StrongMap[Control] = StrongMap(f"{name}.control", Control)
         self.fired: StrongMap[str] = StrongMap(f"{name}.fired", str)
         """The last timer whose calls any version has made, moved `earlier` by that version's `delay_s`."""
-        self.calls: StrongMap[list[Call]] = StrongMap(f"{name}.calls", list[Call])
+        self.calls: StrongMap[list[Call]] = StrongMap(f"{name}.calls", list[Call], payload_hook=payload_hook)
         """Calls that have failed, by timer or by `QUEUE` and key. The live version makes them one by one."""
         # The keys of the others are `versioned`.
-        self.cells: StrongMap[bytes] = StrongMap(f"{name}.cells", bytes)
+        self.cells: StrongMap[bytes] = StrongMap(f"{name}.cells", bytes, payload_hook=payload_hook)
         """See `read_cell`. A map of `Cell` would go through a long buffer six times for each change."""
-        self.timers: StrongMap[Timer] = StrongMap(f"{name}.timers", Timer)
+        self.timers: StrongMap[Timer] = StrongMap(f"{name}.timers", Timer, payload_hook=payload_hook)
         self.positions: StrongMap[Position] = StrongMap(f"{name}.positions", Position)
         """By `topic/partition`."""
         self.watermarks: StrongMap[float] = StrongMap(f"{name}.watermarks", float)

@@ -24,6 +24,7 @@ from ...errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailabl
 from ...kernel import checked_name
 from ...kernel.commits import EXECUTION_KEYS, fitting
 from ...kernel.executions import is_outage, within_scope
+from ...ports.codec import PayloadHook
 from ...ports.log import Record, Stored
 from ...ports.store import Put, Store
 from ...state.strong import StrongMap, Transaction
@@ -111,6 +112,7 @@ class View:
         version: int,
         *,
         partial_rebuild: bool,
+        payload_hook: PayloadHook,
     ) -> None:
         if type(version) is not int or not 1 <= version <= _MAX_VERSIONS:
             raise InvalidConfiguration(f"the version of a view is 1 to {_MAX_VERSIONS}, not {version!r}")
@@ -129,7 +131,8 @@ class View:
         self.version: int = version
         self.operator: Operator = operator
         self.into: StrongMap[Any] | None = into
-        self.tables: Tables = Tables(name)
+        self.payload_hook: PayloadHook = payload_hook
+        self.tables: Tables = Tables(name, payload_hook)
         self.partial_rebuild: bool = partial_rebuild
         self.subscriptions: tuple[Subscription[Any], ...] = tuple(
             Subscription(
@@ -196,7 +199,10 @@ class View:
 
     def retried(self, letter: Record) -> Put:
         """Return the write that queues the call of a dead letter again."""
-        calls, call = self.tables.calls, msgspec.msgpack.decode(letter.value, type=Call)
+        calls, call = (
+            self.tables.calls,
+            msgspec.msgpack.decode(self.payload_hook.decode(letter.value), type=Call),
+        )
         return Put(binding_of(calls).prefix + timer(0, header(letter, "offset")), calls.encode([call]))
 
     async def _apply(self, source: int, stretch: Stretch, txn: Transaction) -> None:

@@ -62,7 +62,7 @@ class ReminderSummary(msgspec.Struct, frozen=True):
     every_s: float | None
     failures: int
     error: str
-    """The type of its last error. If that is `Diverged`, also what differs, unless the actor is encrypted."""
+    """The type of its last error. If that is `Diverged`, also what differs."""
     parked: bool
     """Whether it has given up, and waits for a person."""
     outages: int
@@ -124,7 +124,7 @@ async def actor(runtime: Runtime, name: str, key: str) -> ActorDetail:
     node = next((each.name for each in members_of(runtime) if owner and each.id.encode() == owner.value), "")
     entry = await store.get(spec.keys.states + key)
     text = json_of(states.codec, states.type() if entry is None else states.decode(entry))
-    state = shown(runtime, text, encrypted=states.encrypt is not None)
+    state = shown(runtime, text)
     active = bool(await _active(runtime, name, key, 1))
     found = await _reminders(runtime, spec, spec.keys.reminder(key), 100, failing=False)
     return ActorDetail(name, key, partition, node, active, state, version_of(entry), found)

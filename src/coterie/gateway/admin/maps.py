@@ -25,7 +25,6 @@ class MapSummary(msgspec.Struct, frozen=True):
 
     name: str
     type: str
-    encrypted: bool
     consistency: str
 
 
@@ -72,7 +71,7 @@ def _consistency(mapping: StrongMap[Any] | MergedMap[Any]) -> str:
 
 @query(
     "maps list",
-    table=Table("name consistency type encrypted", empty="The app declares no maps."),
+    table=Table("name consistency type", empty="The app declares no maps."),
     json="maps",
 )
 async def maps(runtime: Runtime) -> list[MapSummary]:
@@ -82,12 +81,7 @@ async def maps(runtime: Runtime) -> list[MapSummary]:
         coterie maps list examples/shop.py
     """
     return [
-        MapSummary(
-            name,
-            type_name(each.type),
-            each.encrypt is not None,
-            _consistency(each),
-        )
+        MapSummary(name, type_name(each.type), _consistency(each))
         for name, each in sorted(_declared(runtime).items())
     ]
 
@@ -109,7 +103,7 @@ async def scan_map(
     while more and len(entries) <= limit:  # A page may be cut short, or hold unreadable entries.
         page = await binding.store.scan(start, after=last, limit=limit + 1)
         for entry, value in found.readable(await binding.all_unexpired(page.entries)):
-            text = shown(runtime, json_of(found.codec, value), encrypted=found.encrypt is not None)
+            text = shown(runtime, json_of(found.codec, value))
             entries.append(MapEntry(entry.key.removeprefix(binding.prefix), text, entry.version))
         if more := page.more:
             last = page.entries[-1].key

@@ -158,15 +158,15 @@ async def dead_letters(
     async for letter in _chosen(DeadLetters(runtime, topic), ids, group):
         if len(found) == limit:
             return Letters(found, more=True)
-        record, encrypted = letter.stored.record, topic.encrypt is not None
+        record = letter.stored.record
         headers, value, raw = dict(record.headers), None, None
         try:
             if CALL not in headers:
-                value = shown(runtime, json_of(topic.codec, await topic.decoded(record)), encrypted=encrypted)
+                value = shown(runtime, json_of(topic.codec, await topic.decoded(record)))
             else:
-                value = shown(runtime, json.dumps(f"a call of the view {headers[CALL]}"), encrypted=encrypted)
+                value = shown(runtime, json.dumps(f"a call of the view {headers[CALL]}"))
         except (InvalidArgument, Unavailable):
-            raw = shown(runtime, b64encode(record.value).decode(), encrypted=encrypted)
+            raw = shown(runtime, b64encode(record.value).decode())
         failure = int(headers["attempts"]), headers["error"], headers["trace"]
         found.append(Letter(letter.id, letter.group, letter.stored.time, *failure, record.key, value, raw))
     return Letters(found, more=False)

@@ -32,12 +32,9 @@ def json_of(codec: Codec[Any], value: object) -> str:
         return json.dumps(repr(value))
 
 
-def shown(runtime: Runtime, text: str, *, encrypted: bool) -> str | None:
-    """Return `text`, or None if a node must not hand it out: it is stored encrypted, or exceeds 16 KiB.
-
-    A command decrypts with its operator's own keys, so it shows everything.
-    """
-    return None if runtime.node and (encrypted or len(text) > _MAX_SHOWN) else text
+def shown(runtime: Runtime, text: str) -> str | None:
+    """Return `text`, or None if a node is asked and it exceeds 16 KiB. A command shows everything."""
+    return None if runtime.node and len(text) > _MAX_SHOWN else text
 
 
 def schema_of(tp: Any) -> dict[str, Any]:

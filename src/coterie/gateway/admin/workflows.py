@@ -288,7 +288,7 @@ async def show_run(runtime: Runtime, run: str) -> RunDetail:
     runs, app = runs_of(runtime), runtime.block(ServiceBlock).app
     head, records = await read_run(runs, run)
     now = runs.clock.time()
-    replayed = replay(app.declared(Workflow), app.errors, head, records, runs.payloads(run))
+    replayed = replay(app.declared(Workflow), app.errors, head, records)
     note = (await notes_of(runs, [head]))[head.path]
     steps = steps_of(head, records, replayed, now)
     story, choices = _story(head, note, replayed, steps, now)
@@ -309,27 +309,21 @@ async def run_values(runtime: Runtime, run: str) -> RunValues:
     head, _ = await read_run(runs, run)
     queries = {name: _plain(value) for name, value in (await queries_of(runs, run)).items()}
     values = _plain(head.arguments), _plain(head.result) if head.status is Status.DONE else None, queries
-    return RunValues(*(_shown(runs, head, _json(each)) for each in values))
-
-
-def _shown(runs: Runs, head: Head, text: str) -> str | None:
-    base, declared = head.workflow.partition("@")[0], runs.runtime.app.declared(Workflow).values()
-    encrypted = any(each.base == base and each.encrypt is not None for each in declared)
-    return shown(runs.runtime, text, encrypted=encrypted)
+    return RunValues(*(shown(runs.runtime, _json(each)) for each in values))
 
 
 def _arguments(runs: Runs, head: Head) -> str | None:
     """Return the arguments of a run as they are written in a call, unless they are large or withheld."""
-    if (given := _opened(runs, head, head.arguments)) is None:
+    if (given := _opened(runs, head.arguments)) is None:
         return None
     text = redact(", ".join(f"{name}={_json(value)}" for name, value in _plain(given).items()))
-    return _shown(runs, head, text[:_MAX_ARGUMENTS] + "…" * (len(text) > _MAX_ARGUMENTS))
+    return shown(runs.runtime, text[:_MAX_ARGUMENTS] + "…" * (len(text) > _MAX_ARGUMENTS))
 
 
 async def _attempts(runs: Runs, head: Head) -> int | None:
     if head.has_ended:
         past = await runs.store.get(runs.keys.past(head.path))
-        if past is None or (records := _opened(runs, head, past.value)) is None:
+        if past is None or (records := _opened(runs, past.value)) is None:
             return None
         return max((read_detail(each.detail).attempts for _, each in read_past(records)), default=None)
     if not head.began or head.status is Status.PARKED:  # The count of a step that gives up begins anew.
@@ -345,10 +339,10 @@ async def _attempts(runs: Runs, head: Head) -> int | None:
     return None if page.more else most
 
 
-def _opened(runs: Runs, head: Head, kept: bytes) -> bytes | None:
+def _opened(runs: Runs, kept: bytes) -> bytes | None:
     """Return a value of a run, unless it is large, or its key is missing. A list has to go on without it."""
     with suppress(CoterieError):
-        return None if pieces_of(kept) else runs.payloads(head.path).open(kept)
+        return None if pieces_of(kept) else runs.payload_hook.decode(kept)
     return None
 
 

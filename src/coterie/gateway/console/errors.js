@@ -81,8 +81,7 @@ function detail({ type, logger, message, first, last, nodes, traces, traceback }
         Nodes: Object.entries(nodes)
           .map(([node, n]) => `${node} (${number(n)})`)
           .join(", "),
-        Traces:
-          traces.length > 0 && row(traces.map((id) => code(id))),
+        Traces: traces.length > 0 && row(traces.map((id) => code(id))),
       }),
       traceback && block(traceback),
     ),

@@ -111,7 +111,9 @@ function paletteOptions(text) {
   const options = known.filter(({ label }) => words.every((word) => label.toLowerCase().includes(word)));
   const runs = menu().find(({ name }) => name === "workflows");
   if (text && runs)
-    options.push(jump(`Search ${runs.title.toLowerCase()} for ${text}`, address(runs.name, { search: text })));
+    options.push(
+      jump(`Search ${runs.title.toLowerCase()} for ${text}`, address(runs.name, { search: text })),
+    );
   return options.slice(0, MAX_OPTIONS);
 }
 

@@ -41,7 +41,7 @@ export function state() {
       loaded(maps, (all) =>
         table(all.filter(isStrong), { key: ({ name }) => name, current: chosen?.name, empty }, [
           ["Map", ({ name }) => pick({ map: name, prefix: "", after: "" }, name), "wrap"],
-          ["Values", (map) => [code(map.type), faint(map.encrypted && ", encrypted")], "wrap"],
+          ["Values", (map) => code(map.type), "wrap"],
         ]),
       ),
     ),
@@ -120,7 +120,7 @@ function entries({ name }) {
             "Value",
             ({ value }) =>
               value === null
-                ? faint("encrypted or too large")
+                ? faint("too large")
                 : code(value.length > 200 ? `${value.slice(0, 200)}…` : value),
             "wrap",
           ],

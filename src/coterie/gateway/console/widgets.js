@@ -54,7 +54,7 @@ export const clamped = (content, title) => h("div.clamped", { title }, content);
 export const block = (text) => h("pre", { tabindex: 0 }, text);
 /** The API sends the app's values as JSON text, or null if it withholds them. @param {string | null} text */
 export const jsonBlock = (text) =>
-  text === null ? remark("This value is encrypted, or too large to show.") : block(indentJson(text));
+  text === null ? remark("This value is too large to show.") : block(indentJson(text));
 /** @param {string} href @param {Content} label */
 export const link = (href, label) => h("a", { href }, label);
 /** A link that opens a row's details. @param {Params} changes @param {Content} label */

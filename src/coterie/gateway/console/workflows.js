@@ -149,7 +149,7 @@ function runTable({ runs }) {
   const roomy = !param("run");
   /** @param {RunSummary} run */
   const given = (run) =>
-    run.arguments === null ? faint("encrypted or too large") : clamped(code(run.arguments), run.arguments);
+    run.arguments === null ? faint("too large or unreadable") : clamped(code(run.arguments), run.arguments);
   return table(runs, { key: ({ run }) => run, current: param("run"), empty: "No run matches." }, [
     ["Select", ({ run }) => checkbox(run), "controls"],
     ["Run", ({ run }) => pick({ run }, run), "wrap"],

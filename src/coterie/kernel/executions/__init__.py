@@ -23,7 +23,7 @@ from .branches import follow_branches
 from .captures import Captured
 from .execution import Execution, Section, ownership_lost
 from .items import ItemMarks, variable_at
-from .journal import GlobalTransactions, Journal, Owner, Payloads, SelfRecording, StepRecord, read_record
+from .journal import RAW, GlobalTransactions, Journal, Owner, SelfRecording, StepRecord, read_record
 from .lasting import Held, Variables
 from .once import once
 from .outages import MANY_OUTAGES, OUTAGES, is_cancelled, is_outage, is_panic, outage_pause_s, patiently
@@ -46,8 +46,6 @@ from .steps import (
     recorded,
     recorded_scan,
     recording,
-    sealed,
-    unsealed,
     within_scope,
 )
 from .supervisor import SUSPECT, Again, Done, Failed, RetryPolicy, Supervisor
@@ -57,6 +55,7 @@ __all__ = [
     "MANY_OUTAGES",
     "OUTAGES",
     "PLAIN",
+    "RAW",
     "SUSPECT",
     "TRIES",
     "Again",
@@ -76,7 +75,6 @@ __all__ = [
     "Journal",
     "NoEffects",
     "Owner",
-    "Payloads",
     "RecordKind",
     "RecordedStep",
     "RetryPolicy",
@@ -110,8 +108,6 @@ __all__ = [
     "recorded_scan",
     "recording",
     "revive",
-    "sealed",
-    "unsealed",
     "variable_at",
     "within_scope",
 ]

@@ -30,7 +30,7 @@ from ...errors import (
     Unavailable,
     outcome_of,
 )
-from ...ports.codec.encryption import MissingKey
+from ...ports.codec import PayloadHook, UndecodablePayload
 from ...ports.context import CURRENT, Caller, current
 from ...ports.store import Commit, Store
 from ...ports.threads import STARTED, Started
@@ -38,7 +38,7 @@ from ..contention import Overtaken
 from .branches import Branch, Branches
 from .captures import Captured, Captures
 from .items import Repeats
-from .journal import Journal, Payloads
+from .journal import Journal
 from .outages import is_cancelled, is_outage, is_panic
 from .pages import Pages, Send
 from .records import Ask, Record, RecordKind
@@ -131,13 +131,13 @@ class Execution:
         self._broken: list[Section] = []
 
     @classmethod
-    def called_by(cls, caller: Caller, store: Store, payloads: Payloads | None) -> Self:
+    def called_by(cls, caller: Caller, store: Store, payload_hook: PayloadHook) -> Self:
         """Return the execution of a method that another execution calls. Its pages are among the caller's."""
 
         async def lease() -> int:
             return caller.lease
 
-        journal = Journal(store, caller.prefix, owner=caller, lease=lease, payloads=payloads)
+        journal = Journal(store, caller.prefix, owner=caller, lease=lease, payload_hook=payload_hook)
         return cls(journal, caller.prefix, new=not caller.resent)
 
     # For the block that runs the code.
@@ -151,7 +151,7 @@ class Execution:
         """Read the journal."""
         try:
             await self.pages.load()
-        except MissingKey:  # It may be on its way to this node.
+        except UndecodablePayload:  # The key may be on its way to this node.
             raise
         except CorruptData as error:
             raise Diverged(

@@ -67,11 +67,11 @@ class Items(NamedTuple):
     binding: Container[str] = ()
     """The places that must be as they were, even if the call was never repeated."""
 
-    def marked(self, mark: Callable[[bytes], bytes]) -> ItemMarks | None:
+    def marked(self) -> ItemMarks | None:
         """Return what the record of the call keeps."""
-        return {place: mark(digest)[:_MARK_BYTES] for place, digest in self.digests.items()} or None
+        return {place: digest[:_MARK_BYTES] for place, digest in self.digests.items()} or None
 
-    def differing(self, recorded: ItemMarks | None, marks: Callable[[bytes], list[bytes]]) -> list[str]:
+    def differing(self, recorded: ItemMarks | None) -> list[str]:
         """Return the places that held other values when a record was made.
 
         What only one of them has says nothing: a deployment may have renamed a variable, or added a field.
@@ -79,7 +79,7 @@ class Items(NamedTuple):
         return [
             place
             for place, mark in (recorded or {}).items()
-            if place in self.digests and not any(each.startswith(mark) for each in marks(self.digests[place]))
+            if place in self.digests and not self.digests[place].startswith(mark)
         ]
 
 

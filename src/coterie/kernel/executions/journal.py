@@ -12,12 +12,14 @@ from typing import Protocol
 
 import msgspec
 
-from ...ports.codec import record_decoder
-from ...ports.codec.encryption import EncryptionKeys
+from ...ports.codec import PayloadHook, record_decoder
 from ...ports.store import ABSENT, Check, Commit, Fence, Put, Store
 from ..reading import read_all
 
-__all__ = ["GlobalTransactions", "Journal", "Owner", "Payloads", "SelfRecording", "StepRecord", "read_record"]
+__all__ = ["RAW", "GlobalTransactions", "Journal", "Owner", "SelfRecording", "StepRecord", "read_record"]
+
+RAW = b"\0"
+"""Begins a result that is a slice of a larger value, which could otherwise look like an encoded payload."""
 
 
 class Owner(Protocol):
@@ -31,18 +33,6 @@ class Owner(Protocol):
     @property
     def fences(self) -> tuple[Fence, ...]:
         """Fences that no earlier owner can pass once this one has passed them."""
-        ...
-
-
-class Payloads(Protocol):
-    """Transforms the results of steps on their way to and from the Store, for instance to encrypt them."""
-
-    async def keep(self, value: bytes) -> bytes:
-        """Return what to write in place of `value`."""
-        ...
-
-    async def read(self, kept: bytes) -> bytes:
-        """Return the value that `keep` was given."""
         ...
 
 
@@ -87,8 +77,7 @@ class Journal:
     """The records under `prefix` in the Store, for the node that owns them.
 
     `lease` returns the lease for a new record; without it, the owner has to delete them. `new` says that
-    there are certainly no records yet. `payloads` says how results are kept. With `encrypt`, the work is
-    about encrypted data, so what it learns from outside is encrypted too.
+    there are certainly no records yet. `payload_hook` encodes the result of each record.
 
     `on_doubt` is called when an effect's commit gets no answer. An owner that outlives the execution must
     then change its checks before it deletes the pages, or that commit could still land afterwards.
@@ -100,21 +89,19 @@ class Journal:
         prefix: str,
         *,
         owner: Owner,
+        payload_hook: PayloadHook,
         lease: Callable[[], Awaitable[int]] = _no_lease,
         new: bool = False,
-        payloads: Payloads | None = None,
-        encrypt: EncryptionKeys | None = None,
         on_doubt: Callable[[], None] = lambda: None,
     ) -> None:
         self.store: Store = store
         self.prefix: str = prefix
         self.owner: Owner = owner
         self.lease: Callable[[], Awaitable[int]] = lease
-        self.encrypt: EncryptionKeys | None = encrypt
         self.on_doubt: Callable[[], None] = on_doubt
         self.keys: set[str] = set()
         """The keys of all records and pages that there may be in the Store."""
-        self._payloads = payloads
+        self._payload_hook = payload_hook
         self._records: dict[str, tuple[StepRecord, int]] | None = {} if new else None
         self._added: dict[str, tuple[StepRecord, int]] = {}  # A read that is in progress may miss these.
         self._reading = asyncio.Lock()
@@ -149,14 +136,12 @@ class Journal:
 
     async def put(self, key: str, record: StepRecord, lease: int = 0) -> Put:
         """Return the write of a record, for a commit under `conditions(key)`."""
-        if self._payloads is not None:
-            record = msgspec.structs.replace(record, result=await self._payloads.keep(record.result))
+        if self._payload_hook.is_active:
+            record = msgspec.structs.replace(record, result=self._payload_hook.encode(record.result))
         self.keys.add(key)
         return Put(key, _encode(record), lease)
 
     async def open(self, value: bytes) -> StepRecord:
-        """Return the record that `put` has written."""
+        """Return the record that `put` has written. Raises `Unavailable` if the payload codec lacks a key."""
         record = read_record(value)
-        if self._payloads is None:
-            return record
-        return msgspec.structs.replace(record, result=await self._payloads.read(record.result))
+        return msgspec.structs.replace(record, result=self._payload_hook.decode_result(record.result))

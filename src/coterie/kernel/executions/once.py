@@ -76,11 +76,11 @@ async def _recorded(function: Callable[[], Any], captured: Captured, execution: 
     _codec(returns, "")  # If its type cannot be stored, that must show before it has had an effect.
     plain = getattr(function, "func", function)
     name = f"once {getattr(plain, '__name__', type(plain).__name__)}"
-    commit, keys = execution.pages.journal.store.commit, execution.pages.journal.encrypt
+    commit = execution.pages.journal.store.commit
     uses = words_of(plain.__code__) if name == "once <lambda>" else []  # In place of a name.
     digest = digest_of((uses, captured.digest))
     variables, items = _surroundings(plain, captured, execution)
-    ask, repeats = Ask(name, digest, keys, captured.held), execution.repeats
+    ask, repeats = Ask(name, digest, captured.held), execution.repeats
     call = name, ask.digest, repr(captured.held.variables)
     telling = repeats.note(call, items, lambda: _expected(variables, captured, execution))
     ask.items = items._replace(telling=telling)
@@ -91,7 +91,7 @@ async def _recorded(function: Callable[[], Any], captured: Captured, execution: 
             await step.commit(Commit(), commit)
         elif step.record is None:
             await step.saw(b"")
-    async with RecordedStep(execution, Ask(VALUE_OF + name, digest, keys, captured.held, items)) as step:
+    async with RecordedStep(execution, Ask(VALUE_OF + name, digest, captured.held, items)) as step:
         if places := repeats.mistaken(call, items):
             raise for_another_item(name, places)
         if step.record is not None:

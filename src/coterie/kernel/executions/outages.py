@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from ...errors import DeadlineExceeded, LeaseLost, Overloaded, TimedOut, Unavailable
 from ...ports.background import backoff_s
+from ...ports.codec import UndecodablePayload
 
 __all__ = ["MANY_OUTAGES", "OUTAGES", "is_cancelled", "is_outage", "is_panic", "outage_pause_s", "patiently"]
 
@@ -20,10 +21,10 @@ MANY_OUTAGES = 20
 
 
 def is_outage(error: BaseException) -> bool:
-    """Return whether `error` is an outage, a lost lease, or a group of nothing else."""
+    """Return whether `error` is an outage, a lost lease, a missing key, or a group of nothing else."""
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_outage, error.exceptions))
-    return isinstance(error, (*OUTAGES, LeaseLost)) and not isinstance(error, TimedOut)
+    return isinstance(error, (*OUTAGES, LeaseLost, UndecodablePayload)) and not isinstance(error, TimedOut)
 
 
 def is_cancelled() -> bool:

@@ -23,7 +23,7 @@ from ...ports.store import ABSENT, Check, Commit, Entry, Put, version_of
 from ..commits import erase, joined, piece_bytes
 from ..reading import read_all
 from ..versions import move_key
-from .journal import Journal, StepRecord, read_record
+from .journal import RAW, Journal, StepRecord, read_record
 from .records import Record, RecordKind, up_to_last_effect
 
 __all__ = ["EFFECT", "TRIES", "Pages", "Send", "Tries", "read_tries"]
@@ -123,9 +123,9 @@ class Pages:
             if name == TRIES:
                 self.tries, self._tries_version = read_tries(entry.value), entry.version
             elif name.isdigit():
-                last = (await self.journal.open(entry.value)).result
+                last = (await self.journal.open(entry.value)).result[1:]
                 parts = [await self.journal.open(entries[f"{key}.{part}"].value) for part in range(last[0])]
-                records, seen = _read_page(b"".join([*(part.result for part in parts), last[1:]]))
+                records, seen = _read_page(b"".join([*(part.result[1:] for part in parts), last[1:]]))
                 self.records += records
                 self._note_stored(int(name), entry.version)
                 load_session(seen)
@@ -156,10 +156,10 @@ class Pages:
         size = piece_bytes(self.journal.store)
         *parts, last = (body[at : at + size] for at in range(0, len(body), size))
         for number, part in enumerate(parts):
-            put = await self._put(f"{key}.{number}", StepRecord("part", part))
+            put = await self._put(f"{key}.{number}", StepRecord("part", RAW + part))
             await self.journal.store.commit(joined(Commit((put,)), conditions))
         name = EFFECT if any(record.kind is RecordKind.EFFECT for record in records) else "intent"
-        put = await self._put(key, StepRecord(name, bytes([len(parts)]) + last))
+        put = await self._put(key, StepRecord(name, RAW + bytes([len(parts)]) + last))
         version = await send(joined(commit, Commit((put,)), conditions))
         self.records += added
         self._note_stored(self._number + 1, version)

@@ -8,7 +8,6 @@ from collections.abc import Collection, Sequence
 import msgspec
 
 from ...ports.codec import UNENCODABLE, canonical_digest
-from ...ports.codec.encryption import EncryptionKeys
 from ...ports.context import CURRENT
 from .items import ItemMarks, Items
 from .lasting import Held, Variables
@@ -79,8 +78,6 @@ class Ask(msgspec.Struct, eq=False, gc=False):
     """What it does, and to what: `put stock/tea`."""
     digest: bytes = b""
     """Of its arguments, and of the principal that it is made for."""
-    keys: EncryptionKeys | None = None
-    """Those of the data that it is about. They protect its digest and its answer in the journal."""
     held: Held | None = None
     """The lasting objects that its function holds."""
     items: Items | None = None
@@ -95,14 +92,11 @@ class Ask(msgspec.Struct, eq=False, gc=False):
         """Return whether `record` is of an equal operation."""
         if record.name != self.name or (self.held is not None and self.held.difference(record.variables)):
             return False
-        if self.keys is None or not self.digest:
-            return record.digest == self.digest
-        return self.keys.is_mark(record.digest, self.digest)
+        return record.digest == self.digest
 
     def other_items(self, record: Record) -> list[str]:
         """Return the places in which its items differ from those of `record`."""
-        marks = self.keys.marks if self.keys is not None else lambda digest: [digest]
-        return self.items.differing(record.items, marks) if self.items is not None else []
+        return self.items.differing(record.items) if self.items is not None else []
 
 
 def digest_of(arguments: object) -> bytes:

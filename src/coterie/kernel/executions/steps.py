@@ -32,7 +32,6 @@ from ...errors import (
     outcome_of,
 )
 from ...ports import Entropy
-from ...ports.codec.encryption import EncryptionKeys
 from ...ports.context import CURRENT, Caller, Scope, current, enter, leave
 from ...ports.store import Commit
 from ..commits import joined
@@ -58,8 +57,6 @@ __all__ = [
     "recorded",
     "recorded_scan",
     "recording",
-    "sealed",
-    "unsealed",
     "within_scope",
 ]
 
@@ -68,7 +65,6 @@ T = TypeVar("T")
 _encode = msgspec.msgpack.Encoder().encode
 _read_error = msgspec.msgpack.Decoder(tuple[str, str, str | None, Outcome, float | None]).decode
 
-_SCOPE = "journal"
 _SCAN_ITEMS = 500
 
 
@@ -125,14 +121,14 @@ def check_attempt() -> None:
         raise OUTLIVED.refusal()
 
 
-def begin_step(name: str, *arguments: object, keys: EncryptionKeys | None = None) -> Step:
+def begin_step(name: str, *arguments: object) -> Step:
     """Return the step for an operation, to be entered with `async with`. See `Ask` for the parameters."""
     found = current_scope()
     if not isinstance(found, Execution):
         return found if isinstance(found, Step) else PLAIN
     if found.repeatable:
         return _FencedStep(found)
-    return RecordedStep(found, Ask(name, digest_of(arguments) if arguments else b"", keys))
+    return RecordedStep(found, Ask(name, digest_of(arguments) if arguments else b""))
 
 
 def recording() -> Execution | None:
@@ -189,7 +185,7 @@ class RecordedStep(Step):
     def answer(self) -> bytes:
         """The answer in `record`."""
         assert self.record is not None  # noqa: S101 - the caller has looked
-        return unsealed(self.record.answer, self.ask.keys)
+        return self.record.answer
 
     def reopen(self) -> None:
         """Do the operation after all: its record was of a read that the code no longer relies on."""
@@ -197,12 +193,11 @@ class RecordedStep(Step):
 
     def new_record(self, kind: RecordKind, answer: bytes = b"", ask: Ask | None = None) -> Record:
         """Return a record of this step, or of a further part of it that is known as `ask`."""
-        name, digest, keys, held, items = msgspec.structs.astuple(ask or self.ask)
-        marked = keys.mark(digest) if keys is not None and digest else digest
-        record = Record(kind, name, marked, sealed(answer, keys), self._branch.name)
+        name, digest, held, items = msgspec.structs.astuple(ask or self.ask)
+        record = Record(kind, name, digest, answer, self._branch.name)
         record.in_handler, record.variables = self._in_handler, held.variables if held else None
         if items is not None:
-            record.items, record.telling = items.marked(keys.mark if keys else bytes), items.telling
+            record.items, record.telling = items.marked(), items.telling
         return record
 
     def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> Awaitable[int]:
@@ -223,18 +218,6 @@ class RecordedStep(Step):
     async def replied(self, answer: bytes) -> None:
         """End the step with the final reply of somebody else."""
         await self.saw(answer)
-
-
-def sealed(answer: bytes, keys: EncryptionKeys | None) -> bytes:
-    """Return an answer as a journal keeps it: what comes from encrypted data stays encrypted."""
-    if keys is None or not answer:
-        return answer
-    return keys.encrypt(answer, _SCOPE, "", current().bindings[Entropy].secret)
-
-
-def unsealed(kept: bytes, keys: EncryptionKeys | None) -> bytes:
-    """Undo `sealed`."""
-    return kept if keys is None or not kept else keys.decrypt(kept, _SCOPE, "")
 
 
 class _FencedStep(Step):
@@ -355,7 +338,6 @@ async def recorded(
     read: Callable[[], Awaitable[T]],
     tp: Any,
     *arguments: object,
-    keys: EncryptionKeys | None = None,
     version_of: Callable[[T], int] | None = None,
     answers: tuple[type[CoterieError], ...] = (),
     is_final: Callable[[T], bool] | None = None,
@@ -369,7 +351,7 @@ async def recorded(
     """
     if (execution := recording()) is None:
         return await read()
-    ask = Ask(name, digest_of(arguments) if arguments else b"", keys)
+    ask = Ask(name, digest_of(arguments) if arguments else b"")
     if version_of is not None and execution.may_add(ask):
         try:
             if await execution.pages.is_older(version_of(found := await read())):
@@ -401,7 +383,6 @@ async def recorded_scan(
     tp: Any,
     *arguments: object,
     limit: int | None = None,
-    keys: EncryptionKeys | None = None,
 ) -> AsyncGenerator[tuple[str, T], None]:
     """Yield up to `limit` keys and values of a scan, and record them in parts. Each value is a `tp`.
 
@@ -422,7 +403,7 @@ async def recorded_scan(
 
     try:
         while (size := min(left, 1 if recording() is None else _SCAN_ITEMS)) > 0:
-            part = await recorded(name, read, list[tuple[str, str, tp]], *arguments, limit, keys=keys)
+            part = await recorded(name, read, list[tuple[str, str, tp]], *arguments, limit)
             if items is None and part:
                 replayed.update(key for _, key, _ in part)
                 after = part[-1][0]
@@ -466,7 +447,7 @@ class Intent(RecordedStep):
             else:
                 self._intent.answer = self.new_key().encode()
                 await step.commit_as((self._intent,), Commit(), self._store)
-        self.ask: Ask = Ask(REPLY_TO + self.key, b"", self.ask.keys)
+        self.ask: Ask = Ask(REPLY_TO + self.key)
         return await super().__aenter__()
 
     async def __aexit__(

@@ -2,9 +2,9 @@
 
 from .defaults import written_out
 from .descriptions import Portable, fields_of, fingerprint, parts, portable_type
-from .encryption import EncryptionKeys
 from .immutable import is_immutable
 from .losses import loss_check
+from .payloads import PLAIN_PAYLOADS, PayloadCodec, PayloadHook, UndecodablePayload
 from .records import record_decoder
 from .unknown import Find, field_finder
 from .values import (
@@ -25,13 +25,16 @@ from .versions import UnknownFields, canonical, canonical_digest, fields_with_de
 
 __all__ = [
     "ENCODER",
+    "PLAIN_PAYLOADS",
     "UNENCODABLE",
     "UNREADABLE",
     "Buffer",
     "Codec",
-    "EncryptionKeys",
     "Find",
+    "PayloadCodec",
+    "PayloadHook",
     "Portable",
+    "UndecodablePayload",
     "UnknownFields",
     "canonical",
     "canonical_digest",

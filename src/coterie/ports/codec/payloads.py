@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from ...errors import CorruptData, InvalidConfiguration
+from ...errors import CorruptData, InvalidConfiguration, Unavailable
 
 __all__ = ["PLAIN_PAYLOADS", "PayloadCodec", "PayloadHook", "UndecodablePayload"]
 
@@ -75,6 +75,13 @@ class PayloadHook:
                 f"the payload codec cannot decode a stored value: {type(error).__name__}",
                 hint="every process needs a new key before any process encrypts with it",
             ) from error
+
+    def decode_result(self, stored: bytes) -> bytes:
+        """Like `decode`, for the result of work that is done. Raises `Unavailable` in its place."""
+        try:
+            return self.decode(stored)
+        except UndecodablePayload as error:
+            raise Unavailable(error.message, hint=error.hint) from None
 
 
 PLAIN_PAYLOADS = PayloadHook()

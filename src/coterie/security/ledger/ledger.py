@@ -80,7 +80,7 @@ class Ledger(Synchronous, Generic[E]):
     ) -> None:
         self.name: str = topic.name
         self.origin: str = checked_origin(origin)
-        self.storage: Storage = Storage(topic.name, topic.encrypt)
+        self.storage: Storage = Storage(topic.name, topic.payload_hook)
         self.sequencer: Sequencer = Sequencer(topic, self.storage, id_of)
         self._topic = topic
         self._key = key

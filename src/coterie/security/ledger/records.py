@@ -11,7 +11,7 @@ from hashlib import sha256
 import msgspec
 
 from ...ports import Durability
-from ...ports.codec import EncryptionKeys, record_decoder
+from ...ports.codec import PayloadHook, record_decoder
 from ...state.strong import StrongMap, Transaction
 from ...state.strong.binding import binding_of
 from ..merkle import HASH, WIDTH, leaf_of
@@ -77,11 +77,13 @@ def id_key(id_: str) -> str:
 class Storage:
     """The maps of the ledger `name`. No map of a program can have a dot in its name."""
 
-    def __init__(self, name: str, encrypt: EncryptionKeys | None) -> None:
+    def __init__(self, name: str, payload_hook: PayloadHook) -> None:
         # A tree that loses its end would be signed twice, differently.
         self.parts: StrongMap[bytes] = StrongMap(f"{name}.tree", bytes, durability=Durability.POWER_LOSS)
         """The head, tiles, the entries of each tile, and seals."""
-        self.pages: StrongMap[list[Record]] = StrongMap(f"{name}.records", list[Record], encrypt=encrypt)
+        self.pages: StrongMap[list[Record]] = StrongMap(
+            f"{name}.records", list[Record], payload_hook=payload_hook
+        )
         """The records that were appended together, under the position of the last."""
         self.ids: StrongMap[int] = StrongMap(f"{name}.ids", int)
         """Positions, by `id_key`."""

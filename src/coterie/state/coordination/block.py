@@ -25,7 +25,7 @@ def coordination_of(runtime: Runtime) -> Coordination:
         node=runtime.name,
         lease_s=runtime.lease_s,
         operations=runtime.operations,
-        results=runtime.results,
+        payload_hook=runtime.app.payload_hook,
     )
 
 

@@ -10,8 +10,9 @@ from msgspec.structs import replace
 
 from ...errors import InvalidArgument
 from ...kernel import Operations, Requirement
-from ...kernel.executions import Payloads, check_attempt, recording
+from ...kernel.executions import check_attempt, recording
 from ...ports.clock import Clock
+from ...ports.codec import PLAIN_PAYLOADS, PayloadHook
 from ...ports.context import current
 from ...ports.entropy import Entropy
 from ...ports.store import Store
@@ -44,9 +45,9 @@ class Coordination:
         node: str,
         lease_s: float = 3.0,
         operations: Operations | None = None,
-        results: Payloads | None = None,
+        payload_hook: PayloadHook = PLAIN_PAYLOADS,
     ) -> None:
-        self.results: Payloads | None = results
+        self.payload_hook: PayloadHook = payload_hook
         self.store = store
         self.app = app
         self.clock = clock

@@ -19,7 +19,6 @@ _ENTRY_BYTES = 40
 _UNSUPPORTED = {
     "consistency": "has no sessions, so it cannot be causal",
     "ttl_s": "cannot expire",
-    "encrypt": "cannot be encrypted: the engine has to compare the elements of sets",
 }
 
 

@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
-from ...errors import CoterieError, InvalidConfiguration, NotFound, Unavailable, Unsupported
+from ...errors import CoterieError, InvalidConfiguration, Unavailable, Unsupported
 from ...kernel import Block, Runtime
 from ...kernel.clock import ClusterClock
 from ...kernel.membership import MembershipBlock, MemberState
 from ...kernel.questions import TIMEOUT_S
-from ...kernel.reading import pages
 from ...kernel.telemetry import Family
 from ...ports.background import Background
-from ...ports.codec import EncryptionKeys
-from ...ports.codec.encryption import key_id
 from ..crdt.shapes import Shape, shape_of
 from .access import Access
 from .causal import CausalAccess
@@ -35,10 +32,10 @@ from .outbox import Outbox
 from .remote import serve_callers
 from .replica import Replica
 from .schema import check_against_disk, check_declaration
-from .spec import CAUSAL, prefix_of, topic_of
+from .spec import CAUSAL
 from .storage import Storage
 
-__all__ = ["ReplicationBlock", "keys_by_log", "stored_key_ids"]
+__all__ = ["ReplicationBlock"]
 
 _log = logging.getLogger("coterie.replication")
 
@@ -94,9 +91,11 @@ class ReplicationBlock(Block):
                 f"the map {min(self.maps)!r} keeps its changes in the engine's Log, and this engine has none",
                 hint="add one that does: etcd+postgres, for instance",
             )
-        storage = self.storage = await open_storage(runtime, keys_by_log(self.maps.values()))
+        storage = self.storage = await open_storage(
+            runtime, dict.fromkeys(each.log for each in self.maps.values())
+        )
         for name, replica in storage.logs.items():
-            follower = self.followers[name] = Follower(runtime, log, replica, storage.seals[name])
+            follower = self.followers[name] = Follower(runtime, log, replica)
             self._keepers[name] = Keeper(runtime, follower, [m for m in self.maps.values() if m.log == name])
         self._local = LocalReplica(runtime.name, self.followers, self.messenger.counters)
         try:
@@ -269,31 +268,3 @@ def _left_behind(storage: Storage[Replica]) -> Unavailable | None:
         f"{left:,} of this node's changes to eventual or causal maps have not reached the engine",
         hint=f"they are in {storage.directory}: start a node on it again",
     )
-
-
-def keys_by_log(maps: Iterable[MergedMap[Any]]) -> dict[str, EncryptionKeys | None]:
-    """Return the encryption keys of each log."""
-    keys: dict[str, EncryptionKeys | None] = {}
-    for each in maps:
-        if keys.setdefault(each.log, each.encrypt) is not each.encrypt:
-            raise InvalidConfiguration(
-                f"the causal map {each.name!r} is not encrypted like the other causal maps",
-                hint="they are stored together: pass the same encrypt= to all of them",
-            )
-    return keys
-
-
-async def stored_key_ids(runtime: Runtime, log: str) -> AsyncIterator[bytes]:
-    """Yield the id of the encryption key of each piece of a snapshot, intent and record in the engine."""
-    app, ports, offset = runtime.app.name, runtime.ports, 0
-    for area in ("piece/", "outbox/0"):
-        async for page in pages(ports.store, prefix_of(app, log) + area, size=8):
-            for entry in page:
-                yield key_id(entry.value)
-    with suppress(NotFound):
-        while (
-            ports.log and (segment := await ports.log.read(topic_of(app, log), 0, offset, limit=200)).records
-        ):
-            offset = segment.next_offset
-            for stored in segment.records:
-                yield key_id(stored.record.value)

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
 from ...errors import AlreadyExists, CorruptData
 from ...kernel import NodeConfig, Runtime
-from ...ports.codec import EncryptionKeys
 from .changes import batch_of
 from .gossip import PEERS, read_contacts
 from .journal import Journal
@@ -38,13 +37,13 @@ def remembered_nodes(root: Path) -> list[Contact]:
     return list(nodes.values())
 
 
-async def open_storage(runtime: Runtime, keys: Mapping[str, EncryptionKeys | None]) -> Storage[Replica]:
+async def open_storage(runtime: Runtime, logs: Collection[str]) -> Storage[Replica]:
     """Open the directory of the node's name. A node without a name takes the first free `unnamed-N`."""
     root, name = replicas_directory(runtime.app.name, runtime.config), runtime.config.name
     numbers = itertools.count(1)
     while True:
         folder = f"_{name}" if name.startswith(".") else name or f"unnamed-{next(numbers)}"
-        storage = Storage(root / folder, keys, runtime.ports.entropy, Replica)
+        storage = Storage(root / folder, logs, runtime.app.payload_hook, runtime.ports.entropy, Replica)
         try:
             await storage.open()
         except BaseException as error:
@@ -86,9 +85,7 @@ class Orphans:
     async def _take(self, directory: Path) -> bool:
         """Return False if it has to be tried again."""
         storage = self._storage
-        orphan = Storage(
-            directory, {n: seal.keys for n, seal in storage.seals.items()}, self._entropy, Replica
-        )
+        orphan = Storage(directory, storage.logs, storage.payload_hook, self._entropy, Replica)
         try:
             await orphan.load()
         except (CorruptData, OSError) as error:

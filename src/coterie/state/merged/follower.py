@@ -17,10 +17,9 @@ from ...errors import CorruptData, CoterieError, NotFound, Outcome, Unavailable
 from ...kernel import Runtime
 from ...ports import Log
 from ...ports.background import cancel_and_wait, wait_at_most
-from ...ports.codec.encryption import key_id
 from ...ports.log import Record, Stored
 from .changes import batch_of
-from .logged import Began, Delivered, Logged, LogRecord, Position, Redone, Seal
+from .logged import Began, Delivered, Logged, LogRecord, Position, RecordCodec, Redone
 from .replica import Replica
 from .snapshots import Snapshots
 from .spec import prefix_of, topic_of
@@ -40,19 +39,19 @@ _GATHER_S = 0.025
 class Follower:
     """Keeps one replica in step with the engine."""
 
-    def __init__(self, runtime: Runtime, log: Log, replica: Replica, seal: Seal) -> None:
+    def __init__(self, runtime: Runtime, log: Log, replica: Replica) -> None:
         ports, app = runtime.ports, runtime.app.name
         self.replica: Replica = replica
-        self.seal: Seal = seal
+        self.codec: RecordCodec = RecordCodec(replica.name, runtime.app.payload_hook, ports.entropy)
         self.log: Log = log
         self.topic: str = topic_of(app, replica.name)
-        self.snapshots: Snapshots = Snapshots(ports.store, prefix_of(app, replica.name), seal, ports.entropy)
+        self.snapshots: Snapshots = Snapshots(
+            ports.store, prefix_of(app, replica.name), runtime.app.payload_hook, ports.entropy
+        )
         self.problem: str = ""
         """Why its last attempt has failed; empty if it has not."""
         self.read_at: float = float("-inf")
         """By the loop's clock: the replica has all that was appended before this time."""
-        self.key_ids: set[bytes] = set()
-        """The encryption keys of the records that it has read. The keeper clears it with a snapshot."""
         self._entropy = ports.entropy
         self._time = asyncio.get_running_loop().time
         self._reading = asyncio.Lock()
@@ -143,7 +142,7 @@ class Follower:
         await self.read(offset + 1)
 
     def _append(self, record: LogRecord) -> Awaitable[int]:
-        return self.log.append(self.topic, 0, [Record(self.seal.encode(record))])
+        return self.log.append(self.topic, 0, [Record(self.codec.encode(record))])
 
     async def read_to_end(self) -> None:
         """Return when the replica has all that was appended before this call. Callers share their reads."""
@@ -169,7 +168,7 @@ class Follower:
         while True:
             last = self.replica.logged.head.position
             new = await self._after(last, until)
-            if new is None or not self.replica.take(last, new, self.seal):
+            if new is None or not self.replica.take(last, new, self.codec):
                 return await self._load()
             if not new or new[-1].offset + 1 >= until:
                 return None
@@ -183,7 +182,6 @@ class Follower:
         if first and not new and page.next_offset < until:  # One record may fill a page.
             page = await read(last.offset + 1, limit=_PAGE)
             first, new = (await read(last.offset, limit=1)).records, page.records
-        self.key_ids.update(key_id(each.record.value) for each in new)
         return new if [*map(Position.of, first)] == [last] else None
 
     async def _load(self) -> None:
@@ -219,7 +217,7 @@ class Follower:
                     if not (new := await self._after(logged.head.position, offset + 1)):
                         break
                     for stored in new:
-                        for _ in logged.take(stored, self.seal.decode(stored)):
+                        for _ in logged.take(stored, self.codec.decode(stored)):
                             pass
         except TimeoutError:
             raise Unavailable("the restored engine does not take this node's changes") from None
@@ -236,9 +234,8 @@ class Follower:
             if id_ == base:  # Offsets change when the data moves to another engine.
                 has_base, logged.head.position = True, Position.of(stored)
                 continue
-            record = self.seal.decode(stored) if has_base else self._began(stored)
+            record = self.codec.decode(stored) if has_base else self._began(stored)
             if has_base := has_base or (isinstance(record, Began) and record.base == base):
-                self.key_ids.add(key_id(stored.record.value))
                 for _ in logged.take(stored, record):
                     pass
         if has_base:
@@ -256,7 +253,7 @@ class Follower:
     def _began(self, stored: Stored) -> Began | None:
         """Return a record from before the snapshot if it begins a generation. Its key may be gone."""
         with suppress(CorruptData):
-            if isinstance(record := self.seal.decode(stored), Began):
+            if isinstance(record := self.codec.decode(stored), Began):
                 return record
         return None
 

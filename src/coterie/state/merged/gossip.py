@@ -145,7 +145,7 @@ class Gossip:
         for log, news in shared.items():
             follower = self._followers[log]
             with suppress(CoterieError):  # The other logs go on.
-                follower.replica.take(news.after, news.records, follower.seal)
+                follower.replica.take(news.after, news.records, follower.codec)
                 # A tail fits only behind the same records.
                 if news.changes and follower.replica.since(news.position) is not None:
                     await follower.replica.adopt(follower.replica.logged.generation, news.changes)

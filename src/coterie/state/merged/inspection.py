@@ -54,8 +54,6 @@ class ReplicaReport(msgspec.Struct, frozen=True):
     peers: list[Contact]
     disk_bytes: int
     disk_problem: str
-    key_ids: list[tuple[str, bytes]]
-    """The encryption keys that its files need, each with its log."""
     census: Census | None
     counters: Counters
     is_cut_off: bool
@@ -93,7 +91,6 @@ class Inspector:
             self._gossip.peers(),
             self._storage.journal.size,
             self._storage.journal.problem,
-            sorted(self._storage.key_ids),
             self._census if with_census else None,
             self._counters,
             self._gossip.is_needed,

@@ -19,7 +19,6 @@ from ...kernel.clock import ClusterClock
 from ...kernel.commits import fitting
 from ...ports.background import Work
 from ...ports.codec import record_decoder
-from ...ports.codec.encryption import MissingKey
 from ...ports.ranges import DAY_S
 from ...ports.store import Batch, Check, Commit, Entry, Put, version_of
 from ..crdt import Delta, Dot, Entries, collect, delete, leaves_garbage, may_have_garbage, unpack
@@ -137,11 +136,10 @@ class Keeper:
         def changes() -> Iterable[Change]:
             for name, entry in intents.items():
                 names.append(name)
+                payload = self.follower.codec.payload_hook.decode(entry.value)  # It waits for a missing key.
                 try:
-                    intent = _read_intent(self.follower.seal.open(entry.value, name))
+                    intent = _read_intent(payload)
                     _, change = draft.write(intent.key, intent.again(draft.seen), logged.keeper)
-                except MissingKey:
-                    raise
                 except (CorruptData, InvalidArgument) as error:
                     _log.error("an update of %s by a step is dropped: %s", self._replica, error)
                 else:
@@ -215,11 +213,7 @@ class Keeper:
         logged, offset = self._replica.logged, manifest.position.offset
         found = [*map(Position.of, (await follower.log.read(follower.topic, 0, offset, limit=1)).records)]
         has_grown = logged.head.size - manifest.logged_size > max(MIN_LOG_BYTES, _GROWTH * manifest.size)
-        has_old_keys = any(map(follower.seal.is_outdated, (manifest.key_id, *follower.key_ids)))
-        if found != [manifest.position] or has_grown or has_old_keys:
-            follower.key_ids.clear()
-            if follower.seal.keys:  # The Log keeps the snapshot's last record, so that must have the new key.
-                await follower.append(Turn(logged.generation, logged.head.turn, []))
+        if found != [manifest.position] or has_grown:
             await snapshots.save(self._replica.logged, manifest, version)
         elif manifest == self._last != self._tidied:
             await follower.log.trim(follower.topic, 0, offset)

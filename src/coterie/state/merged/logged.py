@@ -11,8 +11,8 @@ import msgspec
 from msgspec.structs import replace
 
 from ...errors import CorruptData
-from ...ports.codec import EncryptionKeys, record_decoder
-from ...ports.codec.encryption import MissingKey, key_id
+from ...ports import Entropy
+from ...ports.codec import PayloadHook, record_decoder
 from ...ports.log import Stored
 from ..crdt import EMPTY, Dot, Entries, VersionVector
 from .changes import Change, Effect, Numbers, State, patching
@@ -26,8 +26,8 @@ __all__ = [
     "LogRecord",
     "Logged",
     "Position",
+    "RecordCodec",
     "Redone",
-    "Seal",
     "Turn",
     "Uploaded",
 ]
@@ -104,52 +104,25 @@ class Position(NamedTuple):
         return cls(stored.offset, int.from_bytes(blake2b(stored.record.value, digest_size=7).digest()))
 
 
-class Seal(NamedTuple):
-    """Encrypts all that is stored of the log `name`, if its maps have `keys`."""
+class RecordCodec(NamedTuple):
+    """Writes and reads the records of the log `name`."""
 
     name: str
-    keys: EncryptionKeys | None
-    secret: Callable[[int], bytes]
-
-    def close(self, plain: bytes, place: str) -> bytes:
-        """Return bytes as they are stored."""
-        return self.keys.encrypt(plain, f"copies/{self.name}", place, self.secret) if self.keys else plain
-
-    def open(self, stored: bytes, place: str) -> bytes:
-        """Reverse `close`. Raises `CorruptData`."""
-        if self.keys:
-            return self.keys.decrypt(stored, f"copies/{self.name}", place)
-        if key_id(stored):
-            raise MissingKey(f"the data of {self.name!r} is encrypted", hint="declare the map with encrypt=")
-        return stored
-
-    def is_outdated(self, id_: bytes) -> bool:
-        """Return whether data that is encrypted with the key `id_` has to be written again."""
-        return self.keys is not None and not self.keys.decrypt_only and id_ != self.keys.current()
+    payload_hook: PayloadHook
+    entropy: Entropy
 
     def encode(self, record: LogRecord) -> bytes:
         """Return a record as the Log takes it. No two are the same, so that a hash can be its id."""
-        return self.close(_encode((self.secret(8), record)), "log")
+        return self.payload_hook.encode(_encode((self.entropy.secret(8), record)))
 
     def decode(self, stored: Stored) -> LogRecord | None:
-        """Return a record of the Log, or None for one that no node can read. Raises `MissingKey`."""
-        value = stored.record.value
-        if self.keys and not self.keys.accept_plaintext and not key_id(value) and _is_plain_record(value):
-            self.open(value, "log")  # Nodes without encrypt= count it, so this one must not go on without.
+        """Return a record of the Log, or None for one that no node can read. Raises `UndecodablePayload`."""
+        payload = self.payload_hook.decode(stored.record.value)
         try:
-            return _read_record(self.open(value, "log"))[1]
-        except MissingKey:
-            raise
+            return _read_record(payload)[1]
         except CorruptData as error:
             _log.error("all nodes skip the record %d of %r: %s", stored.offset, self.name, error.message)
             return None
-
-
-def _is_plain_record(value: bytes) -> bool:
-    try:
-        return bool(_read_record(value))
-    except CorruptData:
-        return False
 
 
 class Head(msgspec.Struct, kw_only=True):

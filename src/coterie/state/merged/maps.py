@@ -78,9 +78,7 @@ class MergedMap(MapSpec[M], Synchronous):
 
         if recording() is None:
             return self.kind.view(await live())
-        return self.kind.view(
-            Entries.decode(await recorded(f"get {self.name}", encoded, bytes, stored, keys=self.encrypt))
-        )
+        return self.kind.view(Entries.decode(await recorded(f"get {self.name}", encoded, bytes, stored)))
 
     async def update(
         self, key: str, fn: Callable[[M], object], *, durable: bool = False, once: bool = True
@@ -159,8 +157,7 @@ class MergedMap(MapSpec[M], Synchronous):
             with access.operations.begin("update", self.name, stored):
                 if execution is not None and once and access.has_outbox:
                     with execution.running(edit) as captured:
-                        name = f"update {self.name if self.encrypt else stored}"
-                        ask = Ask(name, self._digest(edit, captured.digest), self.encrypt, captured.held)
+                        ask = Ask(f"update {stored}", self._digest(edit, captured.digest), captured.held)
                         entries = await access.write_once(self, stored, noted, execution, ask, fresh=durable)
                 else:  # Work that has ended is not done again, so its changes must not end with a disk.
                     durable |= isinstance(current_scope(), Execution) and access.has_outbox
@@ -185,9 +182,7 @@ class MergedMap(MapSpec[M], Synchronous):
                     if stored > after and not is_absent(self.visible(entries, access.clock.now())):
                         yield stored, stored, entries.encode()
 
-        found = recorded_scan(
-            f"scan {self.name}", present, bytes, base + prefix, limit=limit, keys=self.encrypt
-        )
+        found = recorded_scan(f"scan {self.name}", present, bytes, base + prefix, limit=limit)
         async with aclosing(found):
             async for stored, encoded in found:
                 yield Item(stored[len(base) :], self.kind.view(Entries.decode(encoded)), 0)

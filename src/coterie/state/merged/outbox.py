@@ -58,7 +58,7 @@ class Outbox:
         name = ""
         if delta is not None:
             name = f"{self._replica.logged.head.count:016}.{self._entropy.identifier()}"
-            intent = self._follower.seal.close(ENCODER.encode(Change.of(key, before, delta)), name)
+            intent = self._follower.codec.payload_hook.encode(ENCODER.encode(Change.of(key, before, delta)))
             puts = (Put(self._keeper.outbox + name, intent),)
         async with engine_in_time(self._follower, has_written=False):
             await self._follower.delivered(causes)  # An intent must not overtake what its function has seen.

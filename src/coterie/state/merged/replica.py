@@ -21,7 +21,7 @@ from ...ports.log import Stored
 from ..crdt import Dot, Entries
 from .changes import Change, Layer, Mutator, batch_of
 from .durable import Changes, Disk, Durable, Rows
-from .logged import Began, Logged, LogRecord, Position, Redone, Seal, Turn
+from .logged import Began, Logged, LogRecord, Position, RecordCodec, Redone, Turn
 from .redo import redo
 from .spec import describe_log
 from .table import load_rows
@@ -40,7 +40,7 @@ class _Head(msgspec.Struct, array_like=True, tag=3):
 
 
 class _Read(msgspec.Struct, array_like=True, tag=4):
-    """A record of the Log, decrypted. It counts only behind `previous`: the journal may have missed some."""
+    """A record of the Log, decoded. It counts only behind `previous`: the journal may have missed some."""
 
     previous: Position
     stored: Stored
@@ -147,7 +147,7 @@ class Replica(Durable):
 
     # The Log.
 
-    def take(self, previous: Position, records: Sequence[Stored], seal: Seal) -> bool:
+    def take(self, previous: Position, records: Sequence[Stored], codec: RecordCodec) -> bool:
         """Apply the records that follow `previous`, except those that it has.
 
         Return False if it has stopped at a new generation, or where another node has made its tail again.
@@ -157,7 +157,7 @@ class Replica(Durable):
         try:
             for stored in records:
                 if previous == self.logged.head.position and self._is_open.is_set():
-                    record = seal.decode(stored)
+                    record = codec.decode(stored)
                     if isinstance(record, Began) or (
                         isinstance(record, Redone) and self._has_any_of(record.spans)
                     ):

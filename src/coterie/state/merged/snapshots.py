@@ -15,10 +15,9 @@ import msgspec
 from ...errors import Conflict, CorruptData
 from ...kernel.commits import piece_bytes
 from ...ports import Entropy, Store
-from ...ports.codec import ENCODER, record_decoder
-from ...ports.codec.encryption import key_id
+from ...ports.codec import ENCODER, PayloadHook, record_decoder
 from ...ports.store import Check, Commit, Put, version_of
-from .logged import Logged, Position, Seal
+from .logged import Logged, Position
 from .table import load_rows
 
 __all__ = ["Manifest", "Snapshots"]
@@ -38,7 +37,6 @@ class Manifest(msgspec.Struct, frozen=True):
     position: Position = Position()
     logged_size: int = 0
     """`Head.size` of its state."""
-    key_id: bytes = b""
 
 
 _read_manifest = record_decoder(Manifest, "the manifest of a snapshot")
@@ -47,8 +45,8 @@ _read_manifest = record_decoder(Manifest, "the manifest of a snapshot")
 class Snapshots:
     """The snapshots of the log under `prefix`."""
 
-    def __init__(self, store: Store, prefix: str, seal: Seal, entropy: Entropy) -> None:
-        self._store, self._seal, self._entropy = store, seal, entropy
+    def __init__(self, store: Store, prefix: str, payload_hook: PayloadHook, entropy: Entropy) -> None:
+        self._store, self._payload_hook, self._entropy = store, payload_hook, entropy
         self._key, self._pieces = f"{prefix}snapshot", f"{prefix}piece/"
 
     async def manifest(self) -> tuple[Manifest, int]:
@@ -65,8 +63,8 @@ class Snapshots:
             for name, entry in zip(names, found, strict=True):
                 if entry is None:
                     raise CorruptData(f"the Store lacks {self._pieces}{name}", hint="restore the engine")
-                stream += self._seal.open(entry.value, name)
-                for part in _whole_parts(stream):
+                stream += entry.value
+                for part in map(self._payload_hook.decode, _whole_parts(stream)):
                     if is_first:
                         logged.begin_with(part)
                     else:
@@ -77,14 +75,12 @@ class Snapshots:
 
     async def save(self, logged: Logged, last: Manifest, version: int) -> None:
         """Save a state, unless the manifest `last` has been replaced meanwhile."""
-        head, parts = msgspec.structs.replace(logged.head), logged.parts()
-        name, pieces, size, used = f"{last.number + 1:012}.{self._entropy.identifier()}", 0, 0, list[bytes]()
+        head, parts = msgspec.structs.replace(logged.head), map(self._payload_hook.encode, logged.parts())
+        name, pieces, size = f"{last.number + 1:012}.{self._entropy.identifier()}", 0, 0
         for piece in _cut(parts, piece_bytes(self._store)):
-            place = f"{name}/{pieces:08}"
-            put = Put(self._pieces + place, self._seal.close(piece, place))
-            await self._store.commit(Commit((put,)))
-            pieces, size, used = pieces + 1, size + len(piece), used or [key_id(put.value)]
-        manifest = Manifest(last.number + 1, name, pieces, size, head.position, head.size, used[0])
+            await self._store.commit(Commit((Put(f"{self._pieces}{name}/{pieces:08}", piece),)))
+            pieces, size = pieces + 1, size + len(piece)
+        manifest = Manifest(last.number + 1, name, pieces, size, head.position, head.size)
         with suppress(Conflict):
             put = Put(self._key, ENCODER.encode(manifest))
             await self._store.commit(Commit((put,), (), (Check(self._key, version),)))

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Generic, TypeVar
 
 from ...errors import InvalidArgument, InvalidConfiguration
-from ...ports.codec import EncryptionKeys
 from ...ports.ranges import DAY_S, Range
 from ..crdt import EMPTY, Entries, Kind, Mergeable, kind_of
 from ..crdt.deadlines import has_expired
@@ -28,7 +27,6 @@ class MapSpec(Generic[M]):
         *,
         consistency: str = "eventual",
         ttl_s: float | None = None,
-        encrypt: EncryptionKeys | None = None,
     ) -> None:
         if consistency not in {"eventual", "causal"}:
             raise InvalidConfiguration(
@@ -41,7 +39,6 @@ class MapSpec(Generic[M]):
         self.kind: Kind[M] = kind_of(tp)
         self.consistency: str = consistency
         self.ttl_s: float | None = ttl_s
-        self.encrypt: EncryptionKeys | None = encrypt
         self.log: str = CAUSAL if consistency == "causal" else name
 
     def visible(self, entries: Entries, now_s: float) -> Entries:

@@ -7,20 +7,18 @@ import fcntl
 import itertools
 import logging
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Generic, TypeVar
 
 from ...errors import AlreadyExists, CorruptData, InvalidConfiguration, Outcome, Unavailable
 from ...ports import Entropy
-from ...ports.codec import ENCODER
-from ...ports.codec.encryption import EncryptionKeys, key_id
+from ...ports.codec import ENCODER, PayloadHook
 from ...ports.forks import keep_from_children, return_to_children
 from ...ports.threads import aside
 from .durable import Disk, Durable
 from .journal import Journal, JournalRecord, sync_directory
-from .logged import Seal
 
 __all__ = ["META", "Storage", "is_in_use"]
 
@@ -33,7 +31,7 @@ META = "="
 
 
 class Storage(Generic[D]):
-    """Holds a state for each log in `keys`, which maps its name to its encryption keys, or to None.
+    """Holds a state for each of the `logs`.
 
     The records of other logs stay on the disk unread, for the version of the program that declares them.
     """
@@ -41,24 +39,21 @@ class Storage(Generic[D]):
     def __init__(
         self,
         directory: Path,
-        keys: Mapping[str, EncryptionKeys | None],
+        logs: Iterable[str],
+        payload_hook: PayloadHook,
         entropy: Entropy,
         make: Callable[[str, Disk], D],
     ) -> None:
         self.directory: Path = directory
-        self.seals: Mapping[str, Seal] = {
-            name: Seal(name, each, entropy.secret) for name, each in keys.items()
-        }
+        self.payload_hook: PayloadHook = payload_hook
         self.meta: dict[str, bytes] = {}
         """Small values that belong to this directory alone."""
         self.journal: Journal = Journal(directory, self._roll_back)
-        self.key_ids: set[tuple[str, bytes]] = set()
-        """The encryption keys that the files need, each with its log."""
         self._entropy = entropy
         self._undeclared: list[JournalRecord] = []
         self._lock = -1
         self._saving = asyncio.Lock()
-        self.logs: Mapping[str, D] = {name: make(name, self) for name in keys}
+        self.logs: Mapping[str, D] = {name: make(name, self) for name in logs}
 
     def new_writer(self) -> int:
         """Return a writer id that nobody has used. Those from 2**62 up belong to edge nodes."""
@@ -107,8 +102,7 @@ class Storage(Generic[D]):
                 if name.startswith(META):
                     self.meta[name.removeprefix(META)] = record
                 elif name in self.logs:
-                    self.key_ids.add((name, key_id(record)))
-                    self.logs[name].replay(self.seals[name].open(record, "disk"))
+                    self.logs[name].replay(self.payload_hook.decode(record))
                 else:
                     self._undeclared.append((name, record))
                 work += len(record)
@@ -124,7 +118,7 @@ class Storage(Generic[D]):
 
     def append(self, name: str, record: object, publish: Callable[[], None]) -> asyncio.Future[None]:
         """Write a record of the log `name`; see `Journal.append`."""
-        return self.journal.append(self._sealed(name, record), publish)
+        return self.journal.append(self._encoded(name, record), publish)
 
     async def put_meta(self, key: str, value: bytes) -> None:
         """Set an entry of `meta` durably."""
@@ -139,8 +133,7 @@ class Storage(Generic[D]):
             await self.save(always=True)
         if self.journal.problem:  # Find out whether the disk works again.
             await self.flush()
-        has_old_keys = any(self.seals[name].is_outdated(id_) for name, id_ in self.key_ids)
-        await self.save(always=self.journal.checkpoint_due or has_old_keys)
+        await self.save(always=self.journal.checkpoint_due)
 
     async def flush(self) -> None:
         """Return once all that was appended is durable."""
@@ -152,14 +145,13 @@ class Storage(Generic[D]):
             if not always and not any(log.gaps for log in self.logs.values()):
                 return
             await self.flush()
-            gaps, key_ids = dict[D, int](), set[tuple[str, bytes]]()
+            gaps = dict[D, int]()
 
             def capture() -> Iterator[JournalRecord]:
                 gaps.update((log, log.gaps) for log in self.logs.values())
-                key_ids.update((name, id_) for name, id_ in self.key_ids if self.seals[name].is_outdated(id_))
                 meta = [(META + key, value) for key, value in self.meta.items()]
                 logs = [(name, log.checkpoint()) for name, log in self.logs.items()]
-                records = (self._sealed(name, record) for name, records in logs for record in records)
+                records = (self._encoded(name, record) for name, records in logs for record in records)
                 return itertools.chain(meta, self._undeclared, records)
 
             try:
@@ -167,7 +159,6 @@ class Storage(Generic[D]):
             except OSError as error:
                 message = f"the replica cannot write to {self.directory}: {error.strerror or error}"
                 raise Unavailable(message, outcome=Outcome.NOT_APPLIED) from error
-            self.key_ids -= key_ids
             for log, count in gaps.items():
                 log.gaps -= count
 
@@ -187,10 +178,8 @@ class Storage(Generic[D]):
                     log.is_set_aside = True
         return f"Its former files are in {target}"
 
-    def _sealed(self, name: str, record: object) -> JournalRecord:
-        sealed = self.seals[name].close(ENCODER.encode(record), "disk")
-        self.key_ids.add((name, key_id(sealed)))
-        return name, sealed
+    def _encoded(self, name: str, record: object) -> JournalRecord:
+        return name, self.payload_hook.encode(ENCODER.encode(record))
 
     def _roll_back(self) -> None:
         for log in self.logs.values():

@@ -162,13 +162,13 @@ class MapBinding(Generic[V]):
         elif ttl_s is not None:
             check_ttl(ttl_s)
             chores.append(partial(self._expiry().add_timer, stored, ttl_s))
-        draft.put(stored, self.values.encode(value, former, stored))
+        draft.put(stored, self.values.encode(value, former))
         draft.ttls[stored] = ttl_s
         if chores:
             draft.defer(stored, *chores)
 
     async def _keep_unknown_fields(self, stored: str, value: V, draft: Draft) -> None:
-        draft.puts[stored] = self.values.encode(value, await self.read(draft, stored), stored)
+        draft.puts[stored] = self.values.encode(value, await self.read(draft, stored))
 
     async def _keep_deadline(self, stored: str, draft: Draft) -> None:
         draft.puts[stored] = with_deadline(draft.puts[stored], deadline_of(await self.read(draft, stored)))
@@ -213,7 +213,7 @@ class MapBinding(Generic[V]):
             nonlocal value
             entry = await self.read(draft, stored)
             self.draft_put(draft, stored, value := fn(entry), KEEP if ttl_s is None else ttl_s)
-            draft.ask(value, ttl_s, keys=self.values.encrypt)
+            draft.ask(value, ttl_s)
 
         await self.transact(begin_step(self.named("update", stored)), fence, change, by_writes=True)
         return value
@@ -248,7 +248,7 @@ class MapBinding(Generic[V]):
             raise
 
     def _step(self, verb: str, stored: str, *arguments: object) -> Step:
-        return begin_step(self.named(verb, stored), *arguments, keys=self.values.encrypt)
+        return begin_step(self.named(verb, stored), *arguments)
 
     async def transact(
         self, step: Step, fence: Fencing | None, change: Drafting, *, by_writes: bool = False

@@ -6,7 +6,7 @@ It knows keys and bytes as the Store has them. What they mean is up to `MapBindi
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 
 import msgspec
 
@@ -15,7 +15,6 @@ from ...kernel import Retention, Step
 from ...kernel.executions import Ask, RecordedStep, RecordKind, digest_of
 from ...kernel.executions.pages import Send
 from ...ports import Entropy
-from ...ports.codec.encryption import EncryptionKeys
 from ...ports.context import acting
 from ...ports.participant import Branch, HostedCommit
 from ...ports.store import Check, Commit, Entry, Page, Put, Range, Store, version_of
@@ -23,7 +22,6 @@ from .batches import read_many
 from .deadlines import Ttl, without_deadline
 from .fencing import Fencing, all_of, commit_fenced, unapplied
 from .two_phase import Decision
-from .values import MapValues
 
 __all__ = ["Chore", "Draft", "Rehearsal", "rehearse"]
 
@@ -58,10 +56,6 @@ class Draft:
         """The write that publishes each event, and what to call when it is committed."""
         self.asked: list[object] = []
         """What the program has asked it to write, without ids and times. A replay knows it by this."""
-        self.keys: EncryptionKeys | None = None
-        """The encryption keys of the first encrypted map or topic that it writes."""
-        self.encrypted: MapValues[Any] | None = None
-        """An encrypted map that it has used, whose keys then protect its result."""
         self.ended = False
         """Whether the function of its transaction has ended."""
         self._ids: list[str] = []
@@ -80,10 +74,9 @@ class Draft:
         self._ids.append(entropy.identifier())
         return self._ids[-1]
 
-    def ask(self, *what: object, keys: EncryptionKeys | None = None) -> None:
+    def ask(self, *what: object) -> None:
         """Note a write as the program has asked for it."""
         self.asked.append(what)
-        self.keys = self.keys or keys
 
     async def read_all(self, keys: Iterable[str]) -> None:
         """Add keys to `reads`, so that the commit checks them."""
@@ -279,4 +272,4 @@ async def rehearse(step: Step, store: Store, run: Callable[[Draft], Awaitable[T]
 
 
 def _writes(step: RecordedStep, draft: Draft) -> Ask:
-    return Ask(f"the writes of {step.ask.name}", digest_of(draft.asked), draft.keys)
+    return Ask(f"the writes of {step.ask.name}", digest_of(draft.asked))

@@ -12,8 +12,7 @@ import msgspec
 from ...errors import InvalidArgument
 from ...kernel.synchronous import Synchronous
 from ...ports.background import AT_ONCE
-from ...ports.codec import type_name
-from ...ports.codec.encryption import EncryptionKeys
+from ...ports.codec import PLAIN_PAYLOADS, PayloadHook, type_name
 from ...ports.guarantees import Consistency, Durability
 from ...ports.store import Batch, Change, Entry
 from .binding import binding_of
@@ -55,9 +54,9 @@ class StrongMap(MapValues[V], Synchronous):
         tp: type[V],
         *,
         durability: Durability = Durability.NONE,
-        encrypt: EncryptionKeys | None = None,
+        payload_hook: PayloadHook = PLAIN_PAYLOADS,
     ) -> None:
-        super().__init__(name, tp, encrypt)
+        super().__init__(name, tp, payload_hook)
         self.consistency = Consistency.LINEARIZABLE
         self.durability = durability
 

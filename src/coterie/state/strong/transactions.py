@@ -47,21 +47,17 @@ from ...kernel.executions import (
     preserve,
     recording,
     revive,
-    sealed,
-    unsealed,
     within_scope,
 )
 from ...kernel.synchronous import Synchronous
 from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, result_codec
-from ...ports.codec.encryption import EncryptionKeys
 from ...ports.context import Scope, current
 from ...ports.entropy import Entropy
 from ...ports.external import GivenHeaders
 from ...ports.participant import Branch, SqlConnection
 from ...ports.store import Entry, Page, Put, Range, Store
 from .binding import MapBinding, binding_of
-from .catalog import Catalog
 from .contenders import Contender
 from .deadlines import Ttl, expires_at
 from .draft import Draft, rehearse
@@ -104,8 +100,7 @@ class _Ended(msgspec.Struct, omit_defaults=True):
     """What is recorded of a transaction that a replay does not run again."""
 
     value: bytes
-    """Its result or its error, sealed with the keys of the map `source`."""
-    source: str = ""
+    """Its result or its error."""
     raised: bool = False
     captured: bytes = b""
     """If it has used another database, its writes do not say what it did. So this does: see `Captures`."""
@@ -128,7 +123,6 @@ class Publishable(Protocol[E_contra]):
     """Where a transaction can publish events: a topic."""
 
     name: str
-    encrypt: EncryptionKeys | None
 
     def staged(
         self, event: E_contra, after_s: float, key: str | bytes | None, headers: GivenHeaders
@@ -184,7 +178,7 @@ class Transaction:
         draft, binding = self.draft, self._binding(mapping)
         stored = binding.locate(key)
         if stored in draft.puts:
-            return mapping.codec.decode(mapping.opened(Entry(stored, draft.puts[stored], 0)))
+            return mapping.codec.decode(mapping.payload_of(Entry(stored, draft.puts[stored], 0)))
         entry = None if stored in draft.deletes else await binding.read(draft, stored)
         return default if entry is None else mapping.decode(entry)
 
@@ -235,7 +229,7 @@ class Transaction:
         """
         binding = self._binding(mapping)
         binding.draft_put(self.draft, stored := binding.locate(key, "write"), value, ttl_s)
-        self.draft.ask("put", stored, value, ttl_s, keys=mapping.encrypt)
+        self.draft.ask("put", stored, value, ttl_s)
 
     def delete(self, mapping: StrongMap[Any], key: str) -> None:
         """Remove the entry of `key` at the commit, if there is one."""
@@ -263,7 +257,7 @@ class Transaction:
             draft.events.append(await staged.write())
 
         self.draft.defer(object(), add)
-        self.draft.ask("publish", topic.name, event, after_s, key, dict(headers), keys=topic.encrypt)
+        self.draft.ask("publish", topic.name, event, after_s, key, dict(headers))
 
     def start(self, workflow: Startable[P, H], /, *args: P.args, **kwargs: P.kwargs) -> H:
         """Start a run if the transaction commits, and only then. Return its handle, for after the commit.
@@ -313,8 +307,6 @@ class Transaction:
     def _binding(self, mapping: MapValues[V]) -> MapBinding[V]:
         binding = binding_of(mapping)
         self.draft.check_open()
-        if mapping.encrypt is not None and isinstance(mapping, StrongMap):
-            self.draft.encrypted = mapping
         if binding.store is not self.draft.store:
             raise InvalidArgument(f"the map {mapping.name!r} lives in another store than this transaction")
         return binding
@@ -430,10 +422,9 @@ async def _drafted(step: Step, txn: Transaction, run: Callable[[Transaction], Aw
         txn.draft.ended = scope.is_over = True
 
 
-def _ended(draft: Draft, value: bytes, captured: Captured | None, *, raised: bool = False) -> bytes:
-    source, keys = (draft.encrypted.name, draft.encrypted.encrypt) if draft.encrypted else ("", None)
+def _ended(value: bytes, captured: Captured | None, *, raised: bool = False) -> bytes:
     known_by = (b"", None) if captured is None else (captured.digest, captured.held.variables)
-    return _encode(_Ended(sealed(value, keys), source, raised, *known_by))
+    return _encode(_Ended(value, raised, *known_by))
 
 
 class Transactional(SelfRecording, Synchronous, Generic[P, R]):
@@ -524,11 +515,9 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
                 ended.captured not in {b"", captured.digest} or captured.held.difference(ended.variables)
             ):
                 raise diverged(f"the code repeats {self!r} of an earlier attempt, but with other values")
-            maps = current().bindings[Catalog].runtime.app.declared(StrongMap)
-            value = unsealed(ended.value, maps[ended.source].encrypt if ended.source else None)
             if ended.raised:
-                raise revive(value, step.execution)
-            return (self._results().decode(value),)
+                raise revive(ended.value, step.execution)
+            return (self._results().decode(ended.value),)
         branches = _Branches(bound.coordinator)
         try:
             return await rehearse(
@@ -572,9 +561,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
                     by_writes = isinstance(step, RecordedStep) and not (
                         branches.are_used or is_replayable(returned[0])
                     )
-                    recorded = (
-                        None if by_writes else self._recorded(step, draft, branches, returned[0], captured)
-                    )
+                    recorded = None if by_writes else self._recorded(step, branches, returned[0], captured)
                     if await self._commit(draft, branches, step, recorded):
                         return returned[0]
             except Exception as error:
@@ -583,7 +570,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
                     and isinstance(step, RecordedStep)
                     and not isinstance(error, CoterieError)
                 ):
-                    await step.saw(_ended(draft, preserve(error), captured, raised=True))
+                    await step.saw(_ended(preserve(error), captured, raised=True))
                 raise
             finally:
                 await branches.close()
@@ -615,7 +602,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
         return returned
 
     def _recorded(
-        self, step: Step, draft: Draft, branches: _Branches, result: R, captured: Captured | None
+        self, step: Step, branches: _Branches, result: R, captured: Captured | None
     ) -> bytes | None:
         """Return what a step keeps of a result."""
         if not isinstance(step, RecordedStep):
@@ -626,7 +613,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
                 f"the {type(result).__name__} of {self!r} would come back changed in another attempt",
                 hint="annotate the function's result",
             )
-        return _ended(draft, encoded, captured if branches.are_used else None)
+        return _ended(encoded, captured if branches.are_used else None)
 
     async def _commit(self, draft: Draft, branches: _Branches, step: Step, recorded: bytes | None) -> bool:
         """Commit with what the step keeps. Return false if the function has to run again."""

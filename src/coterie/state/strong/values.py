@@ -9,10 +9,16 @@ from typing import Generic, TypeVar
 import msgspec
 
 from ...errors import CorruptData, InvalidArgument
-from ...ports.codec import UNENCODABLE, UNREADABLE, Codec, UnknownFields, codec_for, type_name
-from ...ports.codec.encryption import ENCRYPTED, EncryptionKeys, MissingKey
-from ...ports.context import current
-from ...ports.entropy import Entropy
+from ...ports.codec import (
+    UNENCODABLE,
+    UNREADABLE,
+    Codec,
+    PayloadHook,
+    UndecodablePayload,
+    UnknownFields,
+    codec_for,
+    type_name,
+)
 from ...ports.store import Entry
 from .deadlines import without_deadline
 
@@ -34,42 +40,35 @@ class Item(msgspec.Struct, Generic[V], frozen=True):
 
 
 class MapValues(Generic[V]):
-    """The part of a `StrongMap` that encodes, encrypts and checks its values."""
+    """The part of a `StrongMap` that encodes and checks its values."""
 
-    def __init__(self, name: str, tp: type[V], encrypt: EncryptionKeys | None) -> None:
+    def __init__(self, name: str, tp: type[V], payload_hook: PayloadHook) -> None:
         self.name = name
         self.type = tp
-        self.encrypt: EncryptionKeys | None = encrypt
+        self.payload_hook: PayloadHook = payload_hook
         self.codec: Codec[V] = codec_for(tp)
-        self._scope = f"map/{name}"
         self._unknown = UnknownFields(self.codec)
 
-    def encode(self, value: V, former: Entry | None = None, stored: str = "") -> bytes:
+    def encode(self, value: V, former: Entry | None = None) -> bytes:
         """Return `value` as the store keeps it; raise `InvalidArgument` if it is not of the map's type.
 
-        It keeps the fields of the `former` entry that only a later version of the program knows. An
-        encrypted map needs the key in the store, `stored`.
+        It keeps the fields of the `former` entry that only a later version of the program knows.
         """
+        written = self.encode_plain(value)
+        if former is not None:
+            written = self._unknown.keep(self.payload_of(former), written)
+        return self.payload_hook.encode(written)
+
+    def encode_plain(self, value: V) -> bytes:
+        """Like `encode`, but without the payload codec."""
         try:
-            written = self.codec.encode_valid(value)
+            return self.codec.encode_valid(value)
         except UNENCODABLE as error:
             raise InvalidArgument(f"a value cannot be kept in the map {self.name!r}: {error}") from error
-        if former is not None:
-            written = self._unknown.keep(self.opened(former), written)
-        return self.sealed(stored, written)
 
-    def sealed(self, stored: str, written: bytes) -> bytes:
-        """Return an encoded value, encrypted for the key `stored` if the map is encrypted."""
-        if self.encrypt is None:
-            return written
-        return self.encrypt.encrypt(written, self._scope, stored, current().bindings[Entropy].secret)
-
-    def opened(self, entry: Entry) -> bytes:
-        """Undo `sealed`. Raises `CorruptData` if that is not possible."""
-        value = without_deadline(entry.value)
-        if self.encrypt is None:
-            return value
-        return self.encrypt.decrypt(value, self._scope, entry.key)
+    def payload_of(self, entry: Entry) -> bytes:
+        """Return the value of an entry as `encode_plain` has made it. Raises `UndecodablePayload`."""
+        return self.payload_hook.decode(without_deadline(entry.value))
 
     def has_unknown_fields(self, stored: str) -> bool:
         """Return whether an entry was read that has fields which only a later version knows."""
@@ -80,7 +79,7 @@ class MapValues(Generic[V]):
         for entry in entries:
             try:
                 value = self.decode(entry)
-            except MissingKey:
+            except UndecodablePayload:
                 raise  # Otherwise a full map could look empty.
             except CorruptData as error:
                 _log.warning("left out of a scan or a watch: %s", error)
@@ -89,14 +88,10 @@ class MapValues(Generic[V]):
 
     def decode(self, entry: Entry) -> V:
         """Return the value of an entry; raise `CorruptData` if it is not of the map's type."""
-        written = self.opened(entry)
+        written = self.payload_hook.decode(without_deadline(entry.value))
         try:
             value = self.codec.read(written)
         except UNREADABLE as error:
-            if written.startswith(ENCRYPTED):
-                raise MissingKey(
-                    f"{entry.key!r} is encrypted", hint="declare the map with encrypt="
-                ) from None
             raise CorruptData(
                 f"the entry {entry.key!r} of the map {self.name!r} is "
                 f"not a valid {type_name(self.type)}: {error}",

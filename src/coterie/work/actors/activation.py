@@ -232,7 +232,11 @@ class Activation:
         if kept is None and turn.caller is not None and turn.caller.resent:  # The caller keeps its own copy.
             entry = await self.actor.get(turn.caller.prefix + REPLY)
             kept = None if entry is None else read_record(entry.value).result
-        return None if kept is None else self._replay(turn, read_reply(self.actor.unseal(kept)))
+        return (
+            None
+            if kept is None
+            else self._replay(turn, read_reply(self._resources.payload_hook.decode_result(kept)))
+        )
 
     async def _activate(self, turn: Turn, here: Call) -> None:
         resources, spec, unfinished = self._resources, self._resources.spec, None
@@ -309,16 +313,14 @@ class Activation:
         if effects is not None and effects.initial == state:
             writes[self.actor.state_key] = newer = None
         elif deleted or state != self._state:
-            value = self._resources.spec.states.encode(
-                self._instance.state, None if deleted else newer, self.actor.state_key
-            )
+            value = self._resources.spec.states.encode(self._instance.state, None if deleted else newer)
             writes[self.actor.state_key], newer = value, newer and Entry(self.actor.state_key, value, ABSENT)
         if (writes or (effects and effects.timers)) and (refusal := turn.refusal) is not None:
             raise refusal.refusal()
         # A retry records even a read. Otherwise a delayed first attempt could still end differently.
         if writes or (turn.replies and (not turn.first or turn.has_effects)):
             record = (
-                self.actor.seal(encode(Reply(turn.digest, reply, None, save_session())))
+                self._resources.payload_hook.encode(encode(Reply(turn.digest, reply, None, save_session())))
                 if turn.replies
                 else None
             )
@@ -373,7 +375,9 @@ class Activation:
         if turn.replies and (is_answer or turn.has_effects):
             sent = errors.to_failure(error)
             fields = sent.code, sent.message, sent.hint, sent.outcome
-            record = self.actor.seal(encode(Reply(turn.digest, sent.detail, fields, save_session())))
+            record = self._resources.payload_hook.encode(
+                encode(Reply(turn.digest, sent.detail, fields, save_session()))
+            )
         if writes or record:
             fits = len(record or b"") <= self._resources.limits.max_value_bytes
             self._save(turn, self._state, writes, record if fits else None)

@@ -59,13 +59,15 @@ class Effects:
     def of_reminder(cls, actor: StoredActor, entry: Entry) -> Effects:
         """Return the effects that delete or advance the reminder in `entry`."""
         reminder = read_reminder(entry.value)
-        body, effects = actor.unseal(reminder.body), cls(actor, reminder.turn_id)
+        body, effects = actor.resources.payload_hook.decode(reminder.body), cls(actor, reminder.turn_id)
         effects.check = Check(entry.key, entry.version)
         if reminder.every_s is None:
             effects.writes[entry.key] = None
         else:
             following = reminder.following(actor.resources.clock.time())
-            effects.set_reminder(entry.key, replace(following, body=actor.seal(body)))
+            effects.set_reminder(
+                entry.key, replace(following, body=actor.resources.payload_hook.encode(body))
+            )
         return effects
 
     def remind(
@@ -80,7 +82,15 @@ class Effects:
             raise method.spec.bad_argument(target, str(error)) from error
         key, due = self._key(method, name), self._boottime() + after_s
         id_ = derived_id(self._id, key)
-        reminder = Reminder(id_, actor.key, target, actor.seal(body), due, every_s, seen=save_session())
+        reminder = Reminder(
+            id_,
+            actor.key,
+            target,
+            actor.resources.payload_hook.encode(body),
+            due,
+            every_s,
+            seen=save_session(),
+        )
         self.writes[key], self._new[key] = encode(reminder), reminder
 
     async def complete(self) -> None:

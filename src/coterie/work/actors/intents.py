@@ -40,7 +40,7 @@ class Intent:
         """Return when the Store has the record of the message `id_`, or raise `Interrupted`."""
         async with self._recording:
             if not self.sent:
-                actor, body = self._actor, self._actor.seal(encode(self._message))
+                actor, body = self._actor, self._actor.resources.payload_hook.encode(encode(self._message))
                 target = self._message.target
                 await self._write(Reminder(id_, actor.key, target, body, now, seen=save_session()))
             self._check_recorded()

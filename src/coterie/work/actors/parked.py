@@ -14,7 +14,7 @@ from ...kernel import Retention, Runtime, StepRecord, read_all
 from ...kernel.commits import erase, joined
 from ...kernel.executions import EFFECT
 from ...ports import Store
-from ...ports.store import ABSENT, Check, Commit, Entry, Put
+from ...ports.store import Check, Commit, Entry, Put
 from .records import (
     REPLY,
     RETRY_WINDOW_S,
@@ -47,9 +47,7 @@ async def end(runtime: Runtime, spec: ActorSpec, entry: Entry) -> None:
     if not is_intent(entry):
         await store.commit(commit)
         return
-    message = read_message(
-        spec.states.opened(Entry(spec.keys.states + record.actor_key, record.body, ABSENT))
-    )
+    message = read_message(runtime.app.payload_hook.decode(record.body))
     if message.reminder:
         ending = await _skipped(runtime, record, message)
     else:
@@ -84,7 +82,7 @@ async def _skipped(runtime: Runtime, record: Reminder, message: Message) -> Comm
 async def _answered(runtime: Runtime, spec: ActorSpec, record: Reminder, message: Message) -> Commit:
     """Return the commit that records an error as the reply, for a caller that sends the message again."""
     error = Cancelled.code, "an operator has ended the message; its effects so far stay", "", Outcome.UNKNOWN
-    reply = spec.states.sealed(spec.keys.states + record.actor_key, encode(Reply(message.digest, b"", error)))
+    reply = runtime.app.payload_hook.encode(encode(Reply(message.digest, b"", error)))
     lease = await Retention(runtime.ports.store, max(runtime.config.replies_s, 2 * RETRY_WINDOW_S)).lease()
     puts = [Put(spec.keys.replies + record.id, reply, lease)]
     if (caller := message.caller) is not None:

@@ -137,13 +137,13 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         """When to run it, unless it is parked."""
         return max(self.due, self.retry_at)
 
-    def after(self, verdict: Again | Failed, now: float, *, is_secret: bool) -> Reminder:
+    def after(self, verdict: Again | Failed, now: float) -> Reminder:
         """Return the reminder after a failed attempt.
 
         `failures` is only a copy for operators: the count in the journal decides when it is parked.
         """
         error = type(verdict.error).__name__ if verdict.error else self.error
-        if isinstance(verdict.error, Diverged) and not is_secret:
+        if isinstance(verdict.error, Diverged):
             error = f"{error}: {verdict.error}".encode(errors="replace")[:ERROR_BYTES].decode(errors="ignore")
         return msgspec.structs.replace(
             self,

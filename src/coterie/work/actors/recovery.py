@@ -71,9 +71,7 @@ async def _note_failure(turn: Turn, verdict: Again | Failed) -> None:
     actor, resources = turn.actor, turn.actor.resources
     resources.note_failure(f"{actor.name}.{turn.method.name}", verdict)
     if (entry := await actor.get(actor.unfinished_key)) is not None:
-        record = read_reminder(entry.value).after(
-            verdict, resources.clock.time(), is_secret=resources.is_secret
-        )
+        record = read_reminder(entry.value).after(verdict, resources.clock.time())
         put = Put(entry.key, encode(record))
         await commit_intent(actor, Commit((put,), (), (Check(entry.key, entry.version),)))
 
@@ -93,7 +91,7 @@ async def find_unfinished(actor: StoredActor, entry: Entry | None, waiting: str)
             "`cancel-reminder` ends the message instead",
             outcome=Outcome.UNKNOWN if waiting == found.id else Outcome.NOT_APPLIED,
         )
-    message = read_message(actor.unseal(found.body))
+    message = read_message(actor.resources.payload_hook.decode(found.body))
     method, arguments = await actor.resources.read_call(actor.key, message.target, message.body)
     turn = Turn(actor, method, arguments, found.id, first=False, replies=not message.reminder, resumed=True)
     return Unfinished(turn, message, entry)

@@ -157,7 +157,7 @@ class Reminders:
         turn = Turn(actor, resources.spec.method("on_activate"), (), reminder.turn_id, first=False)
 
         async def work() -> None:
-            body = actor.unseal(reminder.body)
+            body = actor.resources.payload_hook.decode(reminder.body)
             turn.method, turn.arguments = await resources.read_call(reminder.actor_key, reminder.target, body)
             await activation.run_own(turn, reminder.seen)
 
@@ -188,8 +188,6 @@ class Reminders:
             )
         if isinstance(verdict, Again) and len(self._after) < MAX_EXPECTED:
             self._after[turn.id] = verdict
-        put = Put(
-            entry.key, encode(reminder.after(verdict, resources.clock.time(), is_secret=resources.is_secret))
-        )
+        put = Put(entry.key, encode(reminder.after(verdict, resources.clock.time())))
         await self._partition.owner.commit(Commit((put,), (), (Check(entry.key, entry.version),)))
         self._agenda.expect(entry.key, 0.0)

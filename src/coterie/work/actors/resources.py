@@ -17,7 +17,7 @@ from ...kernel.executions import Again, Failed
 from ...kernel.telemetry import Counter
 from ...kernel.telemetry.logs import unexpected
 from ...ports import Store, StoreGuarantees
-from ...ports.codec import UNREADABLE
+from ...ports.codec import UNREADABLE, PayloadHook
 from .placement import Placement
 from .records import RETRY_WINDOW_S, Interrupted, Moved, partition_of
 from .spec import ActorSpec, Method
@@ -82,9 +82,9 @@ class Resources:
         self._events.add((self.spec.name, event))
 
     @property
-    def is_secret(self) -> bool:
-        """Whether the actors are encrypted."""
-        return self.spec.encrypt is not None
+    def payload_hook(self) -> PayloadHook:
+        """Encodes messages, replies and the arguments of reminders."""
+        return self.spec.states.payload_hook
 
     def note_failure(self, what: str, verdict: Again | Failed) -> None:
         """Log and count a failed attempt at work that has no caller."""
@@ -94,12 +94,12 @@ class Resources:
             self.count("diverged")
         if is_parked:
             self.count("parked")
-        _log.log(  # The doctor quotes the line, but not its traceback.
+        _log.log(
             logging.WARNING if verdict.tries.outages else logging.ERROR,
-            "%s failed, and is %s: %s%s",
+            "%s failed, and is %s: %s: %s",
             what, "parked" if is_parked else "retried",
-            type(error).__name__, "" if self.is_secret else f": {error}",
-            exc_info=error if self.is_secret else error and unexpected(error),
+            type(error).__name__, error,
+            exc_info=error and unexpected(error),
         )  # fmt: skip
 
     def forget_leases(self) -> None:

@@ -22,7 +22,6 @@ from ...kernel.rules import Who
 from ...kernel.synchronous import Synchronous, is_plain
 from ...ports import Durability
 from ...ports.annotations import signature_of
-from ...ports.codec import EncryptionKeys
 from ...ports.ranges import Count, Range, check_known, fields_of
 from ...state.strong import StrongMap
 from .records import ActorKeys, Moved
@@ -61,8 +60,6 @@ class ActorOptions(TypedDict, total=False):
     """As for a service."""
     durability: Durability
     """As for a map."""
-    encrypt: EncryptionKeys
-    """Encrypts the state, the replies and the arguments of reminders."""
 
 
 class ActorClass(NamedTuple):
@@ -111,7 +108,6 @@ class ActorSpec:
         self.reminder_timeout_s: float = options.get("reminder_timeout_s", 60.0)
         self.retry: RetryPolicy = RetryPolicy(attempts=options.get("recovery_attempts", 10))
         self.repeatable: bool = options.get("repeatable", False)
-        self.encrypt: EncryptionKeys | None = options.get("encrypt")
         self.hooks: frozenset[str] = actor.hooks
         self._methods: dict[str, Method] = {}
         stubs = {name: self._stub(self.method(name)) for name in actor.methods}
@@ -119,10 +115,7 @@ class ActorSpec:
         app.service(policy=options.get("policy"), allow=options.get("allow"))(facade)
         self.service: ServiceSpec = app.services[self.name]
         self.states: StrongMap[Any] = declare_map(
-            self.name,
-            actor.state_type,
-            durability=options.get("durability", Durability.NONE),
-            encrypt=options.get("encrypt"),
+            self.name, actor.state_type, durability=options.get("durability", Durability.NONE)
         )
         self._presence = app.presence
         self._client = self._reference(app.client(facade))
@@ -176,7 +169,6 @@ class ActorSpec:
         vars(stub).update({name: mark for name, mark in marks if name.startswith("__coterie_")})
         if (rule := rule_of(self.cls, method.name)) is not None:
             stub.__coterie_allow__ = rule
-        stub.__coterie_encrypt__ = self.encrypt
         own = [inspect.Parameter(each.name, kind, default=each.default) for each in spec.parameters]
         stub.__signature__ = inspect.Signature([*(inspect.Parameter(n, kind) for n in ("self", KEY)), *own])
         stub.__annotations__ = {KEY: str, **{p.name: p.type for p in spec.parameters}, "return": spec.returns}

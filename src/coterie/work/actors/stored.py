@@ -98,11 +98,3 @@ class StoredActor:
         except (Lost, Unavailable) as error:
             why = str(error) or "it has moved"
             raise Interrupted(f"{self.name} could not be read: {why}", outcome=Outcome.NOT_APPLIED) from error
-
-    def seal(self, value: bytes) -> bytes:
-        """Encrypt `value` if the actor's state is encrypted."""
-        return self.resources.spec.states.sealed(self.state_key, value)
-
-    def unseal(self, value: bytes) -> bytes:
-        """Undo `seal`."""
-        return self.resources.spec.states.opened(Entry(self.state_key, value, ABSENT))

@@ -144,15 +144,14 @@ class Turn(msgspec.Struct, eq=False):
     def open(self, *, new: bool) -> Execution:
         """Return its execution. Only a turn that is resumed can find pages, since the intent comes first."""
         if self.execution is None:
-            resources, results = self.actor.resources, self.actor.resources.runtime.results
+            resources = self.actor.resources
             prefix, owner = resources.spec.keys.journal(self.id), self.actor.partition.owner
             self.execution = Execution(
                 Journal(
                     resources.store,
                     prefix,
                     owner=owner,
-                    payloads=results,
-                    encrypt=resources.spec.encrypt,
+                    payload_hook=resources.payload_hook,
                     on_doubt=owner.doubt,
                 ),
                 prefix,

@@ -217,7 +217,7 @@ class ScheduleRunner:
         here = self._here
         if (sessions := CURRENT.get().bindings.get(Sessions)) is not None:
             CURRENT.set(msgspec.structs.replace(CURRENT.get(), session=sessions.start()))
-        journal = Journal(here.store, self._journal_of(run), owner=tick, payloads=here.results)
+        journal = Journal(here.store, self._journal_of(run), owner=tick, payload_hook=here.payload_hook)
         try:
             ended, keys = await self._attempts(run, tick, journal)
             CURRENT.set(Call(here.node, CURRENT.get().bindings))

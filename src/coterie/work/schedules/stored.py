@@ -16,7 +16,6 @@ from typing import Any, Generic, NamedTuple, TypeVarTuple, cast
 from zlib import crc32
 
 import msgspec
-from msgspec.structs import replace
 
 from ...errors import (
     AlreadyExists,
@@ -30,7 +29,7 @@ from ...errors import (
 from ...kernel import Attempts, follow
 from ...kernel.clock import ClusterClock
 from ...kernel.commits import joined
-from ...kernel.executions import Step, begin_step, recorded, sealed, unsealed
+from ...kernel.executions import Step, begin_step, recorded
 from ...kernel.names import quoted, unquoted
 from ...kernel.reading import pages
 from ...kernel.rules import acting_as
@@ -38,7 +37,6 @@ from ...kernel.synchronous import Presence, Synchronous
 from ...kernel.table import Table
 from ...ports.background import Background
 from ...ports.codec import ENCODER, record_decoder
-from ...ports.codec.encryption import key_id
 from ...ports.context import Principal, current
 from ...ports.store import ABSENT, Batch, Change, Commit
 from ...state.coordination.coordination import Coordination, bound
@@ -71,7 +69,7 @@ class _Definition(msgspec.Struct, frozen=True):
     """An interval in seconds, or a cron expression and its time zone."""
     policy: SchedulePolicy
     arguments: bytes
-    """Encrypted, if those of the workflow's runs are."""
+    """As the payload codec has encoded them."""
     owner: Principal | None
 
 
@@ -100,8 +98,8 @@ class StoredSchedule(Schedule):
 
     @cached_property
     def _encoded(self) -> bytes:
-        """The arguments, decrypted only once: their key may be retired while the schedule runs."""
-        return unsealed(self._arguments, self._workflow.encrypt)
+        """The arguments, decoded only once."""
+        return self._workflow.payload_hook.decode(self._arguments)
 
     @property
     def label(self) -> str:
@@ -163,12 +161,10 @@ class Schedules(Synchronous, Generic[*Ts]):
         if not isinstance(cast("object", policy), SchedulePolicy | None):
             raise InvalidArgument(f"policy must be a SchedulePolicy, not {policy!r:.60}")
         when = timing.seconds if isinstance(timing, Every) else (timing.expression, timing.zone)
-        policy, arguments = policy or default_policy(timing), sealed(start.arguments, workflow.encrypt)
+        policy, arguments = policy or default_policy(timing), workflow.payload_hook.encode(start.arguments)
         definition = ENCODER.encode(_Definition(when, policy, arguments, current().principal))
         schedule = StoredSchedule(workflow, id, definition)
-        async with begin_step(
-            f"add {schedule.name}", when, policy, start.digest, keys=workflow.encrypt
-        ) as step:
+        async with begin_step(f"add {schedule.name}", when, policy, start.digest) as step:
             if step.record is None:
                 now = await current().bindings[ClusterClock].after(0)
                 await self._insert(schedule, ScheduleRecord(tick=now, definition=definition), step)
@@ -233,24 +229,6 @@ class Schedules(Synchronous, Generic[*Ts]):
         found.sort(key=lambda each: not each[1].parked)
         return [StoredSchedule(self.workflow, id_, record.definition) for id_, record in found[:limit]]
 
-    async def key_ids(self) -> dict[str, bytes]:
-        """Return, by schedule id, the id of the key that has encrypted the arguments; empty if none has."""
-        return {
-            id_: key_id(_read_definition(each.definition).arguments) async for id_, each in self.records()
-        }
-
-    async def rekey(self, id_: str) -> None:
-        """Encrypt the arguments with the current key. Raises `NotFound`, `CorruptData` and `Conflict`."""
-
-        def change(record: ScheduleRecord | None) -> ScheduleRecord:
-            if record is None:
-                raise NotFound(f"the schedule {id_!r} was removed")
-            plain = _opened(self.workflow, record.definition)
-            definition = replace(plain, arguments=sealed(plain.arguments, self.workflow.encrypt))
-            return replace(record, definition=ENCODER.encode(definition))
-
-        await self._table().update(_record_key(id_), change, bound().entropy)
-
     async def _insert(self, schedule: StoredSchedule, record: ScheduleRecord, step: Step) -> None:
         put = self._table().put(_record_key(schedule.id), record, expect=ABSENT)
         async for _ in Attempts(bound().entropy):
@@ -297,8 +275,7 @@ class Schedules(Synchronous, Generic[*Ts]):
 
 
 class _Running(NamedTuple):
-    definition: _Definition
-    """Decrypted, so that a new key does not replace the runner."""
+    definition: bytes
     runner: ScheduleRunner
     task: asyncio.Task[None]
 
@@ -342,18 +319,14 @@ class StoredRunners:
         running = self._running.pop(id_, None)
         try:
             definition = b"" if record is None else read_record(record).definition
-            if (
-                definition
-                and running is not None
-                and running.definition == _opened(self._workflow, definition)
-            ):
+            if definition and running is not None and running.definition == definition:
                 self._running[id_], running = running, None
             elif definition:
                 schedule = StoredSchedule(self._workflow, id_, definition)
                 schedule.arguments  # noqa: B018 - it raises if they are for another version of the program
                 runner = self._runner(schedule)
                 task = self._background.run(f"the schedule of {schedule.name!r}", runner.compete)
-                self._running[id_] = _Running(_opened(self._workflow, definition), runner, task)
+                self._running[id_] = _Running(definition, runner, task)
         except CoterieError as error:
             _log.error("this node cannot run the schedule %r of %s: %s", id_, self._workflow.base, error)
         if running is not None:
@@ -369,11 +342,6 @@ def _timing(cron: str | None, tz: str, every_s: float | None) -> Cron | Every:
     except InvalidConfiguration as error:  # It may come from a user.
         raise InvalidArgument(error.message, hint=error.hint) from None
     raise InvalidArgument("a schedule takes either cron, such as '0 8 * * mon', or every_s")
-
-
-def _opened(workflow: Workflow[..., Any], definition: bytes) -> _Definition:
-    stored = _read_definition(definition)
-    return replace(stored, arguments=unsealed(stored.arguments, workflow.encrypt))
 
 
 def _essence(schedule: StoredSchedule) -> tuple[object, ...]:

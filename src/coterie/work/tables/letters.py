@@ -15,7 +15,7 @@ from ...events.topic import Topic
 from ...kernel import Runtime
 from ...kernel.telemetry.tracing import current_carrier, resumed
 from ...ports import Entropy
-from ...ports.codec import UNENCODABLE
+from ...ports.codec import UNENCODABLE, PayloadHook
 from ...ports.context import CURRENT, Call, Metadata, save_session
 from ...ports.system import SystemClock, SystemEntropy
 from ...state.strong.draft import Draft
@@ -27,7 +27,6 @@ __all__ = ["Row", "arguments_in", "lane_of", "of_event", "of_signal", "of_start"
 
 D = TypeVar("D")
 
-_SCOPE = "outbox"
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -70,7 +69,7 @@ class _Letter(msgspec.Struct, frozen=True):
     name: str
     """Of the topic or the workflow."""
     content: bytes
-    """Encrypted if that is."""
+    """As the payload codec has encoded it."""
     metadata: Metadata
     seen: str
     """The causal context of the sender."""
@@ -102,23 +101,33 @@ def of_start(
         arguments, starter.message, handle.id, at, "" if queue is None else queue.name,
         options.key, options.priority, options.attributes, options.timeout_s, expires,
     )  # fmt: skip
-    return _row(workflow, start, handle.path, f"start {handle.path}"), handle
+    return _row(workflow.payload_hook, workflow, start, handle.path, f"start {handle.path}"), handle
 
 
 def of_signal(run: Handle[Any], message: Message) -> Row:
     """Return the row that sends a signal."""
-    return _row(run.workflow, _Signal(run.id, message), run.path, f"signal {message.name} to {run.path}")
+    return _row(
+        run.workflow.payload_hook,
+        run.workflow,
+        _Signal(run.id, message),
+        run.path,
+        f"signal {message.name} to {run.path}",
+    )
 
 
-def of_event(topic: Topic[Any], event: Any, key: str | None) -> Row:
+def of_event(hook: PayloadHook, topic: Topic[Any], event: Any, key: str | None) -> Row:
     """Return the row that publishes an event. Raises `InvalidArgument` for what the topic would refuse."""
     try:
         value = topic.codec.encode_valid(event)
     except UNENCODABLE as error:
         raise InvalidArgument(f"an event of the topic {topic.name!r}: {error}") from error
-    ordered_by = topic.key_for(event, key, len(value))
+    ordered_by = topic.key_for(event, key, len(topic.payload_hook.encode(value)))
     return _row(
-        topic, _Event(value, key), ordered_by and f"{topic.name} {ordered_by}", f"publish to {topic.name}"
+        hook,
+        topic,
+        _Event(value, key),
+        ordered_by and f"{topic.name} {ordered_by}",
+        f"publish to {topic.name}",
     )
 
 
@@ -127,31 +136,29 @@ def _entropy() -> Entropy:
     return (here and here.bindings.get(Entropy)) or SystemEntropy()
 
 
-def _row(target: Workflow[..., Any] | Topic[Any], content: object, ordered_by: str, subject: str) -> Row:
+def _row(
+    hook: PayloadHook, target: Workflow[..., Any] | Topic[Any], content: object, ordered_by: str, subject: str
+) -> Row:
     entropy, here = _entropy(), CURRENT.get(None)
-    token, encoded = entropy.secret(16).hex(), _encode(content)
+    token, encoded = entropy.secret(16).hex(), hook.encode(_encode(content))
     given = (here and here.metadata) or Metadata()
     metadata = Metadata(current_carrier(), principal=given.principal, request_id=given.request_id)
-    if target.encrypt is not None:
-        encoded = target.encrypt.encrypt(encoded, _SCOPE, token, entropy.secret)
     letter = _Letter(isinstance(target, Topic), target.name, encoded, metadata, save_session())
     return Row(token, lane_of(ordered_by or token), subject, _encode(letter))
 
 
-def arguments_in(body: bytes) -> bytes:
-    """Return the encoded arguments in a row that starts a run, and is not encrypted."""
-    return msgspec.msgpack.decode(_read_letter(body).content, type=_Start).arguments
+def arguments_in(hook: PayloadHook, body: bytes) -> bytes:
+    """Return the encoded arguments in a row that starts a run."""
+    return msgspec.msgpack.decode(hook.decode(_read_letter(body).content), type=_Start).arguments
 
 
-def stage(runtime: Runtime, draft: Draft, token: str, body: bytes) -> str:
+def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:
     """Let `draft` do what a row asks for, on behalf of its sender. Return the path of its run, if any."""
     letter = _read_letter(body)
     target = (
         _declared(runtime, Topic, letter.name) if letter.topic else _declared(runtime, Workflow, letter.name)
     )
-    encoded = (
-        letter.content if target.encrypt is None else target.encrypt.decrypt(letter.content, _SCOPE, token)
-    )
+    encoded = runtime.app.payload_hook.decode(letter.content)
     session = runtime.sessions and runtime.sessions.start(letter.seen)
     before = CURRENT.set(Call(runtime.name, runtime.bindings, None, letter.metadata, session=session))
     try:

@@ -133,7 +133,7 @@ class Relay:
         draft.reads[self._key] = self._receipt
         draft.put(self._key, receipt := msgspec.msgpack.encode(applied))
         try:
-            paths = [stage(self._runtime, draft, token, bytes(body)) for _, token, body, *_ in rows]
+            paths = [stage(self._runtime, draft, bytes(body)) for _, _, body, *_ in rows]
             await draft.read_all({keys.head(path) for path in paths if path})
             await draft.prepare()
             is_prepared = True

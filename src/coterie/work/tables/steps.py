@@ -34,7 +34,7 @@ from ...kernel.executions import (
 )
 from ...kernel.synchronous import Synchronous, forms, in_thread, is_plain
 from ...ports.annotations import signature_of, type_of
-from ...ports.codec import UNENCODABLE, Codec, codec_for
+from ...ports.codec import UNENCODABLE, Codec, PayloadHook, codec_for
 from ...ports.context import acting, bound
 from ..workflows.keys import Keys
 from ..workflows.records import UNDO, Cause, encode
@@ -158,6 +158,7 @@ class SqlStep(RecordedElsewhere, Synchronous, Generic[P, R]):
     async def _run(self, record: _Record | None, given: Arguments) -> bytes:
         """Return the encoded result of a transaction that has committed, now or earlier."""
         binding, time = self._binding, asyncio.get_running_loop().time
+        hook = binding.runtime.app.payload_hook
         run: Callable[[Callable[[], bytes | Cause]], Awaitable[bytes | Cause]]
         run = in_thread if self.is_plain else self._connector.bridged
         only_sql = NoEffects(
@@ -167,7 +168,7 @@ class SqlStep(RecordedElsewhere, Synchronous, Generic[P, R]):
         async for _ in Attempts(binding.runtime.ports.entropy):
             try:
                 with within_scope(only_sql):
-                    outcome = await run(partial(self._transaction, record, given, time))
+                    outcome = await run(partial(self._transaction, record, given, time, hook))
             except Unavailable as error:
                 if error.__cause__ is None or trouble_of(error.__cause__) is not Trouble.CONTENTION:
                     raise
@@ -178,20 +179,23 @@ class SqlStep(RecordedElsewhere, Synchronous, Generic[P, R]):
         raise Unavailable(f"{self.__name__} has met a deadlock or a conflict at each attempt")
 
     def _transaction(
-        self, record: _Record | None, given: Arguments, time: Callable[[], float]
+        self, record: _Record | None, given: Arguments, time: Callable[[], float], hook: PayloadHook
     ) -> bytes | Cause:
         """Do one transaction. Return its result, or the error with which the step was given up."""
         with self._connector.connected() as sql, self._idle_limit(sql), sql.atomic(self._isolation):
             if record is not None and (found := self._claim(sql, record, None)) is not None:
                 if found == (None, None):
                     raise Diverged(f"{self.__name__} has committed by itself, and was then interrupted")
-                return _read_cause(found[1]) if found[0] is None else found[0]
+                return _read_cause(found[1]) if found[0] is None else hook.decode_result(found[0])
             if record is None and self._connector.dialect is Dialect.POSTGRESQL:
                 sql.execute(f"SELECT {_LIMIT_IDLING}", idle_ms=self._idle_ms)
             with self._too_slow(time):
                 encoded = self._encoded(sql.call(self._function, given.positional, given.keywords))
                 update = "UPDATE coterie_step SET result = :result WHERE step_key = :key AND failure IS NULL"
-                if record is not None and sql.execute(update, result=encoded, key=record.key).changed != 1:
+                if (
+                    record is not None
+                    and sql.execute(update, result=hook.encode(encoded), key=record.key).changed != 1
+                ):
                     raise InvalidArgument(f"{self.__name__} has rolled back", hint="raise an error instead")
             return encoded
 

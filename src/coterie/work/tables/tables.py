@@ -104,7 +104,7 @@ class BaseTables:
 
     def _publish(self, session: Any, topic: AnyTopic[A], event: A, key: str | None) -> None:
         target: Topic[A] = unwrapped(topic)
-        self._add(session, of_event(target, event, key), target)
+        self._add(session, of_event(self._app.payload_hook, target, event, key), target)
 
     def _signal(self, session: Any, run: AnyHandle, signal: Signal[A], value: A, id_: str) -> None:
         handle: Handle[Any] = unwrapped(run)

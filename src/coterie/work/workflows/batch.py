@@ -238,7 +238,7 @@ class Batch(Synchronous, Generic[R]):
         self, runs: Runs, before: BatchRecord, after: BatchRecord, start: Start | None
     ) -> BatchRecord:
         """Add a link to the stored record, unless it has that already. Return the record."""
-        seals, key = runs.payloads(self._path), self._key(runs)
+        key = self._key(runs)
         async for _ in Attempts(runs.entropy):
             draft = Draft(runs.store)
             if (value := await draft.read(key)) or before.links:
@@ -246,7 +246,7 @@ class Batch(Synchronous, Generic[R]):
                 if stored.links > after.links and start is not None:  # A later link shows any difference.
                     return stored
                 expected = after if stored.links == after.links else before
-                if stored.links != expected.links or not seals.is_mark(stored.digest, expected.digest):
+                if stored.links != expected.links or stored.digest != expected.digest:
                     raise KeyReused(
                         f"the batch {self._path} was started with other inputs",
                         hint="pass the same ones in the same order, or use a new id",
@@ -258,7 +258,7 @@ class Batch(Synchronous, Generic[R]):
                 after = replace(after, created=stored.created, principal=stored.principal)
             if start is not None:
                 await runs.draft_start(draft, start)
-            await draft.retain(key, encode(replace(after, digest=seals.mark(after.digest))), runs.retention)
+            await draft.retain(key, encode(after), runs.retention)
             if await runs.commit(draft, PLAIN) is not None:
                 return after
         raise Conflict(f"the batch {self._path} changed during each attempt to add to it")

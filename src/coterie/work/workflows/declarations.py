@@ -10,7 +10,6 @@ from ...calls.resilience import Retry
 from ...calls.services.declarations import ServiceDeclarations
 from ...errors import InvalidConfiguration
 from ...kernel.rules import Who
-from ...ports.codec import EncryptionKeys
 from .queries import Query
 from .queues import Queue
 from .signals import Signal
@@ -42,7 +41,6 @@ class TaskOptions(TypedDict, total=False):
     """How much memory that process may have in all, with what the program imports."""
     repeatable: bool
     """As for `step`."""
-    encrypt: EncryptionKeys | None
 
 
 class TaskDecorator(Protocol):
@@ -76,7 +74,6 @@ class WorkflowDeclarations(ServiceDeclarations):
         name: str = "",
         version: int = 1,
         patches: tuple[str, ...] = (),
-        encrypt: EncryptionKeys | None = None,
         queue: Queue | None = None,
         allow: Who | None = None,
         manage: Who | None = None,
@@ -88,7 +85,6 @@ class WorkflowDeclarations(ServiceDeclarations):
         name: str = "",
         version: int = 1,
         patches: tuple[str, ...] = (),
-        encrypt: EncryptionKeys | None = None,
         queue: Queue | None = None,
         allow: Who | None = None,
         manage: Who | None = None,
@@ -101,8 +97,7 @@ class WorkflowDeclarations(ServiceDeclarations):
         A run keeps the `version` that it started with, and only nodes that declare that version work on it.
         So declare a new version next to the old one. For small changes, use `patches`: see `patched`.
 
-        With `encrypt`, arguments, results, signals and answers to queries are stored encrypted. `queue` is
-        the default queue of its runs.
+        `queue` is the default queue of its runs.
 
         `allow` says who may start a run. The run belongs to that principal, and its steps act for it.
         `manage` says who else may see, signal or cancel it.
@@ -110,7 +105,9 @@ class WorkflowDeclarations(ServiceDeclarations):
 
         def declare(function: Any) -> Workflow[..., Any]:
             called = name or getattr(function, "__name__", "")
-            workflow = Workflow(called, function, version, patches, encrypt=encrypt, queue=queue)
+            workflow = Workflow(
+                called, function, version, patches, payload_hook=self.payload_hook, queue=queue
+            )
             return self._declare_workflow(workflow, function, allow, manage)
 
         return declare if function is None else declare(function)
@@ -160,7 +157,7 @@ class WorkflowDeclarations(ServiceDeclarations):
                     f"{function!r} has no name for a task",
                     hint="pass name=...; @app.every and @app.cron belong above @app.task",
                 )
-            task: Task[..., Any] = Task(called, function, version, **options)
+            task: Task[..., Any] = Task(called, function, version, payload_hook=self.payload_hook, **options)
             task.errors = self.errors
             if task.job is not None:
                 task.job.register(self.name)

@@ -13,7 +13,16 @@ import msgspec
 from ...errors import InvalidArgument, InvalidConfiguration
 from ...kernel import checked_function, checked_name
 from ...ports.annotations import signature_of, type_of
-from ...ports.codec import UNENCODABLE, Codec, EncryptionKeys, Find, codec_for, field_finder, result_codec
+from ...ports.codec import (
+    PLAIN_PAYLOADS,
+    UNENCODABLE,
+    Codec,
+    Find,
+    PayloadHook,
+    codec_for,
+    field_finder,
+    result_codec,
+)
 from ...ports.ranges import Range
 from .body import PlayedBody, Stuck
 from .options import Options
@@ -47,7 +56,7 @@ class WorkflowDefinition(Generic[P, R]):
         version: int = 1,
         patches: tuple[str, ...] = (),
         *,
-        encrypt: EncryptionKeys | None = None,
+        payload_hook: PayloadHook = PLAIN_PAYLOADS,
         queue: Queue | None = None,
     ) -> None:
         Range(1, 1_000_000).whole(f"the version of the workflow {name}", version)
@@ -60,7 +69,7 @@ class WorkflowDefinition(Generic[P, R]):
             )
         self.base: str = checked_name(f"a {self.kind}", name)
         """The name that all versions share."""
-        self.encrypt: EncryptionKeys | None = encrypt
+        self.payload_hook: PayloadHook = payload_hook
         self.queue: Queue | None = queue
         """The default queue of its runs."""
         self.name: str = self.base + (f"@{version}" if version > 1 else "")

@@ -53,8 +53,8 @@ __all__ = [
 
 _PAGE = 500
 _TERMINATE_S = 60.0
-_MAX_COPIED = 40
-"""How many records one commit writes: etcd takes up to 1.5 MiB, and each may have 32 KiB."""
+_MAX_COPIED = 30
+"""How many records one commit writes: etcd takes up to 1.5 MiB, and each may have 32 KiB and be encoded."""
 
 
 class Filter(msgspec.Struct, frozen=True, kw_only=True):

@@ -24,7 +24,7 @@ from ...kernel.sessions.session import Session
 from ...ports.store import ABSENT, Check, Commit, Put, Store, version_of
 from .body import Stuck
 from .keys import Keys
-from .payloads import MAX_BYTES, Payloads, pieces_of
+from .payloads import MAX_BYTES, Payloads, RunJournal, pieces_of
 from .records import SEEN, Head, Parent, encode, past_records, read_answers, read_signals
 from .runs import Runs
 from .steps import Recorded
@@ -78,7 +78,7 @@ class OwnedRun:
 
     def _open_journal(self, *, new: bool) -> Journal:
         prefix = self.runs.keys.journal(self.path, self.head.turn)
-        return Journal(self.runs.store, prefix, owner=self.claim, new=new, payloads=self.payloads)
+        return RunJournal(self.runs.store, prefix, owner=self.claim, new=new, payloads=self.payloads)
 
     async def read(self) -> Mapping[str, tuple[StepRecord, int]]:
         """Return the records of the run with their versions, by key."""
@@ -157,12 +157,12 @@ class OwnedRun:
         entry = await self.answer(partial(self.runs.store.get, self.runs.keys.answers(self.path)))
         if entry is not None:
             self.answers = {
-                name: self.payloads.open(kept) for name, kept in read_answers(entry.value).items()
+                name: self.runs.payload_hook.decode(kept) for name, kept in read_answers(entry.value).items()
             }
 
     def _put_answers(self, lease: int = 0) -> Put:
-        sealed = {name: self.payloads.seal(value) for name, value in self.answers.items()}
-        return Put(self.runs.keys.answers(self.path), encode(sealed), lease)
+        encoded = {name: self.runs.payload_hook.encode(value) for name, value in self.answers.items()}
+        return Put(self.runs.keys.answers(self.path), encode(encoded), lease)
 
     async def move(self, *extra: Put, **changes: Any) -> None:
         """Change fields of the head and write `extra`; raise `Lost` if this node is not the owner."""

@@ -1,4 +1,4 @@
-"""How the values of a run are kept: encrypted if the workflow says so, and large ones in pieces of their own.
+"""How the values of a run are kept: encoded by the payload codec, and large ones in pieces of their own.
 
 Then a large value does not travel with each write of the record or the head that it belongs to.
 """
@@ -10,13 +10,14 @@ import hashlib
 import msgspec
 
 from ...errors import CorruptData, TooLarge
-from ...ports import Entropy, Store
-from ...ports.codec import EncryptionKeys, record_decoder
-from ...ports.codec.encryption import ENCRYPTED
+from ...kernel import Journal, StepRecord, read_record
+from ...kernel.executions import Owner
+from ...ports import Store
+from ...ports.codec import PLAIN_PAYLOADS, PayloadHook, record_decoder
 from ...ports.store import Check, Commit, Put
 from .keys import Keys
 
-__all__ = ["INLINE_BYTES", "MAX_BYTES", "Payloads", "Seals", "pieces_of"]
+__all__ = ["INLINE_BYTES", "MAX_BYTES", "Payloads", "RunJournal", "pieces_of"]
 
 MAX_BYTES = 64 * 1024 * 1024
 """How large an argument or a result may be."""
@@ -42,52 +43,13 @@ def pieces_of(kept: bytes) -> str:
     return _read(kept[len(_PIECES) :]).prefix if kept.startswith(_PIECES) else ""
 
 
-class Seals:
-    """How the values of the run `path` are encrypted, if the workflow says so. Reads small ones."""
-
-    def __init__(self, keys: Keys, path: str, encryption: EncryptionKeys | None) -> None:
-        self._scope = keys.all
-        self._path = path
-        self._encryption = encryption
-
-    def open(self, kept: bytes) -> bytes:
-        """Return the value that was sealed."""
-        if self._encryption is not None and kept:
-            return self._encryption.decrypt(kept, self._scope, self._path)
-        if kept.startswith(ENCRYPTED):
-            raise CorruptData(
-                f"the values of the run {self._path} are encrypted",
-                hint="declare the workflow with its keys: @app.workflow(encrypt=...)",
-            )
-        return kept
-
-    def mark(self, digest: bytes) -> bytes:
-        """Return a digest as it is stored. With encryption, nobody can test guesses against that."""
-        return digest if self._encryption is None else self._encryption.mark(digest)
-
-    def marks(self, digest: bytes) -> list[bytes]:
-        """Return all that `mark` may have made of a digest, also with earlier keys."""
-        return [digest] if self._encryption is None else self._encryption.marks(digest)
-
-    def is_mark(self, kept: bytes, digest: bytes) -> bool:
-        """Return whether `kept` is what `mark` makes of `digest`."""
-        return kept == digest if self._encryption is None else self._encryption.is_mark(kept, digest)
-
-    def marks_any(self, kept: bytes, digests: tuple[bytes, ...]) -> bool:
-        """Return whether any of the marks joined in `kept` matches the digest at the same position."""
-        size = len(digests[0])
-        return any(self.is_mark(kept[at * size :][:size], each) for at, each in enumerate(digests))
-
-
-class Payloads(Seals):
+class Payloads:
     """The values of the run `path`, and the pieces of large ones."""
 
-    def __init__(
-        self, store: Store, entropy: Entropy, keys: Keys, path: str, encryption: EncryptionKeys | None
-    ) -> None:
-        super().__init__(keys, path, encryption)
+    def __init__(self, store: Store, keys: Keys, path: str, hook: PayloadHook) -> None:
         self._store = store
-        self._secret = entropy.secret
+        self._path = path
+        self._hook = hook
         self._prefix = keys.pieces(path)
         self.checks: tuple[Check, ...] = ()
         """The fence for writes of pieces."""
@@ -96,22 +58,21 @@ class Payloads(Seals):
 
     def is_plain(self, value: bytes) -> bool:
         """Return whether a value is stored as it is, so that there is no need to call `keep`."""
-        return self._encryption is None and len(value) <= INLINE_BYTES
+        return not self._hook.is_active and len(value) <= INLINE_BYTES
 
     async def keep(self, value: bytes, lease: int = 0, under: str = "") -> bytes:
         """Return what to keep of a value; write its pieces, if it is large. `TooLarge` above 64 MiB.
 
         The pieces belong to this run, unless `under` is the prefix of another one's.
         """
-        kept = self.seal(value)
-        if len(kept) <= INLINE_BYTES:
-            return kept
-        if len(kept) > MAX_BYTES:
+        if len(value) <= INLINE_BYTES:  # Before it is encoded: callers rely on that not to need pieces.
+            return self._hook.encode(value)
+        if len(value) > MAX_BYTES:
             raise TooLarge(
-                f"it has {len(kept) / 2**20:.0f} MiB; the limit is {MAX_BYTES // 2**20}",
+                f"it has {len(value) / 2**20:.0f} MiB; the limit is {MAX_BYTES // 2**20}",
                 hint="keep it elsewhere, and pass on where it is",
             )
-        self.has_pieces = True
+        kept, self.has_pieces = self._hook.encode(value), True
         prefix = f"{under or self._prefix}{hashlib.blake2b(kept, digest_size=12).hexdigest()}/"
         size = min(_PIECE_BYTES, self._store.guarantees.max_value_bytes)
         starts = range(0, len(kept), size)
@@ -121,8 +82,8 @@ class Payloads(Seals):
         return _PIECES + msgspec.msgpack.encode(_Pieces(prefix, len(starts)))
 
     async def read(self, kept: bytes) -> bytes:
-        """Return the value that `keep` or `seal` was given."""
-        if self._encryption is None and not kept.startswith(b"\xc1"):
+        """Return the value that `keep` was given. Raises `UndecodablePayload`."""
+        if not kept.startswith(b"\xc1"):
             return kept
         if kept.startswith(_PIECES):
             self.has_pieces = True
@@ -133,10 +94,20 @@ class Payloads(Seals):
                     raise CorruptData(f"a part of a large value of the run {self._path} is gone")
                 parts.append(entry.value)
             kept = b"".join(parts)
-        return self.open(kept)
+        return self._hook.decode(kept)
 
-    def seal(self, value: bytes) -> bytes:
-        """Return a small value as it is kept."""
-        if self._encryption is None or not value:
-            return value
-        return self._encryption.encrypt(value, self._scope, self._path, self._secret)
+
+class RunJournal(Journal):
+    """The journal of a run. Its results are kept like the other values of the run."""
+
+    def __init__(self, store: Store, prefix: str, *, owner: Owner, new: bool, payloads: Payloads) -> None:
+        super().__init__(store, prefix, owner=owner, payload_hook=PLAIN_PAYLOADS, new=new)
+        self._payloads = payloads
+
+    async def put(self, key: str, record: StepRecord, lease: int = 0) -> Put:
+        kept = await self._payloads.keep(record.result)
+        return await super().put(key, msgspec.structs.replace(record, result=kept), lease)
+
+    async def open(self, value: bytes) -> StepRecord:
+        record = read_record(value)
+        return msgspec.structs.replace(record, result=await self._payloads.read(record.result))

@@ -20,7 +20,6 @@ from ...kernel import StepRecord
 from ...kernel.executions import Entry, variable_at
 from .body import PlayedBody, Stuck
 from .branches import Branches, last_first
-from .payloads import Seals
 from .records import UNDO, Detail, Head, number_of, read_detail
 from .steps import Recorded, StepCall, UndoCall, WaitCall
 
@@ -44,7 +43,6 @@ class Playback:
         body: PlayedBody,
         errors: ErrorRegistry,
         head: Head,
-        seals: Seals,
         records: Mapping[str, StepRecord],
     ) -> None:
         self.branches: Branches = Branches(body, errors, cancelled=head.cause is not None)
@@ -66,7 +64,6 @@ class Playback:
         """By the position of a step, the variable of a loop that held another item when it ran."""
         self._errors = errors
         self._head = head
-        self._seals = seals
         self._records = records
         self._looks = body.calls.looks
         self._displaced: dict[bytes, list[str]] = {}
@@ -160,24 +157,22 @@ class Playback:
 
     def _compare_fingerprints(self, call: StepCall, detail: Detail) -> None:
         look, state, items = call.fingerprints
-        if (mark := detail.fingerprint[: len(look)]) and not self._seals.is_mark(mark, look):
+        if (mark := detail.fingerprint[: len(look)]) and mark != look:
             self._displaced.setdefault(mark, []).append(call.position)
-            if places := items.differing(detail.items, self._seals.marks):
+            if places := items.differing(detail.items):
                 self._strayed[call.position] = variable_at(places[0])
         recorded = _by_place(detail.state)
         for place, values in _by_place(state).items():
-            for key, mark in enumerate(self._seals.marks(place)):
-                marks = {self._seals.marks(each)[key][:_SHORT] for each in values}
-                before = recorded.get(mark[:_SHORT], marks)
-                # What only one of them has is new in the code, or a step had already put it there.
-                if not (before <= marks or marks <= before):
-                    self.changed |= {(call.position, (place, each)): state[place, each] for each in values}
+            marks = {each[:_SHORT] for each in values}
+            before = recorded.get(place[:_SHORT], marks)
+            # What only one of them has is new in the code, or a step had already put it there.
+            if not (before <= marks or marks <= before):
+                self.changed |= {(call.position, (place, each)): state[place, each] for each in values}
 
     def _note_mistaken(self) -> None:
         """Note the steps that have got the record of an object which the body now uses at another step."""
-        looks = self._looks if self._displaced else ()
-        for mark in (mark for each in looks for mark in self._seals.marks(each)):
-            for position in self._displaced.pop(mark, ()):
+        for look in self._looks if self._displaced else ():
+            for position in self._displaced.pop(look, ()):
                 self._note_other_object(position, "the body comes to them in another order now")
         self._looks.clear()
 
@@ -212,7 +207,7 @@ class Playback:
             return f", {record.name!r}, is recorded, but the body skips it now"
         if call.name != record.name:
             return f" is {call.name!r} now, but was {record.name!r} when it ran"
-        if isinstance(call, StepCall) and not self._seals.marks_any(detail.arguments, call.digests):
+        if isinstance(call, StepCall) and not _matches_any(detail.arguments, call.digests):
             return f" is {call.name!r} now, but had other arguments when it ran"
         if isinstance(call, StepCall) and call.held and (other := call.held.difference(detail.variables)):
             return f", {call.name!r}, was for another object when it ran: {other}"
@@ -225,23 +220,28 @@ def played(
     body: Callable[[], PlayedBody],
     errors: ErrorRegistry,
     head: Head,
-    seals: Seals,
     records: Mapping[str, StepRecord],
 ) -> Playback:
     """Return a new `body` that has got its records. If its objects have changed, it is the second one."""
-    first = Playback(made := body(), errors, head, seals, records)
+    first = Playback(made := body(), errors, head, records)
     if not first.changed:
         return first.note_strayed()
     first.branches.close()  # Two at a time would disturb each other.
     made.calls.answers.clear()
-    second = Playback(body(), errors, head, seals, records)
+    second = Playback(body(), errors, head, records)
     second.compare_with(first)
     return second.note_strayed()
 
 
-def shortened(state: Iterable[Entry], seals: Seals) -> tuple[Entry, ...]:
+def shortened(state: Iterable[Entry]) -> tuple[Entry, ...]:
     """Return the state of a step as its record keeps it."""
-    return tuple((seals.mark(place)[:_SHORT], seals.mark(value)[:_SHORT]) for place, value in state)
+    return tuple((place[:_SHORT], value[:_SHORT]) for place, value in state)
+
+
+def _matches_any(recorded: bytes, digests: tuple[bytes, ...]) -> bool:
+    """Return whether any of the digests joined in `recorded` equals the one at the same position."""
+    size = len(digests[0])
+    return any(recorded[at * size :][:size] == each for at, each in enumerate(digests))
 
 
 def _by_place(entries: Iterable[Entry]) -> dict[bytes, set[bytes]]:

@@ -14,7 +14,6 @@ from ...kernel import StepRecord
 from .body import Stuck
 from .branches import last_first
 from .definition import WorkflowDefinition
-from .payloads import Seals
 from .playback import Playback, played
 from .records import UNDO, Head, Status, number_of
 from .steps import ContinueCall, StepCall
@@ -39,7 +38,6 @@ def replay(
     errors: ErrorRegistry,
     head: Head,
     records: Mapping[str, StepRecord],
-    seals: Seals,
 ) -> Replayed:
     """Play the body of a run as far as its records go.
 
@@ -50,9 +48,7 @@ def replay(
     try:
         workflow = workflows[head.workflow].of(head)
         workflow.check(head.arguments, head.patches)
-        playback = played(
-            partial(workflow.body, "replay", head, head.arguments, {}), errors, head, seals, records
-        )
+        playback = played(partial(workflow.body, "replay", head, head.arguments, {}), errors, head, records)
     except InvalidArgument as error:
         return Replayed(f"{head.title} cannot continue it: {error}")
     playback.branches.close()

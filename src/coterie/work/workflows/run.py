@@ -171,7 +171,7 @@ class Run(OwnedRun, Player):
         arguments = await self.answer(partial(self.payloads.read, head.arguments))
         records = dict(await self.history()) if self._adopted else {}
         body = partial(self._workflow.body, self._runtime.name, head, arguments, self.answers)
-        playback = self._playback = played(body, self.runs.errors, head, self.payloads, records)
+        playback = self._playback = played(body, self.runs.errors, head, records)
         with closing(playback.branches), self.runs.operations.begin("play", self._workflow.name) as operation:
             if cause is not None:
                 await self._go_back(cause, playback)
@@ -551,11 +551,11 @@ class Run(OwnedRun, Player):
         look, state, items = call.fingerprints
         detail = Detail(
             at,
-            b"".join(map(self.payloads.mark, call.digests)),
-            fingerprint=look and self.payloads.mark(look),
+            b"".join(call.digests),
+            fingerprint=look,
             variables=call.held.variables if call.held else None,
-            state=shortened(state, self.payloads),
-            items=items.marked(self.payloads.mark),
+            state=shortened(state),
+            items=items.marked(),
             **fields,
         )
         return encode(detail)

@@ -44,7 +44,7 @@ from ...kernel.questions import Question
 from ...kernel.telemetry.logs import request_id
 from ...ports import Entropy, Store
 from ...ports.background import Background, backoff_s, wait_at_most
-from ...ports.codec import EncryptionKeys
+from ...ports.codec import PayloadHook
 from ...ports.context import CURRENT, Principal, current, save_session
 from ...ports.store import ABSENT, Change
 from ...ports.wire import to_failure
@@ -146,14 +146,11 @@ class Runs:
         self._announcing: asyncio.Task[None] | None = None
         self._background = Background(ports.entropy.random)
         self._membership = runtime.block(MembershipBlock)
-        self._encryption: dict[str, EncryptionKeys] = {
-            workflow.base: workflow.encrypt for workflow in workflows.values() if workflow.encrypt is not None
-        }
+        self.payload_hook: PayloadHook = runtime.app.payload_hook
 
     def payloads(self, path: str) -> Payloads:
         """Return how the values of a run are kept."""
-        encryption = self._encryption.get(path.partition("/")[0])
-        return Payloads(self.store, self.entropy, self.keys, path, encryption)
+        return Payloads(self.store, self.keys, path, self.payload_hook)
 
     async def close(self) -> None:
         """Return once the nodes were told of the runs that this program has made due."""
@@ -190,7 +187,7 @@ class Runs:
             draft, key = Draft(self.store), self.keys.receipt(await self.read(path), update, id_)
             receipt = read_receipt(found) if (found := await draft.read(key)) else Receipt(b"")
             if not receipt.answer:
-                answered = Receipt(receipt.digest, self.payloads(path).seal(answer))
+                answered = Receipt(receipt.digest, self.payload_hook.encode(answer))
                 await draft.retain(key, encode(answered), self.retention)
             if await self.commit(draft, PLAIN) is not None:
                 return
@@ -242,7 +239,7 @@ class Runs:
             id=id_,
             status=Status.DUE,
             arguments=await payloads.keep(start.arguments),
-            digest=payloads.mark(start.digest),
+            digest=start.digest,
             created=now,
             salt=0.0 if start.is_unique else now,
             parent=start.parent,
@@ -295,7 +292,7 @@ class Runs:
         """Raise `KeyReused` unless `start` repeats the start of this run."""
         if (who := _caller()) is not None and not _same(head.principal, who):
             raise KeyReused(f"the id of the run {head.path} is taken", hint="put the user into the id")
-        if not self.payloads(head.path).is_mark(head.digest, start.digest):
+        if head.digest != start.digest:
             raise KeyReused(
                 f"the run {head.path} was started with other arguments",
                 hint="use a new id for each piece of work",
@@ -310,26 +307,26 @@ class Runs:
             return
         if head.has_ended:
             raise Conflict(f"the run {path} has ended, so it takes no signals: it is {head.status}")
-        mail, sealed = await draft.read(mailbox) or b"", self.payloads(path).seal(message.value)
+        mail, encoded = await draft.read(mailbox) or b"", self.payload_hook.encode(message.value)
         pending = read_signals(mail) if mail else []
         room = min(_MAILBOX_BYTES, self.store.guarantees.max_value_bytes - _ENVELOPE_BYTES)
-        if sum(kind == name for kind, _ in pending) >= _MAX_SIGNALS or len(mail + sealed) > room:
+        if sum(kind == name for kind, _ in pending) >= _MAX_SIGNALS or len(mail + encoded) > room:
             raise Overloaded(
                 f"the run {path} has yet to take {len(pending)} signals", hint=f"send {name!r} again later"
             )
         if (sessions := self.runtime.sessions) is not None:
             seen = sessions.start(save_session(), dict(pending).get(SEEN, b"").decode()).save()
             pending = [(SEEN, seen.encode()), *(each for each in pending if each[0] != SEEN)]
-        draft.put(mailbox, encode([*pending, (name, sealed)]))
+        draft.put(mailbox, encode([*pending, (name, encoded)]))
         if name in head.signals:
             self._draft_head(draft, head, head.released(self.clock.time()))
 
     async def _draft_receipt(self, draft: Draft, head: Head, message: Message) -> bool:
         """Note that a run is given the signal with an id; return False if it was given that before."""
-        key, payloads = self.keys.receipt(head, message.name, message.id), self.payloads(head.path)
+        key = self.keys.receipt(head, message.name, message.id)
         if (receipt := await draft.read(key)) is None:
-            await draft.retain(key, encode(Receipt(payloads.mark(message.digest))), self.retention)
-        elif (mark := read_receipt(receipt).digest) and not payloads.is_mark(mark, message.digest):
+            await draft.retain(key, encode(Receipt(message.digest)), self.retention)
+        elif read_receipt(receipt).digest not in {b"", message.digest}:
             raise KeyReused(
                 f"the run {head.path} was given the signal {message.id!r} before, with another value",
                 hint="use a new id for each signal",
@@ -435,7 +432,7 @@ class Runs:
                 head = await self.read(path)  # First: a run answers before it ends.
                 entry = await self.store.get(self.keys.receipt(head, update, id_))
                 if entry is not None and (answer := read_receipt(entry.value).answer):
-                    return self.payloads(path).open(answer)
+                    return self.payload_hook.decode_result(answer)
                 if head.has_ended:
                     raise Conflict(
                         f"the run {path} has ended without answering {update!r}: it is {head.status}",

@@ -16,7 +16,7 @@ from ...calls.services import ErrorRegistry
 from ...errors import InvalidArgument, InvalidConfiguration, TimedOut
 from ...kernel.synchronous import as_async, forms, is_plain
 from ...ports.annotations import type_of
-from ...ports.codec import Codec, EncryptionKeys, codec_for
+from ...ports.codec import PLAIN_PAYLOADS, Codec, PayloadHook, codec_for
 from ...ports.context import current
 from ...ports.ranges import Range
 from ...ports.threads import ProgramThreads
@@ -58,10 +58,10 @@ class Task(Workflow[P, R]):
         repeatable: bool = False,
         process: bool = False,
         memory_mb: int | None = None,
-        encrypt: EncryptionKeys | None = None,
+        payload_hook: PayloadHook = PLAIN_PAYLOADS,
         queue: Queue | None = None,
     ) -> None:
-        super().__init__(name, function, version, encrypt=encrypt, queue=queue)
+        super().__init__(name, function, version, payload_hook=payload_hook, queue=queue)
         self.expires = expires
         if not isinstance(retry, Retry | None):
             raise InvalidConfiguration(f"retry= takes a Retry, not {retry!r}", hint="write Retry(attempts=5)")

@@ -109,7 +109,7 @@ class Waits:
                 mail.remove(first)
                 if run.session is not None:
                     run.session.load(dict(mail).get(SEEN, b"").decode())
-                value = run.payloads.open(first[1])
+                value = run.runs.payload_hook.decode(first[1])
                 taking = Commit((Put(unchanged.key, encode(mail)),)) if mail else Commit((), (unchanged.key,))
             detail = Detail(self._clock.time(), seen=run.seen, number=number)
             record = StepRecord(call.name, value, encode(detail))

@@ -99,10 +99,8 @@ class Handle(Synchronous, Generic[R]):
             head = await (await self._runs()).wait(self.path)
             return replace(head, arguments=b"", result=await runs.payloads(self.path).read(head.result))
 
-        name, keys = f"result of {self.path}", self.workflow.encrypt
-        head = await recorded(
-            name, settled, Head, keys=keys, answers=_WAITED, is_final=attrgetter("has_ended")
-        )
+        name = f"result of {self.path}"
+        head = await recorded(name, settled, Head, answers=_WAITED, is_final=attrgetter("has_ended"))
         return self.workflow.result_of(head)
 
     async def status(self) -> RunStatus:
@@ -154,7 +152,7 @@ class Handle(Synchronous, Generic[R]):
         """
         runs, message = await self._runs(), message_of(signal, value, id)
         name = f"signal {signal.name} to {self.path}"
-        async with begin_step(name, message.digest, id, keys=self.workflow.encrypt) as step:
+        async with begin_step(name, message.digest, id) as step:
             if step.record is None:
                 await acting(runs.signal(self.path, message, step))
 
@@ -167,18 +165,16 @@ class Handle(Synchronous, Generic[R]):
         """
         if not isinstance(cast("object", update), Update):
             raise InvalidArgument(f"{update!r:.60} is no update", hint="pass what app.update() has returned")
-        runs, keys, id_ = await self._runs(), self.workflow.encrypt, id
+        runs, id_ = await self._runs(), id
         name, request = f"update {update.name} to {self.path}", update.request(value, id)
-        async with begin_step(name, request, keys=keys) as step:
+        async with begin_step(name, request) as step:
             if isinstance(step, RecordedStep) and step.record is not None:
                 id_ = step.answer.decode()
             else:
                 id_ = id_ or runs.entropy.identifier()
                 await acting(runs.signal(self.path, update.message(replace(request, id=id_), id_), step))
         wait = partial(runs.answer_to, self.path, update.name, id_)
-        answer = await recorded(
-            f"answer to {name}", wait, bytes, id_, keys=keys, answers=_WAITED, is_final=bool
-        )
+        answer = await recorded(f"answer to {name}", wait, bytes, id_, answers=_WAITED, is_final=bool)
         return update.answers.decode(answer)
 
     def staged(self, draft: Draft, message: Message, /) -> None:
@@ -189,15 +185,13 @@ class Handle(Synchronous, Generic[R]):
             await runs.check_access(self.workflow.name, path, self.id, draft)
             await runs.draft_signal(draft, path, message)
 
-        draft.ask("signal", path, message.name, message.digest, message.id, keys=self.workflow.encrypt)
+        draft.ask("signal", path, message.name, message.digest, message.id)
         _defer(draft, deliver)
 
     async def query(self, query: Query[A]) -> A | None:
         """Return the run's latest answer to `query`, or None. This also works after the run has ended."""
         read = partial((await self._runs()).query, self.path, query.name)
-        shown = await recorded(
-            f"query {query.name} of {self.path}", read, bytes | None, keys=self.workflow.encrypt
-        )
+        shown = await recorded(f"query {query.name} of {self.path}", read, bytes | None)
         return None if shown is None else query.codec.decode(shown)
 
     async def follow(self, query: Query[A]) -> AsyncIterator[A]:
@@ -271,9 +265,7 @@ class Starter(Synchronous, Generic[P, R]):
         workflow = self.workflow
         start = workflow.to_start(args, kwargs, self.chosen, self.message, self.chosen.id)
         start = replace(start, awaited=awaited)
-        async with begin_step(
-            f"start {workflow.name}", *self._identity(start), keys=workflow.encrypt
-        ) as step:
+        async with begin_step(f"start {workflow.name}", *self._identity(start)) as step:
             if isinstance(step, RecordedStep) and step.record is not None:
                 id_ = step.answer.decode()
             else:
@@ -298,7 +290,7 @@ class Starter(Synchronous, Generic[P, R]):
         start = workflow.to_start(
             args, kwargs, options, self.message, options.id or draft.new_id(workflow.runs().entropy)
         )
-        draft.ask("start", workflow.name, self._identity(start), keys=workflow.encrypt)
+        draft.ask("start", workflow.name, self._identity(start))
         self.check_staged(start.arguments)
         _defer(draft, partial(workflow.runs().draft_start, start=start))
         return Handle(workflow, start.id)

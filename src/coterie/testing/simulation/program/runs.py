@@ -75,7 +75,7 @@ async def _why_stuck(app: App, runs: Runs, head: Head) -> Failed | None:
     told = head.error
     if head.status is not Status.PARKED:
         head, records = await read_run(runs, head.path)
-        told = replay(app.workflows, app.errors, head, records, runs.payloads(head.path)).problem
+        told = replay(app.workflows, app.errors, head, records).problem
     if not told:
         return None
     sentence = f"the run {head.path}, which began on {head.title}, cannot go on: {told}"
