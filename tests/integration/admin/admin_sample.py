@@ -9,10 +9,16 @@ from dataclasses import dataclass
 from typing import Any
 
 import httpx
-from payload_codecs import Encrypting
+from cryptography.fernet import Fernet
 
 from coterie import App, Retry, step, wait_for
 from coterie.node import Node, NodeConfig
+
+
+class Encrypting:
+    fernet = Fernet("kQ3v9ZtL0pXw7RbN5mYc2HsD8fJg4UaEkQ3v9ZtL0pU=")
+    encode, decode = fernet.encrypt, fernet.decrypt
+
 
 app = App("desk", payload_codec=Encrypting())
 stock = app.map("stock", int)
