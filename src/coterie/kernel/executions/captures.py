@@ -137,6 +137,8 @@ class Captures:
         if is_fixed(value):
             captured.fixed.append(value)
             return digest_of((classes_in(value), value))
+        if type(value) is FunctionType:  # Its own module may hold it, whichever frames can be seen from here.
+            self._lasting.note_globals(value.__globals__)
         if issubclass(type(value), _Function) and id(value) not in self._lasting:
             captured.held.add(place, value, _name_of(value) if within else "")
             parts = () if value in within else self._parts_of(value)  # It may refer to itself.
