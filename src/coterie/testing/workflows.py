@@ -254,7 +254,8 @@ class _Trial(Cluster):
         assert self._engine is not None  # noqa: S101 - the cluster runs
         assert self._engine.store is not None  # noqa: S101 - it has started
         prefix = f"{self.app.name}/map/"
-        entries = await read_all(self._engine.store, prefix)
+        entries, hook = await read_all(self._engine.store, prefix), self.app.payload_hook
         return {
-            each.key[len(prefix) :]: msgspec.msgpack.decode(without_deadline(each.value)) for each in entries
+            each.key[len(prefix) :]: msgspec.msgpack.decode(hook.decode(without_deadline(each.value)))
+            for each in entries
         }

@@ -31,7 +31,7 @@ from coterie.crdt import AddWinsSet, Register
 from coterie.errors import CorruptData, InvalidConfiguration, Unavailable, Unsupported
 from coterie.gateway.admin.topics import replay_dead_letters
 from coterie.node.compatibility import compare
-from coterie.testing import Cluster
+from coterie.testing import Cluster, run_workflow
 from coterie.types import PayloadCodec
 
 KINDS = """
@@ -441,6 +441,17 @@ async def test_a_program_without_the_codec_says_so_and_gives_nothing_up() -> Non
         await deploy(cluster, old.app)
         assert await old.checkout.handle("1").result() == "TEA is paid"
         await until(lambda: old.handled == ["tea"])
+
+
+async def test_run_workflow_compares_the_decoded_maps_after_each_crash() -> None:
+    app = App("shop", payload_codec=Encrypting())
+    stock = app.map("stock", int)
+
+    @app.workflow
+    async def restock() -> None:
+        await step(stock.put, "tea", 5)
+
+    await run_workflow(app, restock)
 
 
 def test_check_reports_a_codec_that_is_added_or_removed() -> None:

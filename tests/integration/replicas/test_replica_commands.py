@@ -139,7 +139,7 @@ def test_a_copy_has_all_maps_and_keeps_them_encrypted(shell: Shell, monkeypatch:
     shell.fill()
     stop(*nodes)
     assert "copied and verified" in shell("data copy", COPY)
-    saved = b"".join(each.read_bytes() for each in Path().glob("copy.db*"))
+    saved = b"".join(each.read_bytes() for each in Path().glob("copy.db*") if each.is_file())
     assert (b"gAAAA" in saved, b"4111-1111" in saved) == (True, False)  # Each token of Fernet begins so.
     shutil.rmtree(".coterie")
     monkeypatch.setenv("COTERIE_ENGINE", COPY)

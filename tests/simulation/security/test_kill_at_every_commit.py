@@ -12,7 +12,7 @@ from kill_scenarios import SCENARIOS
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.slow
 
 
 def universes(victim: str) -> Any:

@@ -23,7 +23,7 @@ from authority import Authority
 from tls_scenarios import FAULTS, LIFETIME_S, NODES, Cluster, app
 
 from coterie import CoterieError
-from coterie.access import EncryptionKeys, Principal, Role, allow
+from coterie.access import Principal, Role, allow
 from coterie.engines.tcp import TcpWire, WireConfig
 from coterie.errors import Outcome
 from coterie.kernel.reading import read_all
@@ -41,7 +41,7 @@ MOVES = ("flip", "drop", "repeat", "inject", "splice", "cut")
 CERTIFICATES = ("foreign", "expired", "premature", "other-app", "old-root")
 
 CUSTOMER = app.grant(Role("customer"), to=["service:*"])
-boxes = app.map("boxes", str, write=CUSTOMER, encrypt=EncryptionKeys("k" * 32))
+boxes = app.map("boxes", str, write=CUSTOMER)
 executed = Counter[str]()
 
 

@@ -13,6 +13,7 @@ from typing import Any
 
 from authority import Authority
 from msgspec.structs import replace
+from payload_codecs import Encrypting
 
 from coterie import App, CoterieError
 from coterie.crdt import PNCounter
@@ -29,7 +30,7 @@ NODES = ("a", "b", "c")
 LIFETIME_S = 120
 FAULTS = ("partition", "latency", "loss", "fragment", "reset", "pause", "kill", "crash", "engine")
 NO_CHECK_TIME = 0x200000
-app = App("rotating")
+app = App("rotating", payload_codec=Encrypting())
 
 
 @app.service
