@@ -12,7 +12,6 @@ import {
   facts,
   footer,
   headline,
-  link,
   loaded,
   missingNodes,
   padded,
