@@ -9,17 +9,22 @@ from dataclasses import dataclass
 from typing import Any
 
 import httpx
+from cryptography.fernet import Fernet
 
 from coterie import App, Retry, step, wait_for
 from coterie.node import Node, NodeConfig
-from coterie.ports.codec import EncryptionKeys
 
-app = App("desk")
-keys = EncryptionKeys("k" * 32)
+
+class Encrypting:
+    fernet = Fernet("kQ3v9ZtL0pXw7RbN5mYc2HsD8fJg4UaEkQ3v9ZtL0pU=")
+    encode, decode = fernet.encrypt, fernet.decrypt
+
+
+app = App("desk", payload_codec=Encrypting())
 stock = app.map("stock", int)
-cards = app.map("cards", str, encrypt=keys)
+cards = app.map("cards", str)
 orders = app.topic("orders", str, partitions=1)
-sealed = app.topic("sealed", str, partitions=1, encrypt=keys)
+sealed = app.topic("sealed", str, partitions=1)
 approved = app.signal("approved", bool)
 
 
@@ -54,7 +59,7 @@ async def ask() -> bool:
     return await wait_for(approved)
 
 
-@app.workflow(encrypt=keys)
+@app.workflow
 async def pay(card: str) -> str:
     return card
 

@@ -30,6 +30,7 @@ from coterie.errors import (
 from coterie.gateway.admin.edges import edges
 from coterie.node import Node, NodeConfig
 from coterie.state.merged import keeper
+from coterie.state.merged.journal import Journal
 from coterie.testing import Cluster
 from coterie.work.schedules import Tick
 
@@ -46,9 +47,8 @@ async def test_only_subscribed_keys_travel_and_changes_are_pushed() -> None:
             assert (await on(edge, anext(changes))).deleted
         with pytest.raises(InvalidArgument, match="does not sync 'b/secret'"):
             await on(edge, counts.get("b/secret"))
-        stored = b"".join(
-            each.read_bytes() for each in edge.config.edge_directory("halls").iterdir() if each.is_file()
-        )
+        records = Journal(edge.config.edge_directory("halls"), lambda: None).read()
+        stored = b"".join(c.app.payload_hook.decode(record) for _, record in records)
         assert (b"a/1" in stored, b"secret" in stored) == (True, False)
         (listed,) = await edges(c.nodes[0].runtime)
         assert (listed.name, listed.connected, listed.sync) == ("a", True, ["counts=a/"])

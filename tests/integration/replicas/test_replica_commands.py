@@ -19,15 +19,17 @@ from coterie.cli.main import main
 pytestmark = pytest.mark.slow
 
 PROGRAM = """
+from cryptography.fernet import Fernet
 from coterie import App
-from coterie.access import EncryptionKeys
 from coterie.crdt import AddWinsSet, PNCounter, Register
-app = App("shop")
-keys = EncryptionKeys("kQ3v9ZtL0pXw7RbN5mYc2HsD8fJg4UaE")
+class Encrypting:
+    fernet = Fernet("kQ3v9ZtL0pXw7RbN5mYc2HsD8fJg4UaEkQ3v9ZtL0pU=")
+    encode, decode = fernet.encrypt, fernet.decrypt
+app = App("shop", payload_codec=Encrypting())
 app.map("stock", int)
 app.map("carts", AddWinsSet[str], consistency="eventual")
 app.map("likes", PNCounter, consistency="eventual")
-app.map("cards", Register[str], consistency="causal", encrypt=keys)
+app.map("cards", Register[str], consistency="causal")
 """
 VALUES = {
     "carts": {"ada": ["tea"], "big": ["x" * 70_000], "cleo": ["jam"]},  # More than one chunk.
@@ -138,7 +140,7 @@ def test_a_copy_has_all_maps_and_keeps_them_encrypted(shell: Shell, monkeypatch:
     stop(*nodes)
     assert "copied and verified" in shell("data copy", COPY)
     saved = b"".join(each.read_bytes() for each in Path().glob("copy.db*") if each.is_file())
-    assert (b"cleo" in saved, b"4111-1111" in saved) == (True, False)
+    assert (b"gAAAA" in saved, b"4111-1111" in saved) == (True, False)  # Each token of Fernet begins so.
     shutil.rmtree(".coterie")
     monkeypatch.setenv("COTERIE_ENGINE", COPY)
     c = shell.node("c")
@@ -147,7 +149,7 @@ def test_a_copy_has_all_maps_and_keeps_them_encrypted(shell: Shell, monkeypatch:
     shell.change("AddWinsSet[str]", "PNCounter")
     assert "incompatible" in shell.refusal(2)
     shell.change("kQ3v", "Wrng")
-    assert "a key that this program does not have" in shell.refusal(1)
+    assert "cannot decode" in shell.refusal(1)
 
 
 def test_a_copy_wins_against_newer_disks_of_nodes(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
