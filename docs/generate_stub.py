@@ -39,7 +39,7 @@ LEFT_OUT = {
     "Starter": "staged check_staged",
     "StoredSchedule": "label run prefix first_record",
     "Task": "check_awaited delay of as_step call inputs",
-    "Topic": "make_internal is_like with_dead_letters staged stored_id outgoing key_for binding "
+    "Topic": "ruled_as make_internal is_like with_dead_letters staged stored_id outgoing key_for binding "
     "subscribe subscribe_events subscribe_many",
     "Workflow": "check_awaited staged to_start authorize_start result_of id_prefix on_schedule "
     "continue_as_new runs",

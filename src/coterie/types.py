@@ -3,6 +3,7 @@
 from .kernel.sessions.session import Session
 from .ports import SqlConnection
 from .ports.codec import PayloadCodec
+from .ports.context import RunInfo
 from .state.strong import Database, Item, MapChange
 from .work.workflows import Batch, Query, Queue, RunStatus, Signal
 
@@ -14,6 +15,7 @@ __all__ = [
     "PayloadCodec",
     "Query",
     "Queue",
+    "RunInfo",
     "RunStatus",
     "Session",
     "Signal",

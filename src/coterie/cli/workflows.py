@@ -170,6 +170,10 @@ def show(program: Program, run: str) -> None:
         echo("")
         for line in lines(found.steps, shutil.get_terminal_size().columns):
             echo(line)
+    if found.traceback:
+        echo("")
+        for line in found.traceback.splitlines():
+            echo(visible(line))
 
 
 def _story(target: str, run: RunDetail) -> Iterator[str]:

@@ -50,7 +50,7 @@ class DjangoTables(BaseTables):
 
         This inserts a row, and does not contact the engine. Options come from `run.options(...)`. Raises
         `InvalidArgument` for a wrong argument, or if only another database has an open transaction, and
-        `TooLarge` for arguments of more than 32,000 bytes.
+        `PermissionDenied` or `TooLarge` as a direct start would.
         """
         return self._start(None, run, args, kwargs)
 

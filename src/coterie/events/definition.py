@@ -84,7 +84,7 @@ class TopicDefinition(Generic[E]):
         return self.type, type(self.format), self.payload_hook.is_active
 
     @property
-    def _ruled_as(self) -> str:
+    def ruled_as(self) -> str:
         """The topic whose rules apply: dead letters hold the same events as their topic."""
         return self.name.removesuffix(_DEAD) if self.holds_dead_letters else self.name
 

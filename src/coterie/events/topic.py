@@ -158,7 +158,7 @@ class Topic(TopicDefinition[E], Synchronous):
             )
 
     def _authorized(self, record: Record) -> Record:
-        self.binding().operations.authorize("publish", self._ruled_as, record.key)
+        self.binding().operations.authorize("publish", self.ruled_as, record.key)
         return record
 
     def outgoing(self, event: E, key: str | bytes | None = None, headers: GivenHeaders = ()) -> Record:
@@ -214,7 +214,7 @@ class Topic(TopicDefinition[E], Synchronous):
         Events with the same key come in order. It logs a warning for events that it cannot decode or that
         retention has deleted, and continues with the next.
         """
-        self.binding().operations.authorize("subscribe", self._ruled_as)
+        self.binding().operations.authorize("subscribe", self.ruled_as)
         async with aclosing(self.binding().tail.events(checked_start(start, self))) as events:
             async for event in events:
                 yield event

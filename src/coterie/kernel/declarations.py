@@ -10,7 +10,8 @@ from typing import Any, Protocol, TypeVar, runtime_checkable
 from ..errors import InvalidConfiguration
 from ..ports.annotations import signature_of
 from ..ports.codec import PLAIN_PAYLOADS, PayloadHook
-from .operations import Observer
+from ..ports.context import RunInfo
+from .operations import Authorize, Observer
 from .rules import Action, Grant, Role, Rule, Who, allow
 from .sessions.session import Session, open_session
 from .synchronous import Presence, Synchronous, is_async
@@ -57,6 +58,8 @@ class Declarations:
         self.name: str = checked_name("an app", name)
         self.observers: list[Observer] = []
         """Who follows the operations of this program, on every node."""
+        self.failure_hooks: list[Callable[[BaseException, RunInfo], object]] = []
+        """What `App.on_failure` has added."""
         self.rules: dict[tuple[Action, str], Rule] = {}
         """Who may do what, by action and target."""
         self.grants: list[Grant] = []
@@ -93,6 +96,10 @@ class Declarations:
 
     def connect(self) -> AbstractAsyncContextManager[object]:
         """Join as a caller. Only an `App` can."""
+        raise NotImplementedError
+
+    def authorizer(self) -> Authorize:
+        """Return what checks the rules in a process that has no node or connection. Only an `App` can."""
         raise NotImplementedError
 
     def adopt(self, handle: T) -> T:

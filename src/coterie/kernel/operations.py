@@ -20,7 +20,7 @@ from ..ports.context import CURRENT, Call
 from .events import PolicyEvent
 from .rules import Action
 
-__all__ = ["KINDS", "Kind", "Observer", "Operation", "Operations"]
+__all__ = ["KINDS", "Authorize", "Kind", "Observer", "Operation", "Operations"]
 
 _log = logging.getLogger("coterie.operations")
 

@@ -138,6 +138,7 @@ class Runtime:
             self.call.session = self.sessions.start()
         self.operations: Operations = Operations((*observers, *app.observers), ports.clock.monotonic)
         self.failures: Failures = Failures(ports.clock.monotonic)
+        self.bindings[Operations] = self.operations
         self.bindings[Supervisor] = Supervisor(ports.store, ports.clock, ports.entropy)
         self.answers: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
         """How this node answers each `Question`, by its target."""

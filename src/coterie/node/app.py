@@ -9,8 +9,10 @@ from ..calls.resilience.declarations import LimitDeclarations
 from ..calls.services.declarations import ServiceDeclarations
 from ..events.declarations import TopicDeclarations
 from ..kernel import NodeConfig
+from ..kernel.operations import Authorize
 from ..kernel.synchronous import BlockingApp, forms
 from ..security.ledger.declarations import LedgerDeclarations
+from ..security.permissions import Permissions
 from ..state.coordination.declarations import CoordinationDeclarations
 from ..state.declarations import StateDeclarations
 from ..work.actors.declarations import ActorDeclarations
@@ -57,6 +59,9 @@ class App(
         Within `with app.sync:`, a thread can use `acting_as`, `idempotency_key` and `deadline`.
         """
         return cast("forms.BlockingApp", BlockingApp(self, self.presence))
+
+    def authorizer(self) -> Authorize:
+        return Permissions(self).authorize
 
     def connect(
         self, engine: str | None = None, *, config: NodeConfig | None = None

@@ -8,8 +8,9 @@ simulation.
 from __future__ import annotations
 
 import asyncio
+import decimal
 from collections.abc import Awaitable
-from contextvars import ContextVar, Token
+from contextvars import Context, ContextVar, Token, copy_context
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 import msgspec
@@ -25,6 +26,7 @@ __all__ = [
     "Carrier",
     "Metadata",
     "Principal",
+    "RunInfo",
     "Scope",
     "acting",
     "bound",
@@ -32,6 +34,7 @@ __all__ = [
     "enter",
     "leave",
     "load_session",
+    "own_context",
     "save_session",
 ]
 
@@ -104,6 +107,17 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
 
     caller: Caller | None = None
     """The execution that makes the call. It is not passed on."""
+
+
+class RunInfo(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The run of a task or a workflow that some code belongs to. See `coterie.current_run`."""
+
+    name: str
+    """The name of the task or the workflow, without its version."""
+    id: str
+    """The id of the run, as `handle(id)` takes it. For an input of a batch, this is the run of its chunk."""
+    attempt: int
+    """The number of the attempt at the task or the step, from 1. Outages and crashed nodes do not count."""
 
 
 class Scope(Protocol):
@@ -191,6 +205,13 @@ def current() -> Call:
 def bound(kind: type[T], handle: object) -> T:
     """Return the `kind` that the running node has made of `handle`. Raises `NotRunning` if there is none."""
     return current().bindings[kind, handle]
+
+
+def own_context() -> Context:
+    """Return a copy of the current context, in which code can set variables without affecting other code."""
+    context = copy_context()
+    context.run(decimal.setcontext, decimal.getcontext().copy())  # Programs change this one in place.
+    return context
 
 
 def save_session() -> str:

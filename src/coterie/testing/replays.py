@@ -119,7 +119,10 @@ def _step(position: str, record: StepRecord) -> RecordedStep:
 
 
 def _error(cause: Cause | None) -> RecordedError | None:
-    return None if cause is None else RecordedError(**msgspec.structs.asdict(cause))
+    if cause is None:
+        return None
+    # The traceback is left out: a replay does not need it, and it has the paths of a server.
+    return RecordedError(**{name: getattr(cause, name) for name in RecordedError.__struct_fields__})
 
 
 def _cause(error: RecordedError | None) -> Cause | None:

@@ -63,9 +63,9 @@ class Shop:
             await call("close")
 
     @asynccontextmanager
-    async def running(self, nodes: int = 1) -> AsyncIterator[Cluster]:
+    async def running(self, nodes: int = 1, **options: Any) -> AsyncIterator[Cluster]:
         try:
-            async with Cluster(self.app, nodes=nodes, lease_s=30) as cluster:
+            async with Cluster(self.app, nodes=nodes, lease_s=30, **options) as cluster:
                 yield cluster
         finally:
             await (self.engine.dispose() if self.is_async else asyncio.to_thread(self.engine.dispose))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,7 +14,8 @@ from safeguards import fails_without
 from sqlalchemy.orm import Session
 
 from coterie import wait_for
-from coterie.errors import InvalidArgument, NotFound, Outcome, TooLarge, Unavailable
+from coterie.access import Principal, Role, acting_as
+from coterie.errors import InvalidArgument, NotFound, Outcome, PermissionDenied, TooLarge, Unavailable
 from coterie.gateway.admin.diagnosis import Finding
 from coterie.gateway.admin.doctor import doctor
 from coterie.kernel.questions import TIMEOUT_S
@@ -182,6 +184,49 @@ async def test_a_run_in_the_outbox_is_due(urls: Urls) -> None:
         assert await run.result() == "early"
 
 
+async def test_a_run_in_the_outbox_can_be_cancelled_while_no_node_runs(urls: Urls, tmp_path: Path) -> None:
+    shop, engine = Orders(urls), f"sqlite:///{tmp_path}/engine.db"
+    async with shop.session() as call:
+        run, large = (
+            await call("start", shop.note, "cancelled"),
+            await call("start", shop.note, "x" * 100_000),
+        )
+        await call("commit")
+    async with shop.app.connect(engine):
+        await run.cancel()
+    async with shop.running(engine=engine) as cluster:
+        await cluster.run_until_idle()
+        assert ((await run.status()).status, await large.result()) == ("cancelled", "x" * 100_000)
+    assert (len(shop.seen), shop.sql("SELECT id FROM coterie_outbox")) == (1, [])
+
+
+@pytest.mark.slow
+async def test_rows_that_are_due_for_a_retry_do_not_hold_up_new_ones(
+    urls: Urls, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(relay, "_RETRY_S", 0)
+    shop = Orders(urls)
+    async with shop.session() as call:
+        for number in range(230):
+            await call("signal", shop.order.handle(str(number)), shop.paid, "a")
+        run = await call("start", shop.note, "unrelated")
+        await call("commit")
+    async with shop.running():
+        assert await run.result() == "unrelated"
+        assert len(shop.sql("SELECT id FROM coterie_outbox WHERE error IS NOT NULL")) == 230
+        await asyncio.gather(*(shop.order.options(id=str(number)).start() for number in range(230)))
+        while shop.sql("SELECT id FROM coterie_outbox"):
+            await asyncio.sleep(0.02)
+
+
+async def test_a_forbidden_event_is_refused_before_the_commit(urls: Urls) -> None:
+    shop = Orders(urls)
+    prices = shop.app.topic("prices", int, publish=shop.app.grant(Role("clerk"), to=["user:ada"]))
+    async with shop.running(), shop.session() as call:
+        with acting_as(Principal("user", "bob")), pytest.raises(PermissionDenied):
+            await call("publish", prices, 7)
+
+
 async def test_a_row_keeps_its_secret(urls: Urls) -> None:
     shop = Shop(urls, Encrypting())
 
@@ -203,7 +248,7 @@ async def test_bad_input_is_refused_before_any_sql(urls: Urls) -> None:
         for arguments, error, message in (
             (("start", shop.note, 7), InvalidArgument, "Expected `str`"),
             (("start", shop.note, shop), InvalidArgument, "primary key"),
-            (("start", shop.note, "x" * 40_000), TooLarge, "too large"),
+            (("start", shop.note, "x" * 2**26), TooLarge, "the limit is 64"),
             (("start", print), InvalidArgument, "a task or a workflow"),
             (("publish", shop.events, 7), InvalidArgument, "Expected `str`"),
         ):

@@ -20,7 +20,7 @@ from unittest.mock import AsyncMock, patch
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 
-from coterie import Actor, App, Retry, Transaction, deadline, wait_for
+from coterie import Actor, App, Retry, Transaction, current_run, deadline, wait_for
 from coterie.access import Principal, acting_as, principal
 from coterie.crdt import PNCounter
 from coterie.errors import InvalidArgument, NotRunning, RateLimited
@@ -371,34 +371,20 @@ def test_a_retry_does_not_repeat_what_a_pool_has_done_in_another_order() -> None
             assert names == list("aabbbbccc")
 
 
-@pytest.mark.parametrize("way", ["itself", "in a further thread", "in a pool"])
-def test_a_thread_that_a_task_starts_cannot_have_effects_that_a_retry_would_repeat(way: str) -> None:
-    stray, refused = App("stray"), []
-    counts = stray.map("counts", int)
+def test_a_thread_that_a_task_starts_is_no_part_of_it_so_a_retry_repeats_its_effects() -> None:
+    threaded = App("threaded")
+    counts = threaded.map("counts", int)
 
     def add() -> None:
-        try:
-            counts.sync.update("times", lambda count: count + 1, default=0)
-        except InvalidArgument as error:
-            refused.append(error.hint)
+        counts.sync.update("times", lambda count: count + 1, default=0)
 
-    def count() -> None:
-        if way == "in a pool":
-            pool.submit(add).result()
-        elif way == "in a further thread":
-            (further := Thread(target=add)).start()
-            further.join()
-        else:
-            add()
-
-    @stray.task
+    @threaded.task(retry=Retry(attempts=2, base_s=0.001))
     def begin() -> None:
-        (part := Thread(target=count)).start()
-        part.join()
-        Context().run((apart := Thread(target=count)).start)
-        apart.join()
+        Context().run((thread := Thread(target=add)).start)  # Some builds of Python pass the context on.
+        thread.join()
+        if current_run().attempt == 1:
+            raise OSError
 
-    with ThreadPoolExecutor(1) as pool, Cluster(stray, nodes=1).sync:
+    with Cluster(threaded, nodes=1).sync:
         begin.sync()
-        assert counts.sync.get("times") == 1
-    assert ["ThreadPoolExecutor" in str(hint) for hint in refused] == [True]
+        assert counts.sync.get("times") == 2

@@ -35,6 +35,7 @@ __all__ = ["OURS", "ErrorRegistry", "is_confidential", "mark_confidential"]
 OURS = __name__.partition(".")[0] + "."
 """What the names of Coterie's modules begin with."""
 _CONFIDENTIAL = "_coterie_confidential"
+_TRACEBACK = "_coterie_traceback"
 _BUILT_IN: dict[str, type[CoterieError]] = {
     cls.code: cls
     for cls in vars(_errors).values()
@@ -118,11 +119,26 @@ class ErrorRegistry:
             name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
             code, detail = RemoteError.code, _encode(name)
             message = _text(redact(str(error)))  # Callers and journals may not know this node's secrets.
-            trace = _text(redact("".join(traceback.format_exception(error)))[-_MAX_TRACEBACK:])
+            trace = _traceback(error)
         return Failure(code, message, hint=hint, outcome=outcome, detail=detail, traceback=trace)
 
+    def to_failure_with_traceback(self, error: BaseException) -> Failure:
+        """Do as `to_failure`, but keep the traceback of declared and built-in errors as well."""
+        failure = self.to_failure(error)
+        if failure.code != RemoteError.code:
+            failure.traceback = vars(error).get(_TRACEBACK) or _traceback(error)
+        return failure
+
     def from_failure(self, failure: Failure) -> Exception:
-        """Return the error that `failure` stands for."""
+        """Return the error that `failure` stands for. Unless it is declared, its traceback becomes a note."""
+        error = self._rebuilt(failure)
+        if failure.traceback and not isinstance(error, RemoteError):
+            vars(error)[_TRACEBACK] = failure.traceback  # A declared error may be a frozen dataclass.
+            if not self.declares(failure.code):
+                error.add_note(f"\nRemote traceback:\n{failure.traceback}")
+        return error
+
+    def _rebuilt(self, failure: Failure) -> Exception:
         declared = self._by_name.get(failure.code)
         if declared is not None:
             rebuilt = _rebuild(declared, failure)
@@ -190,6 +206,10 @@ def _fields_of(cls: type[Exception]) -> Codec[Any] | None:
 def _text(text: str) -> str:
     """Return `text` with characters escaped that UTF-8 cannot encode, as in some file names."""
     return text.encode("utf-8", "backslashreplace").decode()
+
+
+def _traceback(error: BaseException) -> str:
+    return _text(redact("".join(traceback.format_exception(error)))[-_MAX_TRACEBACK:])
 
 
 def _detail(declared: _Declared, error: BaseException) -> bytes:

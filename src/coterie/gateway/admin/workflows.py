@@ -155,6 +155,8 @@ class RunDetail(RunSummary, frozen=True, kw_only=True):
     choices: list[Choice]
     problem: str | None
     """Why this version of the program cannot continue it."""
+    traceback: str | None
+    """The end of the traceback of the error that it has failed with, or else of its last failed step."""
     would_undo: list[str]
     steps: list[Step]
 
@@ -292,11 +294,13 @@ async def show_run(runtime: Runtime, run: str) -> RunDetail:
     note = (await notes_of(runs, [head]))[head.path]
     steps = steps_of(head, records, replayed, now)
     story, choices = _story(head, note, replayed, steps, now)
+    causes = [head.cause, *(read_detail(each.detail).cause for each in reversed(records.values()))]
     return RunDetail(
         **msgspec.structs.asdict(await _summary(runs, head, note)),
         story=story,
         choices=choices,
         problem=redact(replayed.problem) or None,
+        traceback=next((redact(each.traceback) for each in causes if each and each.traceback), None),
         would_undo=list(replayed.undo),
         steps=steps,
     )

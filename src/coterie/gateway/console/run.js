@@ -9,6 +9,7 @@ import { askForValues, cli, declares, showsValues } from "./session.js";
 import { waterfall } from "./waterfall.js";
 import {
   badge,
+  block,
   facts,
   faint,
   footer,
@@ -88,13 +89,13 @@ export function runPanel(path) {
               .filter(([, error]) => error),
           ),
         }),
+        run.traceback && block(run.traceback),
         showsValues() && values(run),
       ),
     ]),
     footer(
       cli("workflows show", path),
       askForValues("Show its values"),
-      answer.data?.status === "failed" && link("#errors", "Tracebacks of the last hour"),
     ),
   );
 }

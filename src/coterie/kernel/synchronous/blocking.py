@@ -22,7 +22,7 @@ from ...errors import InvalidArgument, NotRunning
 from ...ports.context import CURRENT, Call
 from ...ports.threads import ProgramThreads
 from .forms import blocking_form
-from .mistakes import check_not_stray, on_a_loop
+from .mistakes import on_a_loop
 from .plain import counts_as_async, is_async
 from .portal import Portal, check_may_block
 from .presence import Presence, own_loop
@@ -163,8 +163,6 @@ def _reached(presence: Presence) -> Generator[tuple[Portal, Call], None, None]:
     """Yield the way to the node of the running thread, or else of the app, and the call to act as."""
     check_may_block()
     here = CURRENT.get(None)
-    if here is None:
-        check_not_stray()
     is_on_a_node = here is not None and here.bindings.get(Presence) is presence
     with nullcontext(here) if here is not None and is_on_a_node else presence.use() as call:
         threads = call.bindings[ProgramThreads]

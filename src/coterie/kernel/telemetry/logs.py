@@ -148,6 +148,8 @@ def origin(record: logging.LogRecord) -> tuple[str, str, str]:
         if own or not found_own:
             where, found_own = f"{module}:{line} in {code.co_name}", own
     kind = "" if error is None else type(error).__qualname__
+    if isinstance(error, RemoteError):  # Otherwise all errors of worker processes would form one group.
+        kind = error.type_name or kind
     return f"{zlib.crc32(f'{kind} {where}'.encode()):08x}", kind, where
 
 

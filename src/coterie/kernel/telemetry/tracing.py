@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Generator, Iterable, Mapping
 from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING, Literal, NamedTuple, Self, TypeAlias, TypeVar
 
-from ...ports.context import CURRENT, Carrier
+from ...ports.context import CURRENT, Carrier, Metadata
 from ...version import __version__
 
 if TYPE_CHECKING:
@@ -29,6 +29,7 @@ __all__ = [
     "carrier_in",
     "child_span",
     "current_carrier",
+    "forwarded_metadata",
     "is_tracing",
     "resumed",
     "resumed_span",
@@ -74,6 +75,13 @@ def carrier_in(headers: Iterable[tuple[str, str]]) -> Carrier | None:
         for name, value in found.items()
         if len(value) <= _MAX_HEADER and value.isascii() and value.isprintable()
     } or None
+
+
+def forwarded_metadata() -> Metadata:
+    """Return what work that continues elsewhere inherits: the trace, the principal and the request id."""
+    here = CURRENT.get(None)
+    given = (here and here.metadata) or Metadata()
+    return Metadata(current_carrier(), principal=given.principal, request_id=given.request_id)
 
 
 def current_carrier() -> Carrier | None:

@@ -123,8 +123,9 @@ class Draft:
         """Raise if it shares its commit with other drafts, which only the members of a group do."""
 
     async def prepare(self) -> None:
-        """Do the chores. Call this once, when all writes are drafted."""
-        for chores in self._chores.values():
+        """Do the chores that were deferred since the last call. Call this when the writes are drafted."""
+        deferred, self._chores = self._chores, {}
+        for chores in deferred.values():
             for chore in chores:
                 await chore(self)
 

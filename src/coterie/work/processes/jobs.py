@@ -14,9 +14,20 @@ from ...calls.services import ErrorRegistry
 from ...errors import InvalidConfiguration, Outcome
 from ...kernel.synchronous import Presence, is_plain
 from ...ports.codec import Codec
-from ...ports.context import Carrier
+from ...ports.context import Metadata, RunInfo
 
-__all__ = ["JOBS", "MAX_BYTES", "NUMBER", "SLICE_S", "Job", "Program", "Reply", "Request", "framed"]
+__all__ = [
+    "JOBS",
+    "MAX_BYTES",
+    "NUMBER",
+    "SLICE_S",
+    "Job",
+    "Program",
+    "Reply",
+    "Request",
+    "WorkerStep",
+    "framed",
+]
 
 MAX_BYTES = 16 * 1024 * 1024
 """Of the arguments of a call, and of its result."""
@@ -76,6 +87,16 @@ class Program(msgspec.Struct, frozen=True):
     path: list[str]
     modules: dict[str, str]
     """Their files, by name, in the order in which to import them."""
+    node: str = ""
+    log_level: str = ""
+    log_format: str = "text"
+
+
+class WorkerStep(msgspec.Struct, frozen=True, array_like=True):
+    """What a worker knows of the step that it works for."""
+
+    step_key: str
+    run_info: RunInfo
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
@@ -83,8 +104,11 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
 
     job: str
     arguments: bytes
-    step_key: str
-    trace: Carrier | None
+    step: WorkerStep | None
+    """None for `task.local` outside of any step."""
+    node: str
+    metadata: Metadata
+    """The trace context, the principal and the request id of the caller."""
     first: int | None = None
     """If `arguments` is a slice of a chunk, the position of its first input. The reply then has the results
     of as many inputs as there was time for, and False if it stopped at one that raised or took too long."""

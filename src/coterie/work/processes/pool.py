@@ -8,7 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable
 from contextlib import suppress
 from contextvars import Context
 from typing import Any, TypeVar
@@ -16,11 +16,12 @@ from typing import Any, TypeVar
 import msgspec
 
 from ...errors import InvalidConfiguration, Outcome, Overloaded, RemoteError, TooLarge
-from ...kernel.telemetry.tracing import current_carrier
+from ...kernel.telemetry.tracing import forwarded_metadata
+from ...ports.context import current
 from ...ports.threads import aside
 from ...ports.usage import Usage
 from ...ports.wire import Failure
-from .jobs import MAX_BYTES, NUMBER, Job, Program, Reply, Request, framed
+from .jobs import MAX_BYTES, NUMBER, Job, Program, Reply, Request, WorkerStep, framed
 
 __all__ = ["Workers"]
 
@@ -108,11 +109,11 @@ class _Template:
 
 
 class Workers:
-    """Runs up to `size` calls at a time. `modules` are the files that declare them, by their names."""
+    """Runs up to `size` calls at a time. `program` says what the workers import, and how they log."""
 
-    def __init__(self, size: int, modules: Mapping[str, str]) -> None:
+    def __init__(self, size: int, program: Program) -> None:
         self.size: int = size
-        self._modules = dict(modules)
+        self._program = program
         self._places = asyncio.Semaphore(size)
         self._calls = 0
         self._idle: list[_Worker] = []
@@ -127,17 +128,20 @@ class Workers:
         """How many workers are busy, and how many may be."""
         return Usage("workflows", "workers", min(self._calls, self.size), self.size)
 
-    async def run(self, job: Job, arguments: bytes, step_key: str, first: int | None = None) -> bytes:
+    async def run(
+        self, job: Job, arguments: bytes, step: WorkerStep | None, first: int | None = None
+    ) -> bytes:
         """Return the result of a `Request`, or raise its error. Cancelling this kills the worker."""
         if len(arguments) > MAX_BYTES:
             raise TooLarge(f"the arguments of {job.declared.name} have more than {MAX_BYTES >> 20} MiB")
         if self._calls >= self.size + _MAX_WAITING:
             raise Overloaded(f"{_MAX_WAITING:,} calls wait for a worker process", outcome=Outcome.NOT_APPLIED)
         loop = asyncio.get_running_loop()
+        request = Request(job.id, arguments, step, current().node, forwarded_metadata(), first)
         self._calls += 1
         try:
             async with self._places:
-                reply = await self._call(job, Request(job.id, arguments, step_key, current_carrier(), first))
+                reply = await self._call(job, request)
         finally:
             self._calls, self._last_used = self._calls - 1, loop.time()
             self._timer = self._timer or loop.call_later(_IDLE_S, self._end_if_idle, context=Context())
@@ -190,7 +194,7 @@ class Workers:
             return
         if self._template is None or self._template.process.poll() is not None:
             await self._end()
-            self._template = await aside(_Template, Program([*sys.path], self._modules))
+            self._template = await aside(_Template, self._program)
             await aside(self._template.wait_ready)
         template, (ours, theirs) = self._template, socket.socketpair()
         with theirs:

@@ -25,10 +25,12 @@ import msgspec
 
 from ...errors import InvalidArgument, NotRunning, TooLarge
 from ...kernel.synchronous import Presence
+from ...kernel.telemetry.log_output import configure
+from ...kernel.telemetry.logs import add_context
 from ...kernel.telemetry.tracing import resumed
 from ...ports.bindings import Bindings
 from ...ports.codec import ENCODER
-from ...ports.context import CURRENT, Call, Metadata
+from ...ports.context import CURRENT, Call, own_context
 from ...ports.system import SystemClock
 from .jobs import JOBS, MAX_BYTES, NUMBER, SLICE_S, Job, Program, Reply, Request, framed
 
@@ -51,7 +53,9 @@ def main() -> None:
         'In a script, put what starts the program under `if __name__ == "__main__":`',
     )
     try:
-        _import(msgspec.json.decode(sys.argv.pop(), type=Program))
+        _import(program := msgspec.json.decode(sys.argv.pop(), type=Program))
+        add_context()
+        configure(program.log_level, program.log_format, program.node, own_process=True)
     except BaseException:  # noqa: BLE001 - the node reports it
         control.sendall(framed(traceback.format_exc()))
         return
@@ -113,7 +117,6 @@ def _fork(control: socket.socket, descriptor: int) -> int:
 def _work(link: socket.socket, reader: BinaryIO) -> NoReturn:
     while header := reader.read(NUMBER.size):
         request = _read_request(reader.read(NUMBER.unpack(header)[0]))
-        CURRENT.set(Call("worker", Bindings(), metadata=Metadata(request.trace), work=request.step_key))
         reply = reply_to(JOBS[request.job], request)
         _flush()
         link.sendall(framed(reply))
@@ -125,18 +128,21 @@ def reply_to(
     request: Request,
     on_error: Callable[[BaseException], object] = lambda _: None,
     *,
-    limits_memory: bool = True,
+    is_simulated: bool = False,
 ) -> Reply:
     """Call the function of a job, and return how that has ended. A memory limit holds for the process."""
+    # Handles find no node in these bindings.
+    bindings = Bindings({Presence: job.declared.presence} if is_simulated else {})
+    CURRENT.set(Call(request.node, bindings, metadata=request.metadata, work=request.step))
     try:
-        with resumed(request.trace), _limited(job.memory_mb if limits_memory else 0):
+        with resumed(request.metadata.trace), _limited(0 if is_simulated else job.memory_mb):
             if request.first is not None:
                 return Reply(_call_each(job, request, request.first))
             given = msgspec.structs.asdict(job.declared.arguments.decode(request.arguments))
             return Reply(_encoded(job, _managed(job)(**given)))
     except BaseException as error:  # noqa: BLE001 - even `sys.exit()` fails only the call
         on_error(error)
-        sent = job.declared.errors.to_failure(error)
+        sent = job.declared.errors.to_failure_with_traceback(error)
         failure = sent.code, sent.message, sent.hint, sent.outcome, sent.traceback
         return Reply(sent.detail, failure, is_last=isinstance(error, MemoryError))
 
@@ -152,7 +158,7 @@ def _limited(memory_mb: int) -> ExitStack:
 
 
 def _managed(job: Job) -> Callable[..., object]:
-    """Return the function of a job, within what its app puts around each call."""
+    """Return the function of a job, in a context of its own and within what its app puts around each call."""
     around = job.declared.presence.around
 
     def call(*args: object, **kwargs: object) -> object:
@@ -161,17 +167,17 @@ def _managed(job: Job) -> Callable[..., object]:
                 stack.enter_context(manager())
             return job.function(*args, **kwargs)
 
-    return call if around else job.function
+    return lambda *args, **kwargs: own_context().run(call, *args, **kwargs)
 
 
 def _call_each(job: Job, request: Request, first: int) -> bytes:
     """Return the reply to a slice. The node repeats an input that raises or is late, as a step."""
-    function, call, now = _managed(job), CURRENT.get(), SystemClock().monotonic
+    function, call, step, now = _managed(job), CURRENT.get(), request.step, SystemClock().monotonic
     results, room, timeout_s = list[msgspec.Raw](), MAX_BYTES // 4, job.declared.timeout_s or math.inf
     until = (ended := now()) + SLICE_S
     try:
         for at, value in enumerate(job.declared.inputs.decode(request.arguments), first):
-            call.work = f"{request.step_key}-{at}"
+            call.work = step and msgspec.structs.replace(step, step_key=f"{step.step_key}-{at}")
             began, encoded, ended = ended, _encoded(job, function(value)), now()
             if ended - began > timeout_s:
                 return ENCODER.encode((results, False))

@@ -9,15 +9,20 @@ from typing import Literal, NamedTuple, TypeVar
 from ...calls.services import ErrorRegistry, ServiceBlock
 from ...errors import Unavailable
 from ...kernel import Runtime
+from ...kernel.executions import PLAIN
 from ...ports.threads import Threads
+from ...state.strong.draft import Draft
+from ..workflows import Runs
 from .connector import Connector, Dialect, Result
-from .letters import lane_of
+from .letters import is_plain_start, lane_of, stage
 from .schema import listed
 
-__all__ = ["StuckRow", "TablesBinding"]
+__all__ = ["HELD_LANES", "StuckRow", "TablesBinding"]
 
 T = TypeVar("T")
 
+HELD_LANES = "SELECT lane FROM coterie_outbox WHERE retry_at > 0"
+"""The query for the lanes that have a row which could not be applied."""
 _ANSWER_S = 60.0
 _CLOSE_S = 1.0
 _LOOKS = 20
@@ -64,14 +69,22 @@ class TablesBinding:
 
     async def has_pending(self, path: str = "") -> bool:
         """Return whether the outbox has a row for a run; without `path`, any row that is not held up."""
-        which = "lane = :lane" if path else f"lane NOT IN ({self.held_lanes('error IS NOT NULL')})"
+        which = "lane = :lane" if path else f"lane NOT IN ({HELD_LANES})"
         statement = f"SELECT 1 FROM coterie_outbox WHERE source = :source AND {which} LIMIT 1"
         return bool((await self.execute(statement, lane=lane_of(path))).rows)
 
-    @staticmethod
-    def held_lanes(condition: str) -> str:
-        """Return the query for the lanes that have a row which has failed, and meets a condition."""
-        return f"SELECT lane FROM coterie_outbox WHERE retry_at > 0 AND {condition}"
+    async def apply_start(self, path: str) -> None:
+        """Store the run with this path now, if a row starts it.
+
+        The row stays. The relay finds that the run exists, and deletes it. A start with a signal is left to
+        the relay, since its signal would be sent twice.
+        """
+        first = "SELECT body FROM coterie_outbox WHERE source = :source AND lane = :lane ORDER BY id LIMIT 1"
+        for (body,) in (await self.execute(first, lane=lane_of(path))).rows:
+            if is_plain_start(self.runtime.app.payload_hook, bytes(body)):
+                stage(self.runtime, draft := Draft(self.runtime.ports.store), bytes(body))
+                await draft.prepare()
+                await self.runtime.bindings[Runs].commit(draft, PLAIN)  # It fails if the relay was faster.
 
     def by_key(self, verb: Literal["DELETE", "UPDATE"], table: str) -> str:
         """Return the beginning of a statement that changes rows by their primary keys.
@@ -94,7 +107,7 @@ class TablesBinding:
         """Return the subject of the first row that is not held up, if it is still there after `wait_s`."""
         first = (
             "SELECT token, subject FROM coterie_outbox WHERE source = :source "
-            f"AND lane NOT IN ({self.held_lanes('error IS NOT NULL')}) ORDER BY id LIMIT 1"
+            f"AND lane NOT IN ({HELD_LANES}) ORDER BY id LIMIT 1"
         )
         rows = (await self.execute(first)).rows
         for _ in range(_LOOKS if rows else 0):

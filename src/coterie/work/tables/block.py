@@ -34,7 +34,7 @@ class TablesBlock(Block):
             self.databases.append(binding := TablesBinding(runtime, tables.connector, tables.source))
             runtime.bindings[TablesBinding, tables.connector] = binding
             if (runs := runtime.bindings.get(Runs)) is not None:
-                runs.outboxes.append(binding.has_pending)
+                runs.outboxes.append(binding)
 
     async def prepare(self) -> None:
         for binding in self.databases:

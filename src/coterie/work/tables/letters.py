@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
@@ -13,7 +14,8 @@ from msgspec.structs import asdict
 from ...errors import InvalidArgument, NotFound
 from ...events.topic import Topic
 from ...kernel import Runtime
-from ...kernel.telemetry.tracing import current_carrier, resumed
+from ...kernel.operations import Authorize
+from ...kernel.telemetry.tracing import forwarded_metadata, resumed
 from ...ports import Entropy
 from ...ports.codec import UNENCODABLE, PayloadHook
 from ...ports.context import CURRENT, Call, Metadata, save_session
@@ -21,9 +23,11 @@ from ...ports.system import SystemClock, SystemEntropy
 from ...state.strong.draft import Draft
 from ..workflows import Handle, Queue, Starter, Workflow
 from ..workflows.options import Options
+from ..workflows.payloads import check_size
 from ..workflows.signals import Message
+from ..workflows.workflow import defer_as_caller
 
-__all__ = ["Row", "arguments_in", "lane_of", "of_event", "of_signal", "of_start", "stage"]
+__all__ = ["Row", "arguments_in", "is_plain_start", "lane_of", "of_event", "of_signal", "of_start", "stage"]
 
 D = TypeVar("D")
 
@@ -85,11 +89,13 @@ def lane_of(name: str) -> str:
 
 
 def of_start(
-    starter: Starter[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    authorize: Authorize, starter: Starter[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[Row, Handle[Any]]:
-    """Return the row that starts a run, and the run's handle. Raises as a start in a transaction would."""
+    """Return the row that starts a run, and the run's handle. Raises as a direct start would."""
     workflow, options = starter.workflow, starter.chosen
-    starter.check_staged(arguments := workflow.encode_call(args, kwargs))
+    workflow.authorize_start(authorize, options.id, args, kwargs)
+    starter.check_staged()
+    check_size(arguments := workflow.encode_call(args, kwargs))
     now = datetime.fromtimestamp(SystemClock().time(), UTC)
     options.due(now.timestamp())
     at = now + timedelta(seconds=options.after_s) if options.after_s else options.at
@@ -115,13 +121,14 @@ def of_signal(run: Handle[Any], message: Message) -> Row:
     )
 
 
-def of_event(hook: PayloadHook, topic: Topic[Any], event: Any, key: str | None) -> Row:
-    """Return the row that publishes an event. Raises `InvalidArgument` for what the topic would refuse."""
+def of_event(authorize: Authorize, hook: PayloadHook, topic: Topic[Any], event: Any, key: str | None) -> Row:
+    """Return the row that publishes an event. Raises as `Topic.publish` would."""
     try:
         value = topic.codec.encode_valid(event)
     except UNENCODABLE as error:
         raise InvalidArgument(f"an event of the topic {topic.name!r}: {error}") from error
     ordered_by = topic.key_for(event, key, len(topic.payload_hook.encode(value)))
+    authorize("publish", topic.ruled_as, ordered_by)
     return _row(
         hook,
         topic,
@@ -139,17 +146,20 @@ def _entropy() -> Entropy:
 def _row(
     hook: PayloadHook, target: Workflow[..., Any] | Topic[Any], content: object, ordered_by: str, subject: str
 ) -> Row:
-    entropy, here = _entropy(), CURRENT.get(None)
-    token, encoded = entropy.secret(16).hex(), hook.encode(_encode(content))
-    given = (here and here.metadata) or Metadata()
-    metadata = Metadata(current_carrier(), principal=given.principal, request_id=given.request_id)
-    letter = _Letter(isinstance(target, Topic), target.name, encoded, metadata, save_session())
+    token, encoded = _entropy().secret(16).hex(), hook.encode(_encode(content))
+    letter = _Letter(isinstance(target, Topic), target.name, encoded, forwarded_metadata(), save_session())
     return Row(token, lane_of(ordered_by or token), subject, _encode(letter))
 
 
 def arguments_in(hook: PayloadHook, body: bytes) -> bytes:
     """Return the encoded arguments in a row that starts a run."""
     return msgspec.msgpack.decode(hook.decode(_read_letter(body).content), type=_Start).arguments
+
+
+def is_plain_start(hook: PayloadHook, body: bytes) -> bool:
+    """Return whether a row starts a run and sends no signal, so that applying it again does nothing."""
+    content = _read_content(hook.decode(_read_letter(body).content))
+    return isinstance(content, _Start) and content.message is None
 
 
 def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:
@@ -186,9 +196,10 @@ def _stage_start(runtime: Runtime, draft: Draft, workflow: Workflow[..., Any], s
     chosen = asdict(start) | {"queue": _declared(runtime, Queue, start.queue) if start.queue else None}
     workflow.check(arguments := chosen.pop("arguments"))
     message = chosen.pop("message")
-    return Starter(workflow, Options(**chosen), message).staged(
-        draft, **asdict(workflow.arguments.decode(arguments))
-    )
+    given = asdict(workflow.arguments.decode(arguments))
+    run = workflow.to_start((), given, Options(**chosen), message, start.id)
+    defer_as_caller(draft, partial(workflow.runs().draft_start, start=run))
+    return Handle(workflow, start.id)
 
 
 def _declared(runtime: Runtime, kind: type[Any], name: str) -> Any:

@@ -4,17 +4,22 @@ It keeps no position, since a row may become visible after a later one: it alway
 commit that applies a batch also replaces a receipt, which lists the rows of that batch, and it fails if the
 receipt has changed. Those rows are deleted before the next batch is read. So even two relays apply no row
 twice.
+
+A row that cannot be applied is put aside, and holds up the later rows of its lane. Such rows are retried at a
+fixed rate, so that any number of them costs new rows the same.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, NoReturn
+from itertools import takewhile
+from typing import NamedTuple, NoReturn
 
 import msgspec
 
@@ -26,7 +31,7 @@ from ...ports.store import Entry
 from ...state.strong.draft import Draft
 from ..workflows.keys import Keys
 from ..workflows.records import clipped
-from .binding import TablesBinding
+from .binding import HELD_LANES, TablesBinding
 from .connector import Dialect
 from .letters import stage
 from .schema import listed
@@ -44,13 +49,32 @@ _FIRST_POLL_S, _POLL_S = 0.01, 0.25
 _GATHER_S = 0.05
 """While rows keep coming, it lets them gather for this long: a batch costs as much as ten of its rows."""
 _RETRY_S = 10
+"""How long a row that was put aside waits at least."""
+_RETRY_BATCH, _RETRY_PAUSE_S = 50, 1.0
+"""While retries keep failing, so many rows are retried after each pause."""
+_SMALL_BYTES = 64_000
+"""A larger row is read and applied alone, which bounds the memory of a batch."""
 _CLEAN_S = 3600.0
 _CLOSE_S = 2.0
 _RECONNECT_S = 0.25
 _LISTEN_S = 300.0
 """After this time it listens on a new connection: nothing tells it if the old one has been cut off."""
 
+_OUTAGES = (Unavailable, DeadlineExceeded, LeaseLost)
+
 _read_receipt = msgspec.msgpack.Decoder(list[tuple[int, str]]).decode
+
+
+class _Row(NamedTuple):
+    """A row as the relay reads it."""
+
+    id: int
+    token: str
+    lane: str
+    subject: str
+    error: str | None
+    body: bytes | None
+    """None if it is large, and has not been read yet."""
 
 
 class Relay:
@@ -67,6 +91,8 @@ class Relay:
         self._applied: list[tuple[int, str]] = []
         """The ids and tokens of the rows in the receipt, unless they are known to be deleted."""
         self._news = asyncio.Event()
+        self._next_retry = 0.0
+        """When to look for rows that were put aside, by the clock of the event loop."""
 
     async def run(self) -> NoReturn:
         """Move rows, and delete the records of steps that are not needed any more, until cancelled."""
@@ -105,40 +131,71 @@ class Relay:
         self._applied = [] if self._receipt is None else _read_receipt(self._receipt.value)
 
     async def _move(self) -> bool:
-        """Apply a batch, or put a row aside that cannot be applied. Return False if there is none."""
+        """Apply a batch, and put aside the rows that cannot be applied. Return False if there are none."""
         most = min(_BATCH, self._store.guarantees.max_commit_keys // _KEYS_PER_ROW - 1)
-        held = self._tables.held_lanes("retry_at > :now")
-        select = (
-            "SELECT id, token, body, subject, error FROM coterie_outbox "
-            f"WHERE source = :source AND lane NOT IN ({held}) ORDER BY id LIMIT {most}"
-        )
         ids, tokens = ", ".join(str(id_) for id_, _ in self._applied), [token for _, token in self._applied]
         begin = self._tables.by_key("DELETE", "coterie_outbox")
         delete = [f"{begin} WHERE id IN ({ids}) AND token IN {listed(tokens)}"] if ids else []
-        rows = (await self._tables.execute(*delete, select, now=int(self._runtime.ports.clock.time()))).rows
-        found, keep_coming, self._applied = len(rows), bool(self._applied), []
+        untried = f"retry_at = 0 AND lane NOT IN ({HELD_LANES})"
+        rows = await self._read(untried, most, *delete)
+        keep_coming, self._applied = bool(self._applied), []
+        if len(rows) < most and asyncio.get_running_loop().time() >= self._next_retry:
+            rows += await self._read_retries(min(_RETRY_BATCH, most - len(rows)))
+        found, rows = len(rows), await self._with_bodies(rows)
         while rows and (error := await self._apply(rows)) is not None:
-            if len(rows) == 1:
-                await self._put_aside(rows[0], error)
-                break
-            rows = rows[: len(rows) // 2]
+            if failures := await self._find_failures(rows) if len(rows) > 1 else {rows[0]: error}:
+                await self._put_aside(failures)
+                first_failed = {row.lane: row.id for row in failures}
+                rows = [row for row in rows if row.id < first_failed.get(row.lane, math.inf)]
+            else:  # No row is to blame: the engine refuses so many at once.
+                rows = rows[: len(rows) // 2]
+        if any(row.error is not None for row in rows):  # Their cause is gone, so others may succeed as well.
+            self._next_retry = 0.0
         if keep_coming and 0 < len(self._applied) == found < most:
             await asyncio.sleep(_GATHER_S)
-        return bool(rows)
+        return found > 0
 
-    async def _apply(self, rows: Sequence[Sequence[Any]]) -> Exception | None:
+    async def _read(self, condition: str, most: int, *before: str) -> list[_Row]:
+        """Commit the statements `before`, and return the first rows that meet a condition."""
+        body = f"CASE WHEN LENGTH(body) <= {_SMALL_BYTES} THEN body END"
+        select = (
+            f"SELECT id, token, lane, subject, error, {body} FROM coterie_outbox "
+            f"WHERE source = :source AND {condition} ORDER BY id LIMIT {most}"
+        )
+        rows = (_Row(*row) for row in (await self._tables.execute(*before, select)).rows)
+        return [row._replace(body=row.body and bytes(row.body)) for row in rows]
+
+    async def _read_retries(self, most: int) -> list[_Row]:
+        """Return the first rows of the lanes that have waited longest for a retry."""
+        self._next_retry = asyncio.get_running_loop().time() + _RETRY_PAUSE_S
+        due = await self._tables.execute(
+            "SELECT lane FROM coterie_outbox WHERE source = :source AND retry_at > 0 AND retry_at <= :now "
+            f"ORDER BY retry_at LIMIT {most}",
+            now=int(self._runtime.ports.clock.time()),
+        )
+        return await self._read(f"lane IN {listed([lane for (lane,) in due.rows])}", most) if due.rows else []
+
+    async def _with_bodies(self, rows: list[_Row]) -> list[_Row]:
+        """Return the small rows at the beginning, or else the first row alone, with its large body."""
+        if not rows or rows[0].body is not None:
+            return list(takewhile(lambda row: row.body is not None, rows))
+        select = "SELECT body FROM coterie_outbox WHERE id = :id AND token = :token"
+        found = await self._tables.execute(select, id=rows[0].id, token=rows[0].token)
+        return [rows[0]._replace(body=bytes(body or b"")) for (body,) in found.rows]
+
+    async def _apply(self, rows: list[_Row]) -> Exception | None:
         """Commit what the rows ask for, or return why one of them, or so many at once, cannot be."""
         draft, keys, is_prepared = Draft(self._store), Keys(self._runtime.app.name), False
-        applied = [(id_, token) for id_, token, *_ in rows]
+        applied = [(row.id, row.token) for row in rows]
         draft.reads[self._key] = self._receipt
         draft.put(self._key, receipt := msgspec.msgpack.encode(applied))
         try:
-            paths = [stage(self._runtime, draft, bytes(body)) for _, _, body, *_ in rows]
+            paths = [stage(self._runtime, draft, row.body or b"") for row in rows]
             await draft.read_all({keys.head(path) for path in paths if path})
             await draft.prepare()
             is_prepared = True
             version = await draft.commit(PLAIN)
-        except (Unavailable, DeadlineExceeded, LeaseLost):
+        except _OUTAGES:
             raise
         except Exception as error:
             if is_prepared and (isinstance(error, Conflict) or outcome_of(error) is Outcome.UNKNOWN):
@@ -148,17 +205,38 @@ class Relay:
         self._receipt, self._applied = Entry(self._key, receipt, version), applied
         return None
 
-    async def _put_aside(self, row: Sequence[Any], error: Exception) -> None:
-        """Hold up a row and the later ones of its lane. The next version of the program may know it."""
-        id_, token, _, subject, before = row
-        if (text := clipped(redact(f"{type(error).__name__}: {error}"))) != before:
-            _log.error("the row %d of coterie_outbox cannot %s, and is tried again: %s", id_, subject, text)
+    async def _find_failures(self, rows: list[_Row]) -> dict[_Row, Exception]:
+        """Draft the rows one by one, without a commit. Return the first that fails in each lane, and why."""
+        draft, failures, held = Draft(self._store), dict[_Row, Exception](), set[str]()
+        for row in (row for row in rows if row.lane not in held):
+            try:
+                stage(self._runtime, draft, row.body or b"")
+                await draft.prepare()
+            except _OUTAGES:
+                raise
+            except Exception as error:  # noqa: BLE001 - it is stored with the row
+                failures[row] = error
+                held.add(row.lane)
+        return failures
+
+    async def _put_aside(self, failures: dict[_Row, Exception]) -> None:
+        """Hold up rows and the later ones of their lanes. The next version of the program may know them."""
+        texts = {row: clipped(redact(f"{type(error).__name__}: {error}")) for row, error in failures.items()}
+        for row, text in texts.items():
+            if text != row.error:
+                _log.error(
+                    "the row %d of coterie_outbox cannot %s, and is tried again: %s",
+                    row.id,
+                    row.subject,
+                    text,
+                )
+        cases = " ".join(f"WHEN {row.id} THEN :error_{row.id}" for row in texts)
+        ids, tokens = ", ".join(str(row.id) for row in texts), listed([row.token for row in texts])
         await self._tables.execute(
-            "UPDATE coterie_outbox SET error = :error, retry_at = :at WHERE id = :id AND token = :token",
-            error=text,
+            f"{self._tables.by_key('UPDATE', 'coterie_outbox')} "
+            f"SET error = CASE id {cases} END, retry_at = :at WHERE id IN ({ids}) AND token IN {tokens}",
             at=int(self._runtime.ports.clock.time()) + _RETRY_S,
-            id=id_,
-            token=token,
+            **{f"error_{row.id}": text for row, text in texts.items()},
         )
 
     async def _keep_listening(self) -> NoReturn:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import (
@@ -22,9 +22,10 @@ from typing import (
 
 from ...errors import InvalidArgument, InvalidConfiguration
 from ...events.topic import Topic
-from ...kernel import Declarations, checked_name
-from ...kernel.synchronous import forms, unwrapped
-from ...ports.context import bound
+from ...kernel import Declarations, Operations, checked_name
+from ...kernel.rules import Action
+from ...kernel.synchronous import Presence, forms, unwrapped
+from ...ports.context import CURRENT, Call, bound
 from ...ports.ranges import Range
 from ...ports.system import SystemClock
 from ...state.coordination.leaders import LeaderFunction
@@ -98,13 +99,28 @@ class BaseTables:
             raise InvalidArgument(
                 f"start takes a task or a workflow, and then its arguments; not {run!r:.60}"
             )
-        row, handle = of_start(starter, args, kwargs)
+        row, handle = of_start(self._authorize, starter, args, kwargs)
         self._add(session, row, starter.workflow)
         return handle
 
+    def _authorize(
+        self,
+        action: Action,
+        target: str,
+        key: str = "",
+        arguments: Callable[[], Mapping[str, object]] = dict,
+        call: Call | None = None,
+    ) -> None:
+        """Check a rule before the row is written. The relay's check would come too late for a rollback."""
+        if (call := call or CURRENT.get(None)) is None or call.principal is None:
+            return
+        is_on_a_node = call.bindings.get(Presence) is self._app.presence  # It is not in a worker process.
+        authorize = call.bindings[Operations].authorize if is_on_a_node else self._app.authorizer()
+        authorize(action, target, key, arguments, call)
+
     def _publish(self, session: Any, topic: AnyTopic[A], event: A, key: str | None) -> None:
         target: Topic[A] = unwrapped(topic)
-        self._add(session, of_event(self._app.payload_hook, target, event, key), target)
+        self._add(session, of_event(self._authorize, self._app.payload_hook, target, event, key), target)
 
     def _signal(self, session: Any, run: AnyHandle, signal: Signal[A], value: A, id_: str) -> None:
         handle: Handle[Any] = unwrapped(run)
@@ -169,7 +185,7 @@ class Tables(BaseTables, Generic[S]):
 
         This inserts a row, and does not contact the engine. Options come from `run.options(...)`. The handle
         works once the transaction has committed. Raises `InvalidArgument` for a wrong argument or a session
-        of another database, and `TooLarge` for arguments of more than 32,000 bytes.
+        of another database, and `PermissionDenied` or `TooLarge` as a direct start would.
         """
         return self._start(session, run, args, kwargs)
 

@@ -13,7 +13,7 @@ from .runner import Runner
 from .runs import Runs
 from .signals import Signal
 from .status import RunStatus
-from .steps import first, gather, now, patched, sleep, step, step_key, wait_for
+from .steps import current_run, first, gather, now, patched, sleep, step, step_key, wait_for
 from .task import Task
 from .updates import Request, Update
 from .workflow import Handle, Starter, Workflow
@@ -36,6 +36,7 @@ __all__ = [
     "Update",
     "Workflow",
     "WorkflowBlock",
+    "current_run",
     "first",
     "gather",
     "now",

@@ -222,7 +222,7 @@ class Batch(Synchronous, Generic[R]):
         for arguments in _cut(inputs, codec, size):
             given = _checked(chunks, arguments, mine.inputs)
             for value in given if asks_of_each else ():
-                task.authorize_start(self.id, (value,), {})
+                task.authorize_start(runs.operations.authorize, self.id, (value,), {})
             id_, recognized = self._chunk_id(mine.chunks), digest(f"the task {task.name}", given)
             chunk, before = Chunk(self._path, mine.inputs, len(given)), mine
             start = Start(chunks, id_, arguments, recognized, options, awaited=True, chunk=chunk)

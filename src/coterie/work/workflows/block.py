@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -15,7 +16,7 @@ from ...kernel.telemetry import Family, Key, Reading, gauge, gauges
 from ...ports.background import Background
 from ...ports.store import Entry
 from ...ports.usage import Usage
-from ..processes import Workers
+from ..processes import Program, Workers
 from .keys import Keys
 from .runner import Runner
 from .runs import Runs
@@ -58,7 +59,9 @@ class WorkflowBlock(Block):
         jobs = [each.job for each in workflows.values() if isinstance(each, Task) and each.job is not None]
         if jobs:
             modules = self.runtime.app.presence.imports | {job.module: job.file for job in jobs}
-            self._workers = Workers(self.runtime.config.worker_count, modules)
+            config = self.runtime.config
+            program = Program([*sys.path], modules, self.runtime.name, config.log_level, config.log_format)
+            self._workers = Workers(config.worker_count, program)
             self.runtime.bindings[Workers] = self._workers
         if self.runtime.node:
             self._runner = Runner(self.runtime, workflows)

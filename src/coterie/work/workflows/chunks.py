@@ -15,14 +15,15 @@ from typing import Any, Generic, Protocol, TypeVar
 import msgspec
 
 from ...calls.resilience import Retry
+from ...calls.resilience.stepping import in_context
 from ...calls.services import ErrorRegistry
 from ...errors import InvalidArgument, TooLarge
 from ...ports.codec import UNENCODABLE, Codec, codec_for
-from ...ports.context import current
+from ...ports.context import current, own_context
 from ..processes import SLICE_S, Job, Workers
 from .definition import WorkflowDefinition
 from .records import Cause, Head
-from .steps import Arguments, Coro, encode_result, salted, step_here
+from .steps import Arguments, Coro, encode_result, salted, step_here, worker_step
 
 __all__ = ["Chunks", "Outcomes"]
 
@@ -33,6 +34,8 @@ _RETRY = Retry(attempts=3)
 _ONCE = Retry(attempts=1)
 _MAX_BYTES = 32 * 1024 * 1024
 """Of the results of a chunk."""
+_MAX_TRACEBACKS = 10
+"""How many failures in the result of a chunk have a traceback. The records of its steps have all."""
 _BYTES = codec_for(bytes)
 
 
@@ -97,7 +100,9 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
                     done.results.append(await task.as_step(one, given, retry=task.retry or _RETRY))
                     size += len(task.result.encode(done.results[-1]))
                 except Exception as error:  # noqa: BLE001 - it is the outcome of this input
-                    done.failures[at] = Cause.of(task.errors.to_failure(error))
+                    cause = Cause.of(task.errors.to_failure_with_traceback(error))
+                    is_early = len(done.failures) < _MAX_TRACEBACKS
+                    done.failures[at] = cause if is_early else msgspec.structs.replace(cause, traceback="")
                     in_slices = task.job is not None
         return done
 
@@ -120,10 +125,10 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
 
     async def _slice(self, inputs: bytes, first: int) -> bytes:
         workers, job = current().bindings[Workers], self._task.job
-        return await workers.run(job, inputs, _key(), first) if job and workers.size else b""
+        return await workers.run(job, inputs, worker_step(_key()), first) if job and workers.size else b""
 
     async def _call(self, at: int, value: Any) -> Any:
-        result = await self._task.call({self._parameter: value}, f"{_key()}-{at}")
+        result = await in_context(own_context(), self._task.call({self._parameter: value}, f"{_key()}-{at}"))
         try:
             encode_result(self._task.result, result)  # Otherwise the step would park the whole chunk.
         except (*UNENCODABLE, InvalidArgument) as error:

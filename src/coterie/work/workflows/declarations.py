@@ -10,6 +10,8 @@ from ...calls.resilience import Retry
 from ...calls.services.declarations import ServiceDeclarations
 from ...errors import InvalidConfiguration
 from ...kernel.rules import Who
+from ...kernel.synchronous import as_async
+from ...ports.context import RunInfo
 from .queries import Query
 from .queues import Queue
 from .signals import Signal
@@ -23,6 +25,7 @@ __all__ = ["TaskOptions", "WorkflowDeclarations"]
 A = TypeVar("A")
 P = ParamSpec("P")
 R = TypeVar("R")
+Hook = TypeVar("Hook", bound=Callable[[BaseException, RunInfo], object])
 
 
 class TaskOptions(TypedDict, total=False):
@@ -164,6 +167,22 @@ class WorkflowDeclarations(ServiceDeclarations):
             return self._declare_workflow(task, function, allow, manage)
 
         return declare if function is None else declare(function)
+
+    def on_failure(self, hook: Hook, /) -> Hook:
+        """Call `hook(error, run)` when a task or a workflow fails or is parked, as for an error tracker.
+
+            app.on_failure(lambda error, run: sentry_sdk.capture_exception(error))
+
+        It is also called for each input of a batch that fails, and for a step that has used up its attempts,
+        even if the body catches the error. It is not called for attempts that are retried, for cancellations,
+        or for errors that the app declares. An error from a worker process arrives as a `RemoteError` that
+        has the original type and traceback as text.
+
+        A plain `def` runs on a thread, and an `async def` or a lambda on the event loop. The run waits up to
+        ten seconds for it. What it raises is logged. If the node dies, it may be called again.
+        """
+        self.failure_hooks.append(as_async(hook))
+        return hook
 
     def _declare_workflow(
         self, workflow: Workflow[..., Any], function: Any, allow: Who | None, manage: Who | None

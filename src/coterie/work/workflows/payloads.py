@@ -17,7 +17,7 @@ from ...ports.codec import PLAIN_PAYLOADS, PayloadHook, record_decoder
 from ...ports.store import Check, Commit, Put
 from .keys import Keys
 
-__all__ = ["INLINE_BYTES", "MAX_BYTES", "Payloads", "RunJournal", "pieces_of"]
+__all__ = ["INLINE_BYTES", "MAX_BYTES", "Payloads", "RunJournal", "check_size", "pieces_of"]
 
 MAX_BYTES = 64 * 1024 * 1024
 """How large an argument or a result may be."""
@@ -41,6 +41,15 @@ _read = record_decoder(_Pieces, "a large value of a workflow")
 def pieces_of(kept: bytes) -> str:
     """Return what the keys of the pieces of a value begin with, or nothing if it has none."""
     return _read(kept[len(_PIECES) :]).prefix if kept.startswith(_PIECES) else ""
+
+
+def check_size(value: bytes) -> None:
+    """Raise `TooLarge` if a value is too large to be the arguments or the result of a run."""
+    if len(value) > MAX_BYTES:
+        raise TooLarge(
+            f"it has {len(value) / 2**20:.0f} MiB; the limit is {MAX_BYTES // 2**20}",
+            hint="keep it elsewhere, and pass on where it is",
+        )
 
 
 class Payloads:
@@ -67,11 +76,7 @@ class Payloads:
         """
         if len(value) <= INLINE_BYTES:  # Before it is encoded: callers rely on that not to need pieces.
             return self._hook.encode(value)
-        if len(value) > MAX_BYTES:
-            raise TooLarge(
-                f"it has {len(value) / 2**20:.0f} MiB; the limit is {MAX_BYTES // 2**20}",
-                hint="keep it elsewhere, and pass on where it is",
-            )
+        check_size(value)
         kept, self.has_pieces = self._hook.encode(value), True
         prefix = f"{under or self._prefix}{hashlib.blake2b(kept, digest_size=12).hexdigest()}/"
         size = min(_PIECE_BYTES, self._store.guarantees.max_value_bytes)

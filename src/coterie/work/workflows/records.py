@@ -17,7 +17,7 @@ from ...kernel import StepRecord
 from ...kernel.executions import Entry, ItemMarks, Variables
 from ...kernel.names import quoted
 from ...ports.codec import record_decoder
-from ...ports.context import Carrier, Principal
+from ...ports.context import Carrier, Principal, RunInfo
 from ...ports.wire import Failure
 
 __all__ = [
@@ -65,6 +65,7 @@ UNDO = "-undo"
 _MAX_ID = 200
 _MAX_DETAIL_BYTES = 32 * 1024
 _MAX_TEXT = 4000
+_MAX_TRACEBACK = 8000
 
 
 class Status(enum.StrEnum):
@@ -95,15 +96,21 @@ class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
     detail: bytes = b""
     after_effect: bool = False
     """Whether the step may have had an effect before, although a declared error keeps its own outcome."""
+    traceback: str = ""
+    """The end of its traceback. Empty if nothing was raised, as for a cancellation or a crashed worker."""
 
     @classmethod
     def of(cls, failure: Failure) -> Cause:
         """Return the stored form of an error, given the form in which it would be sent.
 
-        Of one that is too large, the type and the beginning of the message are kept.
+        Of one that is too large, the type, the beginning of the message and the end of the traceback
+        are kept.
         """
         detail = failure.detail if len(failure.detail) <= _MAX_DETAIL_BYTES else b""
-        return cls(failure.code, clipped(failure.message), clipped(failure.hint), failure.outcome, detail)
+        message, hint, traceback = clipped(failure.message), clipped(failure.hint), failure.traceback
+        return cls(
+            failure.code, message, hint, failure.outcome, detail, traceback=traceback[-_MAX_TRACEBACK:]
+        )
 
     def __str__(self) -> str:
         # All errors that the app does not declare have one code, and their type as the detail.
@@ -113,7 +120,14 @@ class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def failure(self) -> Failure:
         """The error in the form in which it would be sent."""
-        return Failure(self.code, self.message, hint=self.hint, outcome=self.outcome, detail=self.detail)
+        return Failure(
+            self.code,
+            self.message,
+            hint=self.hint,
+            outcome=self.outcome,
+            detail=self.detail,
+            traceback=self.traceback,
+        )
 
 
 class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
@@ -283,6 +297,10 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             takeovers=0,
             queued=self.needs_place,
         )
+
+    def info(self, attempt: int) -> RunInfo:
+        """Return the run as its own code sees it."""
+        return RunInfo(self.workflow.partition("@")[0], self.id, attempt)
 
     @property
     def is_settled(self) -> bool:

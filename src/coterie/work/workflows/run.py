@@ -31,11 +31,12 @@ from ...kernel.executions import Again, Done, Execution, Failed, RetryPolicy, is
 from ...kernel.synchronous import in_thread, is_plain
 from ...kernel.telemetry.logs import redact, unexpected
 from ...ports.codec import UNENCODABLE
-from ...ports.context import CURRENT, Call, Carrier, Metadata
+from ...ports.context import CURRENT, Call, Carrier, Metadata, own_context
 from ...ports.store import Commit
 from .body import Stuck, Unclosed
 from .children import Child
 from .definition import WorkflowDefinition
+from .failures import report_failure
 from .order import NumberedStep
 from .ownership import OwnedRun
 from .payloads import INLINE_BYTES
@@ -88,7 +89,7 @@ class Run(OwnedRun, Player):
         OwnedRun.__init__(self, runs, head, version, adopted=adopted)
         Player.__init__(self)
         self.task: asyncio.Task[None] = asyncio.create_task(
-            self._work(), name=f"coterie-workflow {self.path}"
+            self._work(), name=f"coterie-workflow {self.path}", context=own_context()
         )
         self._workflow = workflow
         self.over: asyncio.Event = asyncio.Event()
@@ -100,6 +101,8 @@ class Run(OwnedRun, Player):
         self._waits: Waits | None = None
         self._trace: Carrier | None = None
         self._playback: Playback | None = None
+        self._reported: set[tuple[str, str]] = set()
+        """The code and the message of each error of a step that this node has reported."""
 
     @property
     def waits(self) -> Waits:
@@ -133,7 +136,8 @@ class Run(OwnedRun, Player):
                 why, mismatch = _text(error), self._playback.mismatch if self._playback else ""
                 await self.move(status=Status.PARKED, error=why, mismatch=mismatch, owner="", place="")
                 cause = error.__cause__ if isinstance(error, Stuck) else error
-                _log.error("the run %s is parked: %s", self.path, why, exc_info=cause and unexpected(cause))
+                text = f"the run {self.path} is parked: {why}"
+                await report_failure(self._runtime, self.head, 1, text, cause or Parked(text))
         except Lost:
             _log.info("the run %s was cancelled or has moved to another node", self.path)
         finally:  # The task's context would keep the run alive through its last step.
@@ -182,7 +186,8 @@ class Run(OwnedRun, Player):
             await self._continue(ended.value)
             return True
         if ended.error is not None:
-            await self._compensate(Cause.of(self.runs.errors.to_failure(ended.error)), playback.to_undo())
+            cause = Cause.of(self.runs.errors.to_failure_with_traceback(ended.error))
+            await self._compensate(cause, playback.to_undo(), ended.error)
         else:
             await self.end(status=Status.DONE, seen=self.seen, **self._workflow.ending(head, ended.value))
         return False
@@ -213,8 +218,10 @@ class Run(OwnedRun, Player):
                 cause = msgspec.structs.replace(cause, message=f"{cause.message}. {told}")
         await self._compensate(cause, playback.to_undo())
 
-    async def _compensate(self, cause: Cause, steps: list[StepCall]) -> None:
-        """Undo steps, and end the run."""
+    async def _compensate(
+        self, cause: Cause, steps: list[StepCall], error: BaseException | None = None
+    ) -> None:
+        """Undo steps, and end the run. `error` is the exception behind `cause`, if it was raised here."""
         if self.head.pivot:
             raise Stuck(
                 f"the run failed after its pivot {self.head.pivot!r}, so nothing is undone: "
@@ -225,11 +232,20 @@ class Run(OwnedRun, Player):
             await self.move(cause=cause)  # From now on the run only goes back, even under new code.
         for step in steps:
             await self._do(step, undoes=True)
-        await self.end(
-            status=Status.CANCELLED if cause.code == Cancelled.code else Status.FAILED,
-            cause=cause,
-            seen=self.seen,
-        )
+        status = Status.CANCELLED if cause.code == Cancelled.code else Status.FAILED
+        if status is Status.FAILED and (cause.code, cause.message) not in self._reported:
+            await self._report(
+                f"the {self._workflow.kind} {self.path}", error or self.runs.error_of(cause), 1
+            )
+        await self.end(status=status, cause=cause, seen=self.seen)
+
+    async def _report(self, subject: str, error: BaseException, attempt: int) -> None:
+        """Report a final error. One that the app declares is an expected outcome, and only noted."""
+        text = f"{subject} failed: {_text(error)}"
+        if self.is_declared(error):
+            _log.info("%s", text)
+        else:
+            await report_failure(self._runtime, self.head, attempt, text, error)
 
     async def _continue(self, call: ContinueCall) -> None:
         workflow: Workflow[..., Any] = call.workflow
@@ -417,6 +433,11 @@ class Run(OwnedRun, Player):
         cause = self._cause(call, failure, unsure=unsure)
         if await self._settled_elsewhere(call, cause):
             return None
+        # The body of a workflow may expect a declared or built-in error. If it does not, the run reports it.
+        if call.is_of_a_task or (unexpected(failure) is not None and not self.is_declared(failure)):
+            self._reported.add((cause.code, cause.message))
+            subject = f"the task {self.path}" if call.is_of_a_task else f"{call.name} of {self.path}"
+            await self._report(subject, failure, max(verdict.tries.failures, 1))
         return await self._fail(call, cause, verdict.tries.failures, began)
 
     async def _settled_elsewhere(self, call: StepCall, cause: Cause) -> bool:
@@ -436,7 +457,7 @@ class Run(OwnedRun, Player):
         detail, own = partial(self._detail, call, number, began), None
         if isinstance(cast("object", function), SelfRecording):
             own = NumberedStep(self.journal, key, name, detail, self.order)
-        running = RunningStep(key, self)
+        running = RunningStep(key, self, number)
         span, head, metadata = stepping(self._trace, name, number), self.head, None
         if span.carrier or head.principal or head.request_id:
             metadata = Metadata(span.carrier, principal=head.principal, request_id=head.request_id)
@@ -516,10 +537,8 @@ class Run(OwnedRun, Player):
                 f"the step {call.name!r} failed, and after the pivot {self.head.pivot!r} there is no "
                 f"way back: {_text(failure)}. Fix the cause, and resume the run to retry the step"
             ) from failure
-        if unexpected(failure) is not None and not self.is_declared(failure):
-            _log.error("%s of %s failed: %s", call.name, self.path, _text(failure), exc_info=failure)
         cause = msgspec.structs.replace(
-            Cause.of(self.runs.errors.to_failure(failure)), after_effect=after_effect
+            Cause.of(self.runs.errors.to_failure_with_traceback(failure)), after_effect=after_effect
         )
         return msgspec.structs.replace(cause, outcome=Outcome.UNKNOWN) if unsure else cause
 
@@ -602,6 +621,8 @@ def _may_have_acted(execution: Execution, error: BaseException | None) -> bool:
 
 
 def _text(error: BaseException) -> str:
+    if isinstance(error, RemoteError) and error.type_name:
+        return clipped(redact(f"{error.type_name}: {error.message}"))
     return clipped(redact(str(error) if isinstance(error, Stuck) else f"{type(error).__name__}: {error}"))
 
 

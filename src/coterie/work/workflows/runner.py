@@ -16,6 +16,7 @@ import math
 import zlib
 from collections.abc import Awaitable, Collection, Mapping, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from typing import Any, NoReturn
 from weakref import WeakValueDictionary
@@ -81,6 +82,8 @@ class Runner(Runs):
         super().__init__(runtime, workflows)
         self.runs: dict[str, Run] = {}
         """By path."""
+        self._context = copy_context()
+        """What each run starts with. A run that begins at once must not see the variables of its caller."""
         pools = {name: workflow.pool for name, workflow in workflows.items() if workflow.pool}
         self.workload: Workload = Workload(self.runs, runtime, pools)
         self._predecessors = Predecessors(runtime, self._is_still_working)
@@ -203,6 +206,7 @@ class Runner(Runs):
 
     def run(self) -> None:
         """Begin to look for work."""
+        self._context = copy_context()  # A lifespan may have set variables.
         self._background.run("workflows that are due", self._take_due)
         self._background.run("workflows without a node", self._take_orphans)
         self._background.run("workflows of this node", self._reconcile)
@@ -301,7 +305,8 @@ class Runner(Runs):
                     continue
                 other.stop()
             workflow, has_past = self.workflows[head.workflow].of(head), adopted and path not in new
-            run = self.runs[path] = Run(self, self.workload, workflow, head, version, adopted=has_past)
+            run = self._context.run(Run, self, self.workload, workflow, head, version, adopted=has_past)
+            self.runs[path] = run
             run.task.add_done_callback(partial(self._over, run, self.workload.needs(head)))
             if adopted:
                 self.events.add((head.workflow, "adopted"))
@@ -675,6 +680,6 @@ class Runner(Runs):
         try:
             workflow.of(head).check(arguments, head.patches)
         except Exception as error:  # noqa: BLE001 - a validator that fails must not hold up other runs
-            _log.warning("the workflow %s is left to another version of the program: %s", head.path, error)
+            _log.warning("the run %s is left to another version of the program: %s", head.path, error)
             return False
         return True

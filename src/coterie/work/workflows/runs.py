@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping
 from contextlib import aclosing, suppress
 from datetime import datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 
@@ -117,6 +117,18 @@ class Start(msgspec.Struct, frozen=True):
     chunk: Chunk | None = None
 
 
+class Outbox(Protocol):
+    """A table with starts that have committed in SQL, and that a node has yet to apply."""
+
+    async def has_pending(self, path: str) -> bool:
+        """Return whether it has a row for the run with this path."""
+        ...
+
+    async def apply_start(self, path: str) -> None:
+        """Store the run with this path now, if a row starts it."""
+        ...
+
+
 class Runs:
     """The runs of an app: to start them, to wait for them, and to change their state."""
 
@@ -133,8 +145,8 @@ class Runs:
         self.retention: Retention = Retention(ports.store, runtime.config.runs_s)
         self.operations: Operations = runtime.operations
         self.runtime: Runtime = runtime
-        self.outboxes: list[Callable[[str], Awaitable[bool]]] = []
-        """For each database of the team: whether its outbox has a row for the run with a path."""
+        self.outboxes: list[Outbox] = []
+        """One for each database of the team."""
         self._watches = 0
         """How many callers wait for the end of a run by a watch."""
         self._looking: dict[str, asyncio.Event] = {}
@@ -381,14 +393,20 @@ class Runs:
         """Return the error that a run has ended with."""
         error = self.errors.from_failure(cause.failure)
         if isinstance(error, OUTAGES) and self.errors.find(error) is None:  # Only a timeout ends a run so.
-            return TimedOut(error.message, hint=error.hint, outcome=error.outcome)
+            return self.errors.from_failure(msgspec.structs.replace(cause, code=TimedOut.code).failure)
         return error
 
     async def is_on_its_way(self, path: str) -> bool:
         """Return whether a run does not exist yet, because its start is still in an outbox."""
         if not self.outboxes or await self.store.get(self.keys.head(path)) is not None:
             return False
-        return any([await has_row(path) for has_row in self.outboxes])
+        return any([await outbox.has_pending(path) for outbox in self.outboxes])
+
+    async def fetch_from_outbox(self, path: str) -> None:
+        """Store a run whose start is still in an outbox, so that it can be cancelled while no node runs."""
+        if await self.is_on_its_way(path):
+            for outbox in self.outboxes:
+                await outbox.apply_start(path)
 
     async def arrival(self, path: str) -> None:
         """Wait while the start of a run is in an outbox. Raises `DeadlineExceeded` if it stays there."""

@@ -44,7 +44,8 @@ from ...ports.codec import (
     result_codec,
     written_out,
 )
-from ...ports.context import CURRENT
+from ...ports.context import CURRENT, RunInfo
+from ..processes import WorkerStep
 from .coroutines import Generators
 from .records import FOREVER_S, UNDO, Cause, Head
 from .signals import Signal
@@ -67,6 +68,7 @@ __all__ = [
     "WaitCall",
     "ask",
     "body_here",
+    "current_run",
     "encode_result",
     "first",
     "gather",
@@ -79,6 +81,7 @@ __all__ = [
     "step_here",
     "step_key",
     "wait_for",
+    "worker_step",
 ]
 
 A = TypeVar("A")
@@ -331,6 +334,12 @@ class RunningStep(NamedTuple):
 
     key: str
     run: RunOfStep
+    attempt: int = 1
+
+    @property
+    def run_info(self) -> RunInfo:
+        """The run and the attempt, as the program sees them."""
+        return self.run.head.info(self.attempt)
 
     @property
     def step_key(self) -> str:
@@ -611,10 +620,31 @@ def step_key() -> str:
     return running_step_key() or step_here("step_key()").step_key
 
 
-def running_step_key() -> str:
-    """Return the key of the running step, or nothing. A worker process knows only that of its step."""
+def current_run() -> RunInfo:
+    """Return the name, the id and the attempt of the run that the calling task or step belongs to.
+
+    `task.handle(current_run().id)` finds or cancels the run later. Raises `InvalidArgument` in other code,
+    including the body of a workflow.
+    """
+    if (step := worker_step()) is None:
+        raise InvalidArgument(
+            "current_run() is for a task, or for a step of a workflow",
+            hint="task.function(...) and task.local(...) start no run",
+        )
+    return step.run_info
+
+
+def worker_step(key: str = "") -> WorkerStep | None:
+    """Return what a worker process may know of the running step, if any. `key` replaces its `step_key`."""
     work = None if (here := CURRENT.get(None)) is None else here.work
-    return work.step_key if isinstance(work, RunningStep) else work if isinstance(work, str) else ""
+    if isinstance(work, RunningStep | WorkerStep):
+        return WorkerStep(key or work.step_key, work.run_info)
+    return None
+
+
+def running_step_key() -> str:
+    """Return the key of the running step, or nothing."""
+    return "" if (step := worker_step()) is None else step.step_key
 
 
 def step_here(what: str) -> RunningStep:

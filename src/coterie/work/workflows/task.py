@@ -26,7 +26,7 @@ from .chunks import Chunks
 from .definition import WorkflowDefinition
 from .queues import Queue
 from .records import FOREVER_S, Head, checked_id
-from .steps import Arguments, Coro, RecordedElsewhere, StepCall, ask, body_here, running_step_key
+from .steps import Arguments, Coro, RecordedElsewhere, StepCall, ask, body_here, worker_step
 from .workflow import Workflow, in_several_commits
 from .workload import THREADS, WORKERS
 
@@ -162,9 +162,7 @@ class Task(Workflow[P, R]):
         if self.job is None or not (workers := current().bindings[Workers]).size:
             result: R = await self._here(**arguments)
             return result
-        return self.result.decode(
-            await workers.run(self.job, self._encode(arguments), key or running_step_key())
-        )
+        return self.result.decode(await workers.run(self.job, self._encode(arguments), worker_step(key)))
 
     # Batches.
 

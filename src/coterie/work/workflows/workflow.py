@@ -32,6 +32,7 @@ from ...kernel.executions import (
     recorded,
     recording,
 )
+from ...kernel.operations import Authorize
 from ...kernel.synchronous import Presence, Synchronous, counts_as_async
 from ...kernel.telemetry.tracing import current_carrier, resumed
 from ...ports import Entropy
@@ -49,7 +50,7 @@ from .status import RunStatus
 from .steps import ContinueCall, Coro, ask, body_here, digest
 from .updates import Update, message_of
 
-__all__ = ["Handle", "Starter", "Workflow", "in_several_commits"]
+__all__ = ["Handle", "Starter", "Workflow", "defer_as_caller", "in_several_commits"]
 
 A = TypeVar("A")
 B = TypeVar("B")
@@ -125,6 +126,7 @@ class Handle(Synchronous, Generic[R]):
         progress is interrupted, and its writes through handles are refused. Raises `Conflict` if the run has
         reached its pivot.
         """
+        await self.workflow.runs().fetch_from_outbox(self.path)
         await self._change("cancel", Runs.cancel)
 
     async def terminate(self) -> None:
@@ -133,6 +135,7 @@ class Handle(Synchronous, Generic[R]):
         Works after a pivot, and if no node knows the workflow. `result()` then raises `Cancelled`. Children
         of the run keep running.
         """
+        await self.workflow.runs().fetch_from_outbox(self.path)
         runs = await self._runs()
         await in_several_commits(f"terminate {self.path}", lambda *_: terminate(runs, self.path))
 
@@ -186,7 +189,7 @@ class Handle(Synchronous, Generic[R]):
             await runs.draft_signal(draft, path, message)
 
         draft.ask("signal", path, message.name, message.digest, message.id)
-        _defer(draft, deliver)
+        defer_as_caller(draft, deliver)
 
     async def query(self, query: Query[A]) -> A | None:
         """Return the run's latest answer to `query`, or None. This also works after the run has ended."""
@@ -291,20 +294,20 @@ class Starter(Synchronous, Generic[P, R]):
             args, kwargs, options, self.message, options.id or draft.new_id(workflow.runs().entropy)
         )
         draft.ask("start", workflow.name, self._identity(start))
-        self.check_staged(start.arguments)
-        _defer(draft, partial(workflow.runs().draft_start, start=start))
-        return Handle(workflow, start.id)
-
-    def check_staged(self, arguments: bytes) -> None:
-        """Raise unless a transaction can start a run with these encoded arguments."""
-        if self.chosen.debounce_s:
-            raise InvalidArgument(
-                "a transaction cannot start a debounced run", hint="start it after the transaction"
-            )
-        if len(arguments) > _MAX_STAGED_BYTES:
+        self.check_staged()
+        if len(start.arguments) > _MAX_STAGED_BYTES:
             raise TooLarge(
                 f"the arguments of {self.workflow.name} are too large for a start in a transaction",
                 hint=f"store what exceeds {_MAX_STAGED_BYTES:,} bytes elsewhere, and pass its key",
+            )
+        defer_as_caller(draft, partial(workflow.runs().draft_start, start=start))
+        return Handle(workflow, start.id)
+
+    def check_staged(self) -> None:
+        """Raise unless a transaction can start a run with these options."""
+        if self.chosen.debounce_s:
+            raise InvalidArgument(
+                "a transaction cannot start a debounced run", hint="start it after the transaction"
             )
 
 
@@ -453,15 +456,17 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         runs = self.runs()
         if options.queue is not None and runs.queues.get(options.queue.name) is not options.queue:
             raise InvalidArgument(f"{options.queue!r} is not declared by the app that runs here")
-        given = self.authorize_start(options.id, args, kwargs)
+        given = self.authorize_start(runs.operations.authorize, options.id, args, kwargs)
         changed = {name: value for name, value in given.items() if value != self._defaults[name]}
         arguments, recognized = self._encode(given), digest(f"the workflow {self.name}", changed)
         return Start(self, id_ or runs.entropy.identifier(), arguments, recognized, options, message)
 
-    def authorize_start(self, id_: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    def authorize_start(
+        self, authorize: Authorize, id_: str, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> dict[str, Any]:
         """Raise unless the caller may start a run with these arguments; return them by name."""
         given = self._bind(args, kwargs)
-        self.runs().operations.authorize("start", self.name, id_, lambda: self._defaults | given)
+        authorize("start", self.name, id_, lambda: self._defaults | given)
         return given
 
     def result_of(self, head: Head) -> R:
@@ -534,7 +539,7 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         return runs
 
 
-def _defer(draft: Draft, chore: Chore) -> None:
+def defer_as_caller(draft: Draft, chore: Chore) -> None:
     """Let `draft` do a chore before its commit, for the principal and in the trace of the calling code."""
     here, trace = current(), current_carrier()
 

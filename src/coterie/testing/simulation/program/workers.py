@@ -9,10 +9,7 @@ from functools import partial
 
 from ....errors import Outcome, RemoteError
 from ....kernel import Block
-from ....kernel.synchronous import Presence
-from ....ports.bindings import Bindings
-from ....ports.context import CURRENT, Call
-from ....work.processes import Job, Workers
+from ....work.processes import Job, Program, Workers
 from ....work.processes.jobs import Reply, Request
 from ....work.processes.template import reply_to
 from ..host.process import State
@@ -41,7 +38,7 @@ def workers_block(world: World, aim: Aim, exceptions: Exceptions) -> type[Block]
 
 class _SimulatedWorkers(Workers):
     def __init__(self, world: World, aim: Aim, exceptions: Exceptions) -> None:
-        super().__init__(_WORKERS, {})
+        super().__init__(_WORKERS, Program([], {}))
         self._world, self._aim, self._exceptions = world, aim, exceptions
 
     async def _call(self, job: Job, request: Request) -> Reply:
@@ -63,7 +60,5 @@ class _SimulatedWorkers(Workers):
 
 
 async def _work(job: Job, request: Request, replies: list[Reply], exceptions: Exceptions) -> None:
-    # As in a real worker, handles find no node.
-    CURRENT.set(Call("worker", Bindings({Presence: job.declared.presence}), work=request.step_key))
     judge = partial(exceptions.judge, part=f"the task {job.declared.name}", retried=True)
-    replies.append(await asyncio.to_thread(reply_to, job, request, judge, limits_memory=False))
+    replies.append(await asyncio.to_thread(reply_to, job, request, judge, is_simulated=True))

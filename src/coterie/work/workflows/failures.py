@@ -1,0 +1,37 @@
+"""Tells the log and the app's failure hooks about an error that no retry will mend."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+
+from ...calls.resilience.stepping import in_context
+from ...kernel import Runtime
+from ...kernel.telemetry.logs import logged_as
+from ...ports.context import CURRENT, Call, Metadata, own_context
+from .records import Head
+
+__all__ = ["report_failure"]
+
+_log = logging.getLogger("coterie.workflows")
+
+_HOOK_TIMEOUT_S = 10.0
+
+
+async def report_failure(runtime: Runtime, head: Head, attempt: int, text: str, error: BaseException) -> None:
+    """Log `text` as an error with the traceback of `error`, and call the hooks. This never raises."""
+
+    async def report() -> None:
+        metadata = Metadata(head.trace, principal=head.principal, request_id=head.request_id)
+        CURRENT.set(Call(runtime.name, runtime.bindings, metadata=metadata))
+        _log.error("%s", text, exc_info=error if logged_as(error) is None else None)
+        for hook in runtime.app.failure_hooks:
+            try:
+                async with asyncio.timeout(_HOOK_TIMEOUT_S):
+                    if inspect.isawaitable(result := hook(error, head.info(attempt))):
+                        await result
+            except Exception:  # noqa: BLE001 - a broken hook must not keep the run from ending
+                _log.exception("a failure hook has failed for %s", head.path)
+
+    await in_context(own_context(), report())
