@@ -16,7 +16,7 @@ from typing import Any, Self, TypeVar
 import msgspec
 
 from ..errors import InvalidArgument, InvalidConfiguration
-from ..ports.codec import Codec, encode_hook, received_hook, type_name, written_out
+from ..ports.codec import Codec, decodable, encode_hook, received_hook, type_name, written_out
 from .formats import Format, Headers, when_ready
 from .registry import Registry, prefix_of, split_prefix, versions_path
 
@@ -237,7 +237,9 @@ def _check_kind(found: Mapping[str, Any], expected: str) -> None:
 def _converted(codec: Codec[E], plain: object) -> E:
     try:
         # Not strict, because Protobuf gives 64-bit numbers as text.
-        event: E = msgspec.convert(plain, codec.type, strict=False, str_keys=True, dec_hook=received_hook)
+        event: E = msgspec.convert(
+            plain, decodable(codec.type), strict=False, str_keys=True, dec_hook=received_hook
+        )
     except msgspec.ValidationError as error:
         raise InvalidArgument(f"not a valid {type_name(codec.type)}: {error}") from error
     return event

@@ -18,7 +18,7 @@ from ...kernel import Listener, PolicyEvent, PolicyEventKind, checked_function
 from ...kernel.executions import OUTAGES, digest_of, recorded
 from ...ports.annotations import signature_of
 from ...ports.clock import Clock
-from ...ports.codec import ENCODER, UNENCODABLE
+from ...ports.codec import UNENCODABLE
 from ...ports.context import Call
 from ...ports.ranges import DAY_S, Range
 from .binding import ServiceBinding
@@ -173,7 +173,12 @@ class _Declared(msgspec.Struct, frozen=True, eq=False):
         spec = self.target.spec
         named = {each.name: value for each, value in zip(spec.parameters, args, strict=False)} | kwargs
         try:
-            return self.target.client, spec, here.principal, digest_of(ENCODER.encode(sorted(named.items())))
+            return (
+                self.target.client,
+                spec,
+                here.principal,
+                digest_of(spec.encode_arguments(tuple(sorted(named.items())))),
+            )
         except UNENCODABLE:
             return None
 

@@ -25,6 +25,7 @@ from ...ports.codec import (
     Find,
     canonical_digest,
     codec_for,
+    decodable,
     encoder_for,
     field_finder,
     fields_of,
@@ -229,11 +230,11 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
             )
         types: Any = tuple[tuple(parameters[name].type for name in given)] if given else tuple[()]  # type: ignore[misc]
         read: Callable[[Buffer], tuple[Any, ...]] = msgspec.msgpack.Decoder(
-            types, dec_hook=received_hook
+            decodable(types), dec_hook=received_hook
         ).decode
         if not target.endswith(self._fields(given)):
             ignored = target.partition(")")[2].partition("?")[2].split(",")
-            read = self._strict(read, field_finder(msgspec.inspect.type_info(types), ignored=ignored))
+            read = self._strict(read, field_finder(codec_for(types).info, ignored=ignored))
         if given == tuple(parameters):
             return read
         fields: list[Any] = [(name, parameters[name].type) for name in given]
@@ -417,7 +418,9 @@ def describe_method(service: str, name: str, function: Any, typevars: dict[Any, 
         )
     parameters = _parameters(where, function, hints)
     returns = _result_type(where, unaliased(hints.get("return", Any)), streaming=streaming)
-    fields = [(p.name, p.type) if p.required else (p.name, p.type, _default(p.default)) for p in parameters]
+    fields: list[Any] = [
+        (p.name, decodable(p.type), *([] if p.required else [_default(p.default)])) for p in parameters
+    ]
     try:
         arguments = msgspec.defstruct(f"{service}_{name}", fields, forbid_unknown_fields=True)
     except TypeError as error:
@@ -534,12 +537,8 @@ def _result_type(where: str, returns: Any, *, streaming: bool) -> Any:
 def _check_parameter(parameter: ParameterSpec) -> None:
     """Raise `InvalidConfiguration` when no value, or not the default, of a parameter can be sent."""
     codec = codec_for(parameter.type)
-    if parameter.required:
-        return
-    try:
-        codec.decode(codec.encode(parameter.default))
-    except (InvalidArgument, TypeError, ValueError) as error:
-        raise InvalidConfiguration(f"the default of `{parameter.name}` is {error}") from error
+    if not parameter.required:
+        codec.check_default(parameter.name, parameter.default)
 
 
 def _default(value: Any) -> Any:

@@ -1,7 +1,7 @@
 """Typed values to bytes and back, and the frames that carry them."""
 
 from .defaults import written_out
-from .descriptions import Portable, fields_of, fingerprint, parts, portable_type
+from .descriptions import Portable, decodable, fields_of, fingerprint, parts, portable_type
 from .immutable import is_immutable
 from .losses import loss_check
 from .payloads import PLAIN_PAYLOADS, PayloadCodec, PayloadHook, UndecodablePayload
@@ -39,6 +39,7 @@ __all__ = [
     "canonical",
     "canonical_digest",
     "codec_for",
+    "decodable",
     "encode_hook",
     "encoder_for",
     "field_finder",

@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import sys
 import zlib
 from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
-from types import UnionType
+from types import NoneType, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 from msgspec import Meta, inspect
 
-from ..annotations import with_types
+from ..annotations import unaliased, with_types
 
 __all__ = [
     "LISTS",
+    "TYPE_KEY",
+    "UNSET_KEY",
+    "Choice",
+    "ChoiceType",
     "Portable",
+    "decodable",
     "described",
     "fields_of",
     "fingerprint",
@@ -29,6 +35,10 @@ __all__ = [
     "type_info",
 ]
 
+TYPE_KEY = "$type"
+"""The key that names the class of an object in a union of dataclasses or models."""
+UNSET_KEY = "__unset__"
+"""The key that lists the fields of a pydantic model that were not set."""
 LISTS = (inspect.ListType, inspect.SetType, inspect.FrozenSetType, inspect.VarTupleType)
 _LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length")
 _DESCRIPTIONS = (inspect.Type, inspect.Field)
@@ -54,6 +64,84 @@ class Portable:
     def __from_portable__(cls, plain: Any) -> Any:
         """Reverse `__portable__`."""
         raise NotImplementedError
+
+
+class Choice(type):
+    """The class that stands for a union of dataclasses or models when msgspec decodes. See `unions.py`."""
+
+    __value__: object
+    """The union, as in a type alias."""
+    objects: dict[str, object]
+    """Its dataclasses and models, by name."""
+    others: object
+    """The union of its other members, or None."""
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        return True  # msgspec checks what the hook returns, which is a member of the union.
+
+
+class ChoiceType(inspect.UnionType):
+    """The description of a `Choice`."""
+
+
+def decodable(tp: Any) -> Any:
+    """Return `tp` with a `Choice` for each union of dataclasses or models, except in fields of classes."""
+    try:
+        return _decodable(tp)
+    except RecursionError:  # An alias contains itself, which `type_info` reports.
+        return tp
+
+
+def _decodable(tp: Any) -> Any:
+    plain = unaliased(tp)
+    origin, given = get_origin(plain), get_args(plain)
+    if origin in {Union, UnionType}:
+        members = [each for each in _members(plain) if each is not NoneType]
+        objects = [each for each in members if is_model(each) or dataclasses.is_dataclass(_class_of(each))]
+        if len(objects) > 1 or (len(members) > 1 and any(map(is_model, objects))):
+            names = {_class_of(each).__name__: each for each in objects}
+            if len(names) == len(objects):  # Otherwise they cannot be told apart, and msgspec refuses them.
+                others = tuple(_decodable(each) for each in _members(plain) if each not in objects)
+                rest = Union[others] if others else None  # noqa: UP007 - the members are in a tuple
+                return Choice("Choice", (), {"__value__": plain, "objects": names, "others": rest})
+        origin = Union
+    if origin is None or (inner := tuple(map(_decodable, given))) == given:
+        return tp
+    return tp if dataclasses.is_dataclass(origin) or hasattr(origin, "__struct_fields__") else origin[inner]
+
+
+def _members(tp: object) -> list[object]:
+    plain = unaliased(tp)
+    if get_origin(plain) in {Union, UnionType}:
+        return [member for each in get_args(plain) for member in _members(each)]
+    if get_origin(plain) is Annotated and not any(isinstance(each, Meta) for each in get_args(plain)):
+        return _members(get_args(plain)[0])
+    return [plain]
+
+
+def _class_of(tp: Any) -> Any:
+    return get_origin(tp) or tp
+
+
+def _with_choices(info: inspect.Type) -> inspect.Type:
+    """Replace the description of each `Choice` in `info` by those of its members."""
+    if isinstance(choice := getattr(info, "cls", None), Choice):
+        members = [type_info(each) for each in choice.objects.values()]
+        if choice.others is not None:
+            others = type_info(choice.others)
+            members += getattr(others, "types", [others])
+        return ChoiceType(tuple(members))
+    for part in list(parts(info)):
+        for name in set(part.__struct_fields__) - _NO_TYPES:
+            if isinstance(held := getattr(part, name), tuple) and any(map(_is_choice, held)):
+                setattr(part, name, tuple(map(_with_choices, held)))
+            elif _is_choice(held):
+                setattr(part, name, _with_choices(held))
+    return info
+
+
+def _is_choice(info: object) -> bool:
+    return isinstance(info, inspect.CustomType) and isinstance(info.cls, Choice)
 
 
 def portable_type(tp: Any) -> Any:
@@ -158,7 +246,7 @@ def type_info(tp: Any) -> inspect.Type:
             if isinstance(cls := get_origin(each) or each, type):
                 pending += _field_types(cls)
     try:
-        return inspect.type_info(tp)
+        return _with_choices(inspect.type_info(tp))
     except RecursionError:
         raise TypeError("an alias cannot contain itself; a dataclass can") from None
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from .descriptions import portable_type
+from .descriptions import TYPE_KEY, Choice, decodable, portable_type
 
 __all__ = ["REF", "Schema", "Schemas"]
 
@@ -26,6 +26,11 @@ class Schemas:
         inner: dict[str, Schema] = {}
 
         def hook(cls: Any) -> Schema:
+            if isinstance(cls, Choice):
+                members = [*cls.objects.values(), *([] if cls.others is None else [cls.others])]
+                schemas, named = msgspec.json.schema_components(members, schema_hook=hook, ref_template=REF)
+                inner.update(named)
+                return {"anyOf": list(schemas), "description": f"`{TYPE_KEY}` may name the object's class."}
             if plain := portable_type(cls):
                 (schema,), named = msgspec.json.schema_components([plain], schema_hook=hook, ref_template=REF)
                 inner.update(named)
@@ -35,7 +40,7 @@ class Schemas:
 
         self.components: dict[str, Schema]
         found, self.components = msgspec.json.schema_components(
-            each.values(), schema_hook=hook, ref_template=REF
+            map(decodable, each.values()), schema_hook=hook, ref_template=REF
         )
         self.components = inner | self.components
         references = _lift_models(models, self.components)

@@ -16,7 +16,7 @@ from uuid import UUID
 
 import msgspec
 
-from .descriptions import hashed_types
+from .descriptions import decodable, hashed_types
 
 __all__ = ["Screen", "shallow"]
 
@@ -41,7 +41,7 @@ class Screen:
     @cached_property
     def _hashed(self) -> list[Any]:
         """The types of members and keys whose hashes a sender can know. A model may name later types."""
-        return [each for each in hashed_types(self._type) if each is not str]
+        return [decodable(each) for each in hashed_types(self._type) if each is not str]
 
     def json(self, data: bytes) -> None:
         """Check JSON. Most is too short to be harmful."""

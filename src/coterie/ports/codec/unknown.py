@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 
 from msgspec import inspect
 
-from .descriptions import LISTS, described, is_model, names_in_data
+from .descriptions import LISTS, TYPE_KEY, UNSET_KEY, described, is_model, names_in_data
 
 __all__ = ["Find", "field_finder", "field_place"]
 
@@ -26,7 +26,7 @@ def field_finder(info: Any, *, trust_validators: bool = True, ignored: Iterable[
     With `trust_validators`, a pydantic model knows all fields if a validator sees them before it does.
     Fields whose names are `ignored` are not found.
     """
-    return _finder(info, _Finders(trust_validators, frozenset(ignored)))
+    return _finder(info, _Finders(trust_validators, frozenset({*ignored, TYPE_KEY, UNSET_KEY})))
 
 
 class _Finders(dict[int, Find | None]):

@@ -21,9 +21,21 @@ import msgspec
 from ...errors import InvalidArgument, InvalidConfiguration
 from ..annotations import type_of
 from .defaults import may_omit, written_out
-from .descriptions import Portable, is_model, names_in_data, nests_freely, parts, portable_type, type_info
+from .descriptions import (
+    Choice,
+    Portable,
+    decodable,
+    is_model,
+    names_in_data,
+    nests_freely,
+    parts,
+    portable_type,
+    type_info,
+)
 from .losses import find_loss, loss_check
+from .models import dump_model, load_model
 from .screening import Screen, shallow
+from .unions import choose, tagged, tagged_classes
 from .unknown import Find, field_finder
 
 __all__ = [
@@ -61,6 +73,8 @@ def encode_hook(value: Any) -> Any:
     cls = type(value)
     if is_model(cls):
         return value.model_dump(by_alias=True, round_trip=True)
+    if isinstance(value, str):  # A subclass, such as Django's SafeString.
+        return str.__str__(value)
     if isinstance(value, Portable):
         return value.__portable__()
     if hasattr(cls, "get_secret_value"):  # Of the class, since a mock has any attribute.
@@ -73,27 +87,44 @@ def encode_hook(value: Any) -> Any:
     raise TypeError(f"a value of type {type_name(cls)} cannot be sent or stored")
 
 
+def _declared_hook(value: Any) -> Any:
+    # For a reader that builds the model again. One that expects `Any` gets only the fields.
+    return dump_model(value, ENCODER.encode) if is_model(type(value)) else encode_hook(value)
+
+
 def _json_hook(value: Any) -> Any:
     # For people and for HTTP, where the computed fields of a model count as well.
     return value.model_dump(by_alias=True) if is_model(type(value)) else encode_hook(value)
 
 
-def decode_hook(cls: type[Any], value: Any) -> Any:
+def decode_hook(cls: Any, value: Any) -> Any:
     """Build a pydantic model from decoded data; errors become msgspec's, with the path."""
-    return _build(cls, value, strict=None)
+    if isinstance(cls, Choice):
+        return choose(cls, value, _read_json)
+    return _build(cls, value, received=False)
 
 
-def received_hook(cls: type[Any], value: Any) -> Any:
-    # Text stands for some types on the wire, which a strict model would refuse.
-    return _build(cls, value, strict=False)
+def received_hook(cls: Any, value: Any) -> Any:
+    """Do as `decode_hook`, for data that a codec has written."""
+    if isinstance(cls, Choice):
+        return choose(cls, value, _read_msgpack)
+    return _build(cls, value, received=True)
 
 
-def _build(cls: type[Any], value: Any, *, strict: bool | None) -> Any:
+def _read_json(data: object, tp: object) -> object:
+    return msgspec.json.decode(_JSON_ENCODER.encode(data), type=tp, dec_hook=decode_hook)
+
+
+def _read_msgpack(data: object, tp: object) -> object:
+    return msgspec.msgpack.decode(ENCODER.encode(data), type=tp, dec_hook=received_hook)
+
+
+def _build(cls: type[Any], value: Any, *, received: bool) -> Any:
     if is_model(cls):
         if isinstance(value, cls):
             return value
         try:
-            return cls.model_validate(value, strict=strict)
+            return load_model(cls, value) if received else cls.model_validate(value)
         except ValueError as error:
             details = getattr(error, "errors", None)
             if details is None:
@@ -121,6 +152,7 @@ class Codec(Generic[T]):
     __slots__ = (
         "_from_json",
         "_may_omit",
+        "_tag",
         "_unknown_field",
         "encode",
         "has_objects",
@@ -143,13 +175,14 @@ class Codec(Generic[T]):
         """Whether values may hold objects with fields, to which a later version may add some."""
         self._unknown_field: Find | EllipsisType | None = ...  # A model may name types that come later.
         self._may_omit = may_omit(self.info)
+        self._tag = _tagger(self.info, _json_hook)
         self.encode = _guarded(self.info)
         if nests_freely(self.info):
             self.encode = shallow(self.encode)
-        self.read = msgspec.msgpack.Decoder(tp, dec_hook=received_hook).decode
+        self.read = msgspec.msgpack.Decoder(decodable(tp), dec_hook=received_hook).decode
         self.screen: Screen = Screen(tp, received_hook)
         """For data from outside the app. `decode_json` uses it by itself."""
-        self._from_json = msgspec.json.Decoder(tp, dec_hook=decode_hook).decode
+        self._from_json = msgspec.json.Decoder(decodable(tp), dec_hook=decode_hook).decode
 
     def decode(self, data: Buffer) -> T:
         """Return the value that msgpack `data` holds; raise `InvalidArgument` when it is of another type."""
@@ -160,6 +193,8 @@ class Codec(Generic[T]):
 
     def encode_json(self, value: T) -> bytes:
         """Return all fields of a value in JSON; raise `ValueError` for `nan` and `inf`, which JSON lacks."""
+        if self._tag is not None:
+            value = self._tag(value)
         if self._may_omit:
             value = written_out(value)
         encoded = _JSON_ENCODER.encode(value)
@@ -185,6 +220,14 @@ class Codec(Generic[T]):
             raise InvalidArgument(f"not a valid {type_name(self.type)}: {error}") from error
         return value
 
+    def check_default(self, name: str, default: T) -> None:
+        """Raise `InvalidConfiguration` unless the default of the parameter `name` is a value of the type."""
+        try:
+            self.decode(self.encode(default))
+        except (InvalidArgument, *UNENCODABLE) as error:
+            hint = f"write `{name}: {type_name(self.type)} | None = None`" if default is None else None
+            raise InvalidConfiguration(f"the default of `{name}` is {error}", hint=hint) from error
+
     def encode_valid(self, value: T) -> bytes:
         """Return `encode(validate(value))`, without encoding an object twice."""
         if type(value) is not self.type:
@@ -199,6 +242,11 @@ class Codec(Generic[T]):
 
         What cannot be encoded at all is left to `encode`.
         """
+        if self._tag is not None:  # `convert` does not know such unions.
+            try:
+                return self.decode(self.encode(cast("T", value)))
+            except UNENCODABLE:
+                return cast("T", value)
         try:
             checked = cast("T", msgspec.convert(value, self.type, dec_hook=decode_hook))
         except msgspec.ValidationError as error:
@@ -217,6 +265,7 @@ class Codec(Generic[T]):
 
 
 ENCODER = msgspec.msgpack.Encoder(enc_hook=encode_hook)
+_MODEL_ENCODER = msgspec.msgpack.Encoder(enc_hook=_declared_hook)
 _JSON_ENCODER = msgspec.json.Encoder(enc_hook=_json_hook)
 
 
@@ -232,7 +281,17 @@ def result_codec(function: Callable[..., Any]) -> Codec[Any]:
 
 def encoder_for(info: msgspec.inspect.Type) -> Callable[[Any], bytes]:
     """Return an encoder that writes all fields of the values of a type, also those with their default."""
-    return (lambda value: ENCODER.encode(written_out(value))) if may_omit(info) else ENCODER.encode
+    has_models = any(is_model(getattr(part, "cls", None)) for part in parts(info))
+    encode = (_MODEL_ENCODER if has_models else ENCODER).encode
+    if (tag := _tagger(info, _declared_hook)) is not None:
+        return lambda value: encode(written_out(tag(value)))
+    return (lambda value: encode(written_out(value))) if may_omit(info) else encode
+
+
+def _tagger(info: msgspec.inspect.Type, dump: Callable[[object], object]) -> Callable[[Any], Any] | None:
+    """Return what names the class of each object in the unions of a type, or None if that is not needed."""
+    classes = tagged_classes(info)
+    return functools.partial(tagged, classes=classes, dump=dump) if classes else None
 
 
 def _guarded(info: msgspec.inspect.Type) -> Callable[[Any], bytes]:
@@ -258,7 +317,7 @@ def refuse_loss(value: object, info: msgspec.inspect.Type) -> None:
 def _described(tp: Any) -> msgspec.inspect.Type:
     """Return msgspec's description of `tp`; raise if values of it cannot be encoded."""
     try:
-        info = type_info(tp)
+        info = type_info(decodable(tp))
     except (TypeError, NameError) as error:
         raise InvalidConfiguration(
             f"values of type {type_name(tp)} cannot be sent or stored: {error}"

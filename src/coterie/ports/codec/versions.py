@@ -16,7 +16,7 @@ from typing import Any, get_origin
 import msgspec
 
 from .defaults import PLAIN
-from .descriptions import is_model, parts
+from .descriptions import UNSET_KEY, is_model, parts
 from .unknown import Find, field_finder, field_place
 from .values import ENCODER, UNENCODABLE, UNREADABLE, Codec, encode_hook
 
@@ -165,7 +165,7 @@ def _shared(known: Sequence[Any], other: Any, at: int) -> int:
 def _covers(old: Any, known: Any) -> bool:
     """Return whether `known` may be `old` without some fields, and with the defaults of others."""
     if isinstance(old, dict) and isinstance(known, dict):
-        return all(_covers(old[name], value) for name, value in known.items() if name in old)
+        return all(_covers(old[name], known[name]) for name in (known.keys() & old.keys()) - {UNSET_KEY})
     if isinstance(old, list) and isinstance(known, list):
         return len(old) >= len(known) and all(map(_covers, old, known))
     return bool(old == known)
@@ -190,6 +190,8 @@ def _without_defaults(value: Any) -> Any:
         return value
     if type(value) is tuple:
         return [held if type(held) in PLAIN else _without_defaults(held) for held in value]
+    if is_model(type(value)) and value.__pydantic_root_model__ and not isinstance(value.root, dict):
+        return _without_defaults(value.root)
     if is_model(type(value)):
         dump = partial(value.model_dump, by_alias=True, round_trip=True)
         varying = {name for name, field in type(value).model_fields.items() if _varies(field.default_factory)}
@@ -240,7 +242,9 @@ def _note_defaults(value: Any, names: dict[str, bool]) -> None:
     """Note for the name of each field inside of `value` whether it has had its default so far."""
     inside: Iterable[Any] = ()
     found: list[tuple[str, bool]] = []
-    if is_model(type(value)):
+    if is_model(type(value)) and value.__pydantic_root_model__:
+        inside = [value.root]
+    elif is_model(type(value)):
         given = value.model_dump(by_alias=True, exclude_defaults=True)
         found = [(name, name not in given) for name in value.model_dump(by_alias=True)]
         inside = [held for _, held in value]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Callable, Collection
 from contextvars import copy_context
 from datetime import datetime
@@ -20,6 +21,7 @@ from ...ports.codec import (
     Find,
     PayloadHook,
     codec_for,
+    decodable,
     field_finder,
     result_codec,
 )
@@ -182,9 +184,18 @@ class WorkflowDefinition(Generic[P, R]):
                 hint = _NO_SELF if name == "self" else f"write, for example, {name}: int"
                 raise InvalidConfiguration(f"{what} needs a type", hint=hint)
             default = () if parameter.default is parameter.empty else (parameter.default,)
-            fields.append((name, type_of(self._function, name), *default))
+            fields.append((name, decodable(type_of(self._function, name)), *default))
         struct = msgspec.defstruct(f"{self.name}_arguments", fields, kw_only=True, forbid_unknown_fields=True)
         try:
-            return codec_for(struct)
+            codec = codec_for(struct)
         except InvalidConfiguration as error:
             raise InvalidConfiguration(f"the {self.kind} {self.name}: {error}", hint=_BY_ID) from error
+        for name, default in self._defaults.items():
+            try:
+                if default is not inspect.Parameter.empty and default is not msgspec.UNSET:
+                    codec_for(type_of(self._function, name)).check_default(name, default)
+            except InvalidConfiguration as error:
+                raise InvalidConfiguration(
+                    f"the {self.kind} {self.name}: {error.message}", hint=error.hint
+                ) from error
+        return codec

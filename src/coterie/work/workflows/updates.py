@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Generic, TypeVar
 import msgspec
 
 from ...errors import InvalidArgument
-from ...ports.codec import UNENCODABLE, Codec, codec_for
+from ...ports.codec import UNENCODABLE, Codec, codec_for, decodable
 from ...ports.context import current
 from .runs import Runs
 from .signals import Message, Signal, checked_validator
@@ -47,7 +47,7 @@ class Update(Signal[Request[A, R]]):
     ) -> None:
         self.answers: Codec[R] = codec_for(answer)
         self.request: type[Request[A, R]] = msgspec.defstruct(  # type: ignore[assignment]
-            "Request", [("value", tp)], bases=(Request,), namespace={"update": self}
+            "Request", [("value", decodable(tp))], bases=(Request,), namespace={"update": self}
         )
         """The kind of `Request` that it delivers."""
         check = checked_validator(name, validate)

@@ -1,0 +1,105 @@
+"""Sends a pydantic model so that it arrives as it was sent, with its `model_fields_set`.
+
+All fields are written, since the reader may have other defaults. One more key lists those that were not set.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from collections.abc import Callable, Iterator
+from datetime import datetime
+from itertools import zip_longest
+from typing import TYPE_CHECKING, TypeGuard
+
+import msgspec
+
+from .descriptions import UNSET_KEY, is_model
+
+if TYPE_CHECKING:
+    from pydantic import BaseModel
+
+__all__ = ["dump_model", "load_model"]
+
+_ROOT_KEY = "__root__"
+"""Holds the data of a model that is not written as a mapping, such as a `RootModel` of a list."""
+_decode_unset = msgspec.json.Decoder(dict[str, list[str]]).decode
+
+
+def dump_model(model: BaseModel, encode: Callable[[object], bytes]) -> object:
+    """Return the data to encode for a model. Raise `TypeError` if a reader would build a different model."""
+    sent = list(_walk(model))
+    unset = {
+        path: names
+        for path, part in sent
+        if _is_instance(part) and (names := sorted(type(part).model_fields.keys() - part.model_fields_set))
+    }
+    changed = None
+    # A model may reject its own defaults as input, as with `name: str = None`. Then they are left out.
+    for exclude_unset in (False, True):
+        data: object = model.model_dump(by_alias=True, round_trip=True, exclude_unset=exclude_unset)
+        if unset:
+            fields = data if isinstance(data, dict) else {_ROOT_KEY: data}
+            data = {**fields, UNSET_KEY: msgspec.json.encode(unset).decode()}
+        encoded = encode(data)
+        try:
+            copy = load_model(type(model), msgspec.msgpack.decode(encoded))
+        except ValueError:
+            continue
+        pairs = zip_longest(sent, _walk(copy), fillvalue=("", ...))
+        changed = next((a[0] or b[0] for a, b in pairs if a[0] != b[0] or not _same(a[1], b[1])), None)
+        if changed is None:
+            return data
+    if changed is not None:
+        raise TypeError(
+            f"`{type(model).__name__}{changed}` would not arrive as it was sent: it may be private, excluded,"
+            " changed by a validator, or of a type that its annotation does not identify"
+        )
+    return model.model_dump(by_alias=True, round_trip=True)  # It is invalid, and the reader will say why.
+
+
+def load_model(cls: type[BaseModel], data: object) -> BaseModel:
+    """Reverse `dump_model`. Validation is not strict, because strings stand for some types on the wire."""
+    if not isinstance(data, dict) or UNSET_KEY not in data:
+        return cls.model_validate(data, strict=False)
+    fields = dict(data)
+    unset = _decode_unset(str(fields.pop(UNSET_KEY)))
+    model = cls.model_validate(fields.get(_ROOT_KEY, fields), strict=False)
+    for path, part in _walk(model):
+        if path in unset and _is_instance(part):
+            part.model_fields_set.difference_update(unset[path])
+    return model
+
+
+def _is_instance(value: object) -> TypeGuard[BaseModel]:
+    return is_model(type(value))
+
+
+def _walk(value: object, path: str = "") -> Iterator[tuple[str, object]]:
+    """Yield the models and the plain values in `value` with their paths, and the classes of dataclasses."""
+    if _is_instance(value):
+        yield path, value
+        fields = {name: getattr(value, name, None) for name in type(value).model_fields}
+        for name, held in (fields | (value.model_extra or {}) | (value.__pydantic_private__ or {})).items():
+            yield from _walk(held, f"{path}.{name}")
+    elif dataclasses.is_dataclass(value) and not isinstance(value, type):
+        yield path, type(value)
+        for field in dataclasses.fields(value):
+            yield from _walk(getattr(value, field.name, None), f"{path}.{field.name}")
+    elif isinstance(value, dict):
+        for index, (key, held) in enumerate(value.items()):
+            yield f"{path}[{index}]", key
+            yield from _walk(held, f"{path}[{index}]")
+    elif isinstance(value, list | tuple | deque):
+        for index, held in enumerate(value):
+            yield from _walk(held, f"{path}[{index}]")
+    else:
+        yield path, value
+
+
+def _same(sent: object, arrived: object) -> bool:
+    if _is_instance(sent) and _is_instance(arrived):
+        return type(sent) is type(arrived) and sent.model_fields_set == arrived.model_fields_set
+    if isinstance(sent, datetime) and isinstance(arrived, datetime) and sent.tzinfo and arrived.tzinfo:
+        return sent.timestamp() == arrived.timestamp()  # `==` is false in the hour that a zone repeats.
+    return sent == arrived or (sent != sent and arrived != arrived)  # noqa: PLR0124 - NaN is unequal to itself

@@ -1,0 +1,82 @@
+"""Unions of dataclasses or pydantic models, which msgspec cannot decode by itself.
+
+`decodable` replaces such a union by a `Choice`, for which msgspec calls a hook. The writer adds the name of
+the class to each object. Without that name, as in JSON that a person wrote, the fields must identify it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import get_origin
+
+import msgspec
+from msgspec import inspect
+
+from .defaults import written_out
+from .descriptions import TYPE_KEY, Choice, ChoiceType, described, is_model, parts
+from .unknown import field_finder
+
+__all__ = ["choose", "tagged", "tagged_classes"]
+
+
+def tagged_classes(info: inspect.Type) -> set[type]:
+    """Return the classes that `tagged` needs for the values of a type."""
+    found: set[type] = set()
+    for part in parts(info):
+        if isinstance(part, ChoiceType):
+            objects = (
+                each for each in part.types if isinstance(each, inspect.DataclassType | inspect.CustomType)
+            )
+            found.update(get_origin(each.cls) or each.cls for each in objects)
+        elif isinstance(part, inspect.StructType) and any(
+            isinstance(each, ChoiceType) for each in parts(part)
+        ):
+            found.add(part.cls)
+    return found
+
+
+def tagged(value: object, classes: Collection[type], dump: Callable[[object], object]) -> object:
+    """Return `value` with each object of `classes` as a dict that names its class. `dump` converts models.
+
+    A Struct among `classes` has fields with such objects, as the arguments of a task do.
+    """
+    if isinstance(value, msgspec.Struct) and type(value) in classes:
+        inside = {name: tagged(held, classes, dump) for name, held in msgspec.structs.asdict(value).items()}
+        return msgspec.structs.replace(value, **inside)
+    if type(value) in classes:
+        if is_model(type(value)):
+            fields = dump(value)
+        else:
+            whole = written_out(value)
+            names = [field.name for field in dataclasses.fields(value)]  # type: ignore[arg-type]
+            fields = {name: held for name in names if (held := getattr(whole, name)) is not msgspec.UNSET}
+        return {TYPE_KEY: type(value).__name__, **fields} if isinstance(fields, dict) else fields
+    if isinstance(value, dict):
+        return {key: tagged(held, classes, dump) for key, held in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [tagged(held, classes, dump) for held in value]
+    return value
+
+
+def choose(choice: Choice, data: object, read: Callable[[object, object], object]) -> object:
+    """Return the member of a union that `data` holds. `read` converts data to one type."""
+    if isinstance(data, dict) and TYPE_KEY in data:
+        fields = dict(data)
+        if (name := str(fields.pop(TYPE_KEY))) not in choice.objects:
+            raise ValueError(f"`{TYPE_KEY}` must be one of {', '.join(choice.objects)}")
+        return read(fields, choice.objects[name])
+    if choice.others is not None:
+        with suppress(msgspec.ValidationError):
+            return read(data, choice.others)
+    fitting = []
+    for tp in choice.objects.values():
+        find = field_finder(described(tp))
+        with suppress(msgspec.ValidationError):
+            if not (find and find(data)):
+                fitting.append(read(data, tp))
+    if len(fitting) != 1:
+        problem = "several" if fitting else "none"
+        raise ValueError(f"The value fits {problem} of {', '.join(choice.objects)}; name one in `{TYPE_KEY}`")
+    return fitting[0]
