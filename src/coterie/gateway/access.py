@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hmac
+import ipaddress
 from urllib.parse import urlsplit
 
 from ..errors import PermissionDenied
@@ -11,12 +12,12 @@ from ..kernel.rules import Action
 from ..ports.system import SystemClock
 from ..security.audit import AuditLogger
 from .config import LOOPBACK_HOSTS, GatewayConfig
-from .exchange import Exchange
+from .exchange import OWN_SERVER, Exchange
 from .guard import RequestGuard
 from .problems import HttpError
 from .request import Headers
 
-__all__ = ["OPEN_PATHS", "Access", "check_same_site", "unauthorized"]
+__all__ = ["OPEN_PATHS", "Access", "check_same_site", "is_from_loopback", "unauthorized"]
 
 OPEN_PATHS = frozenset({"/healthz", "/readyz"})
 """Health checks send no token. Their answers hold no secret."""
@@ -43,10 +44,13 @@ class Access:
 
     Every web page that a user opens can send requests to a node on the same machine. So without a token a
     request is refused if its browser says that it comes from another site (`Sec-Fetch-Site`, `Origin`), or if
-    its Host is not a name of this machine (DNS rebinding).
+    its Host is not a name of this machine (DNS rebinding). A `mounted` gateway does not know where its server
+    listens, and a sender can choose any Host. So without credentials it also checks the client's address.
     """
 
-    def __init__(self, config: GatewayConfig, runtime: Runtime | None = None) -> None:
+    def __init__(
+        self, config: GatewayConfig, runtime: Runtime | None = None, *, mounted: bool = False
+    ) -> None:
         self.tokens: tuple[str, ...] = tuple(config.token.splitlines()) or ("",)
         """The lines of the node's token, each of which is accepted."""
         clock = SystemClock() if runtime is None else runtime.ports.clock
@@ -55,6 +59,7 @@ class Access:
         if hosts is None and not config.secured:
             hosts = LOOPBACK_HOSTS
         self._hosts = None if hosts is None else frozenset(host.lower() for host in hosts)
+        self._loopback_only = mounted and not config.secured
         self._same_site_only = not config.token and not config.allow_cross_site
         self._needs_token = bool(config.token)
         self._origins = frozenset(origin.encode() for origin in config.origins)
@@ -119,7 +124,13 @@ class Access:
         return exchange.headers.get(b"origin") in self._origins
 
     def _answers_preflight(self, exchange: Exchange) -> bool:
-        """Check the host, add the CORS headers, and return whether they are all that was asked for."""
+        """Check the client and the host, add the CORS headers, and return whether nothing else is asked."""
+        if self._loopback_only and exchange.path not in OPEN_PATHS and not is_from_loopback(exchange):
+            self.denied("call", "gateway", "the client is not on this machine")
+            raise PermissionDenied(
+                "without authentication, the gateway serves only clients on its own machine",
+                hint="set COTERIE_HTTP_TOKEN, or set api_keys, oidc or login in [gateway]",
+            )
         if self._hosts is not None and exchange.path != "/healthz":  # A probe uses the address of the pod.
             self._check_host(exchange.headers)
         if not self._origins:
@@ -152,6 +163,17 @@ class Access:
         if not self._has_token(exchange):
             self.denied("authenticate", "gateway", "the token is not the one of this node")
             raise unauthorized("the token is not the one of this node", b'Bearer error="invalid_token"')
+
+
+def is_from_loopback(exchange: Exchange) -> bool:
+    """Return whether the client of a gateway without authentication is on this machine."""
+    if OWN_SERVER in (exchange.scope.get("extensions") or ()):  # That server then binds only loopback.
+        return True
+    host = str((exchange.scope.get("client") or ("",))[0])
+    try:
+        return ipaddress.ip_address(host.removeprefix("::ffff:") if "." in host else host).is_loopback
+    except ValueError:
+        return host == "testclient"  # Starlette's `TestClient`, which runs in this process.
 
 
 def unauthorized(message: str, challenge: bytes) -> HttpError:

@@ -397,10 +397,10 @@ def _access(config: GatewayConfig, runtime: Runtime | None, *, mounted: bool) ->
                 "To enforce them, set api_keys, oidc, login or client_ca in [gateway]",
                 "whoever has the http_token" if config.token else "every local program, including a proxy,",
             )
-        return Access(config, runtime)
+        return Access(config, runtime, mounted=mounted)
     if runtime is None:
         raise InvalidConfiguration("oidc, api_keys, login and client_ca need the runtime of a node")
-    return AuthenticatingAccess(config, runtime)
+    return AuthenticatingAccess(config, runtime, mounted=mounted)
 
 
 def _workflows(config: GatewayConfig, runtime: Runtime | None, access: Access) -> WorkflowServices | None:

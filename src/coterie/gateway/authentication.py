@@ -34,8 +34,8 @@ ANONYMOUS = Principal("anonymous", "")
 class AuthenticatingAccess(Access):
     """Access by the app's rules. Only the node's own token stands for the app, which may do everything."""
 
-    def __init__(self, config: GatewayConfig, runtime: Runtime) -> None:
-        super().__init__(config, runtime)
+    def __init__(self, config: GatewayConfig, runtime: Runtime, *, mounted: bool = False) -> None:
+        super().__init__(config, runtime, mounted=mounted)
         self._runtime = runtime
         self._block = runtime.block(PermissionBlock)
         self.audit = self._block.audit

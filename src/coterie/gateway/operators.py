@@ -33,11 +33,11 @@ from ..ports.background import ignore_error
 from ..ports.context import CURRENT, Call
 from ..security.audit import outcome_of
 from ..security.permissions import Permissions
-from .access import Access
+from .access import Access, is_from_loopback
 from .admin.about import about
 from .admin.registry import Endpoint, endpoints
 from .config import LOOPBACK_HOSTS, GatewayConfig
-from .exchange import JSON, OWN_SERVER, Exchange
+from .exchange import JSON, Exchange
 from .guard import RequestGuard
 from .problems import HttpError
 from .request import Receive, read_body
@@ -227,15 +227,8 @@ def _require_local(exchange: Exchange, access: Access) -> None:
     """Raise `PermissionDenied` unless the request comes straight from this machine, as far as that shows."""
     scope, headers = exchange.scope, exchange.headers
     host = re.sub(r":\d+$", "", headers.get(b"host", b"").decode("latin-1").lower())
-    # The gateway's own server binds only loopback without authentication. Another one says who has connected.
-    client = (scope.get("client") or ("",))[0]
-    local = OWN_SERVER in (scope.get("extensions") or ()) or client in {
-        "127.0.0.1",
-        "::1",
-        "::ffff:127.0.0.1",
-    }
     proxied = scope.get("http_version") == "1.0" or any(name.startswith(_FROM_PROXIES) for name in headers)
-    if host not in LOOPBACK_HOSTS or not local or proxied:
+    if host not in LOOPBACK_HOSTS or not is_from_loopback(exchange) or proxied:
         access.denied("view", "console", "the request does not come straight from this machine")
         raise PermissionDenied(
             "without a login, the console answers only a browser on this machine, and no proxy",

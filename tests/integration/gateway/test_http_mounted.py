@@ -67,6 +67,29 @@ async def test_only_names_of_loopback_are_trusted_unasked(
         assert (await client.get("/openapi.json")).status_code == status
 
 
+@pytest.mark.parametrize(
+    ("options", "address", "status"),
+    [
+        ({}, "203.0.113.7", 403),
+        ({}, "::ffff:203.0.113.7", 403),
+        ({}, "", 403),
+        ({"trusted_hosts": ("localhost",)}, "203.0.113.7", 403),
+        ({}, "127.0.0.2", 200),
+        ({}, "::1", 200),
+        ({}, "::ffff:127.0.0.1", 200),
+        ({"token": "t" * 16}, "203.0.113.7", 200),
+    ],
+)
+async def test_without_credentials_only_loopback_clients_are_served(
+    backend: SampleBackend, options: Any, address: str, status: int
+) -> None:
+    transport = httpx.ASGITransport(create_asgi(backend, GatewayConfig(**options)), client=(address, 1))
+    headers = {"Authorization": f"Bearer {'t' * 16}"}
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost", headers=headers) as client:
+        assert (await client.post("/Shop/nothing")).status_code == status
+        assert (await client.get("/healthz")).status_code == 200
+
+
 async def test_the_neighbours_keep_working(backend: SampleBackend) -> None:
     transport = httpx.ASGITransport(_fastapi(backend))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
@@ -115,7 +138,7 @@ async def test_a_cancellation_from_outside_stays_one(backend: SampleBackend) -> 
 
     scope = {
         "type": "http", "method": "POST", "path": "/Shop/hold", "query_string": b"",
-        "headers": [(b"host", b"localhost")],
+        "headers": [(b"host", b"localhost")], "client": ("127.0.0.1", 1),
     }  # fmt: skip
     task = asyncio.create_task(app(scope, receive, send))
     await backend.shop.entered.wait()

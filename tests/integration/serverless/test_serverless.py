@@ -20,6 +20,9 @@ from coterie.kernel.membership import MembershipBlock
 from coterie.node import Node, NodeConfig
 from coterie.testing import lab
 
+TOKEN = "a-token-of-some-length"
+HEADERS = {"host": "shop.example", "content-type": "application/json", "authorization": f"Bearer {TOKEN}"}
+
 
 @pytest.mark.servers("postgres")
 async def test_it_serves_and_leaves_all_else_to_members() -> None:
@@ -60,7 +63,7 @@ async def test_an_engine_in_the_sandbox_is_refused(tmp_path: Path) -> None:
 
 async def pay(emulator: Emulator, hold: Path, key: str) -> dict[str, Any]:
     """Invoke a sandbox as API Gateway would."""
-    headers = {"host": "localhost", "content-type": "application/json", "idempotency-key": key}
+    headers = HEADERS | {"idempotency-key": key}
     event = {
         "version": "2.0",
         "requestContext": {"http": {"method": "POST", "path": "/Shop/pay", "sourceIp": "192.0.2.1"}},
@@ -79,7 +82,11 @@ async def test_a_payment_counts_once_across_a_freeze_in_the_emulator(
     (hold := tmp_path / "hold").touch()
     one, other = (Emulator(request) for _ in range(2))
     async with lab.start("postgres") as server, app.connect(server.engine_url):
-        options = {"handler": "serverless.handler", "COTERIE_ENGINE": server.engine_url}
+        options = {
+            "handler": "serverless.handler",
+            "COTERIE_ENGINE": server.engine_url,
+            "COTERIE_HTTP_TOKEN": TOKEN,
+        }
         async with one.running(**options), other.running(**options):
             first = asyncio.create_task(pay(one, hold, "order-7"))
             await until(lambda: first.done() or Path(f"{hold}.reached").exists())
@@ -106,13 +113,15 @@ async def test_azure_functions_serve_it_through_their_adapter(tmp_path: Path) ->
     from azure import functions
 
     async with lab.start("postgres") as server:
-        served = app.asgi(config=NodeConfig(engine=server.engine_url, http="off"), member=False)
+        served = app.asgi(
+            config=NodeConfig(engine=server.engine_url, http="off", http_token=TOKEN), member=False
+        )
         function_app = functions.AsgiFunctionApp(served)
         (function,) = function_app.get_functions()
         request = functions.HttpRequest(
             "POST",
-            "http://localhost/Shop/pay",
-            headers={"host": "localhost", "content-type": "application/json", "idempotency-key": "order-7"},
+            "https://shop.example/Shop/pay",
+            headers=HEADERS | {"idempotency-key": "order-7"},
             body=json.dumps({"hold": str(tmp_path / "hold")}).encode(),
         )
         try:

@@ -224,7 +224,7 @@ async def fuzz_requests(app: Any, inputs: int, seed: int, caplog: pytest.LogCapt
 async def as_under_uvicorn(gateway: Any, scope: Any, body: bytes) -> int:
     received, sent = asyncio.Queue[Any](), asyncio.Queue[Any]()
     received.put_nowait({"type": "http.request", "body": body})
-    await gateway(scope, received.get, sent.put)
+    await gateway(scope | {"client": ("127.0.0.1", 1)}, received.get, sent.put)
     return sent.get_nowait()["status"]
 
 
