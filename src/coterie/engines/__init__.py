@@ -6,6 +6,7 @@ packages add engines by entry points in the group `coterie.engines`, which name 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from importlib import import_module
 from importlib.metadata import entry_points
@@ -62,7 +63,9 @@ def find_engine(url: str) -> EngineDescriptor:
         schemes += engine.schemes
     near = most_similar(scheme, schemes)
     raise InvalidConfiguration(
-        f"no engine is called {scheme!r}",
+        f"no engine is called {scheme!r}"
+        if re.fullmatch(r"[\w+.-]*", scheme)
+        else "the engine must be a URL",
         hint=f"did you mean {near!r}?" if near else f"there are: {', '.join(schemes)}",
     )
 

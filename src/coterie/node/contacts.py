@@ -88,6 +88,4 @@ def _file(app: str, config: NodeConfig) -> Path:
 
 def _engine(app: str, config: NodeConfig) -> str:
     """Return where the engine is, without the login and the options: an operator may have others."""
-    return (
-        mask_url(config.store or config.engine_url(app)).partition("?")[0].rpartition("@")[2].split("//")[-1]
-    )
+    return mask_url((config.store or config.engine_url(app)).partition("?")[0]).split("//")[-1]

@@ -27,24 +27,23 @@ __all__ = [
     "mask_url",
 ]
 
-_LOGIN = re.compile(
-    r"(://|^\w+:|\w(?::/+|//)(?=[^/?#@:,\s]*:[^/\s]*@))(?!/)([^/?#@:,]*)(:?)(?:(?!,\w+://|[?&][\w.]+=).)*@"
-)
-"""A login up to the last `@` before the options: a password may have any character, though it should not.
-
-The third alternative finds a login after a mistyped `://`, such as `postgresql:/user:password@host`.
-"""
-_SECRET_OPTION = re.compile(
-    r"([?&;][^=&;]*(?:pass|pwd|secret|token|key|cred)[^=&;]*=)[^&;#\s]+", re.IGNORECASE
-)
+_HOST = r"(?:[\w.%-]*+|\[[\w:.%]++\])(?::\d++)?"
+_URL = re.compile(rf"(?:[^/?#]*@)?(?P<place>{_HOST}(?:,{_HOST})*+(?:/[^?#@=]*+)?)(?:[?#][^@]*+)?")
+"""What follows `://`. An `@` after the host may end a password with `/` or `?` in it, so it never matches."""
+_ADDRESS = re.compile(r"[^@=]*|unix:/[^:=]*")
+"""A string that is not a URL and has neither a login nor options, such as `127.0.0.1:8000` or `memory:`."""
 
 
 def mask_url(text: str) -> str:
-    """Return an engine's URL, or a text with one, without the passwords and tokens that it may hold."""
-    masked = _LOGIN.sub(
-        lambda login: f"{login[1]}{login[2]}:(secret)@" if login[3] else f"{login[1]}(secret)@", text
-    )
-    return _SECRET_OPTION.sub(r"\1(secret)", masked)
+    """Return only the scheme, the hosts and the path of a URL.
+
+    What cannot be parsed, such as a libpq string, becomes `(secret)`, since any part may be a password.
+    """
+    scheme = re.match(r"[\w+.-]+://", text)
+    if scheme is None:
+        return text if _ADDRESS.fullmatch(text) else "(secret)"
+    found = _URL.fullmatch(text, scheme.end())
+    return scheme[0] + (found["place"] if found else "(secret)")
 
 
 class Engine(Protocol):

@@ -120,19 +120,22 @@ def test_each_node_of_up_has_a_name_and_addresses_of_its_own() -> None:
 @pytest.mark.parametrize(
     ("url", "shown"),
     [
-        ("other://user:secret@a:4222,b", "other://user:(secret)@a:4222,b"),
-        ("postgres://:pw@h/db", "postgres://:(secret)@h/db"),
-        ("other://token@h", "other://(secret)@h"),
-        ("redis://ann:p@s/s@host:1/0", "redis://ann:(secret)@host:1/0"),
-        ("other://a:pw@h:1,other://b:pw@g:2", "other://a:(secret)@h:1,other://b:(secret)@g:2"),
-        ("postgres://h/db?user=a&password=pw&x=1", "postgres://h/db?user=a&password=(secret)&x=1"),
-        ("etcd://h?authToken=pw", "etcd://h?authToken=(secret)"),
-        ("redis://ann:p?s#s s@host:1/0", "redis://ann:(secret)@host:1/0"),
-        ("postgres:ann:pw@host/db", "postgres:ann:(secret)@host/db"),
-        ("postgres://h/db?user=a@b", "postgres://h/db?user=a@b"),
+        ("other://user:secret@a:4222,b", "other://a:4222,b"),
+        ("postgres://:pw@h/db", "postgres://h/db"),
+        ("other://token@h", "other://h"),
+        ("postgres://ann:p&x=w@[::1]:5432/db", "postgres://[::1]:5432/db"),
+        ("redis://ann:p@s/s@host:1/0", "redis://(secret)"),
+        ("other://a:pw@h:1,other://b:pw@g:2", "other://(secret)"),
+        ("postgres://h/db?user=a&password=pw&x=1", "postgres://h/db"),
+        ("etcd://h?authToken=pw", "etcd://h"),
+        ("redis://ann:p?s#s s@host:1/0", "redis://(secret)"),
+        ("redis://ann:pw", "redis://(secret)"),
+        ("postgres:ann:pw@host/db", "(secret)"),
+        ("host=db user=ann password=p:w", "(secret)"),
+        ("postgres://h/db?password=a@b", "postgres://(secret)"),
         ("unix:/run/shop@1.sock", "unix:/run/shop@1.sock"),
-        ("redis:///a@b", "redis:///a@b"),
-        ("sqlite:////var/a:b@c.db", "sqlite:////var/a:b@c.db"),
+        ("redis:///ann:pw@b", "redis://(secret)"),
+        ("sqlite:////var/a b.db?sync=off", "sqlite:////var/a b.db"),
         ("127.0.0.1:8000", "127.0.0.1:8000"),
     ],
 )
@@ -150,7 +153,8 @@ def test_secrets_are_never_shown(tmp_path: Path) -> None:
             (*COTERIE, "config", "sample.py", "--engine", "etcd://me:hidden@h", *extra),
             capture_output=True, text=True, check=True, cwd=tmp_path, env=environment,
         )  # fmt: skip
-        assert done.stdout.count("(secret)") == 3
+        assert done.stdout.count("(secret)") == 2
+        assert "etcd://h" in done.stdout
         for secret in ("cluster-key-in-file", "token-in-environment", "hidden"):
             assert secret not in done.stdout + done.stderr
 

@@ -136,7 +136,7 @@ def test_the_command_config_masks_settings_from_files(
     Path("coterie.toml").write_text('security.cluster_key_file = "key"\nengine_file = "url"')
     main(["config", "shop:app"])
     printed = capsys.readouterr().out
-    assert "redis://:(secret)@db" in printed
+    assert "redis://db" in printed
     assert WORD not in printed
 
 

@@ -85,7 +85,7 @@ def test_secrets_are_masked_everywhere(monkeypatch: pytest.MonkeyPatch) -> None:
     sink.log.error("x" * 7992 + "new-swordfish" + "x" * 20_000)  # Where the line is cut.
     lines = sink.lines()
     assert "swor" not in sink.getvalue()
-    assert "redis://ada:(secret)@db/0" in lines[0]["message"]
+    assert "redis://db/0" in lines[0]["message"]
     assert "cannot be formatted" in lines[1]["message"]
     assert "characters omitted" in lines[2]["message"]
 

@@ -78,7 +78,9 @@ def split_url(url: str) -> SplitResult:
         ports = [int(port) for port in re.findall(r":(\d+)(?=,|$)", parts.netloc)]
     except ValueError:
         raise _unreadable() from None
-    if "@" in parts.path + parts.fragment + parts.query.partition("=")[0]:
+    # In `user:pass?x=word@host`, the start of the password stands where a port should be.
+    cut = "@" in parts.query and re.search(r":(?!\d+(,|$))[^:\]]*$", parts.netloc.rpartition("@")[2])
+    if cut or "@" in parts.path + parts.fragment + parts.query.partition("=")[0]:
         raise _unreadable()
     if any(port > 65535 for port in ports):
         raise InvalidConfiguration("the URL has a port beyond 65535")
@@ -105,7 +107,9 @@ def servers_of(parts: SplitResult, port: int) -> tuple[str, ...]:
     servers = []
     for server in parts.netloc.rpartition("@")[2].split(","):
         if not (found := _SERVER.fullmatch(server)) or not _is_name(server.removesuffix(found[1] or "")):
-            problem = f"{server!r} is not the address of a server" if server else "the URL names no server"
+            problem = (
+                "a part of the URL is not the address of a server" if server else "the URL names no server"
+            )
             raise InvalidConfiguration(problem, hint=f"write {parts.scheme}://host:{port},host:{port}")
         servers.append(server if found[1] else f"{server}:{port}")
     return tuple(servers)

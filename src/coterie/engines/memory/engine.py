@@ -6,6 +6,7 @@ from urllib.parse import urlsplit
 
 from ...errors import InvalidConfiguration
 from ...ports.clock import Clock
+from ...ports.engine import mask_url
 from ...ports.entropy import Entropy
 from .log import MemoryLog
 from .store import MemoryStore
@@ -46,6 +47,6 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> MemoryEngi
     parts = urlsplit(url)
     if parts.scheme != "memory" or parts.path or parts.query or parts.fragment:
         raise InvalidConfiguration(
-            f"{url!r} is no URL of the memory engine", hint="write memory: or memory://name"
+            f"{mask_url(url)!r} is no URL of the memory engine", hint="write memory: or memory://name"
         )
     return MemoryEngine(clock=clock)

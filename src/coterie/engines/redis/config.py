@@ -73,9 +73,9 @@ class RedisConfig(ClientConfig):
         try:
             port = parts.port or 6379
             database = int(parts.path.strip("/") or 0)
-        except ValueError as error:
+        except ValueError:
             raise InvalidConfiguration(
-                f"{mask_url(url)!r} has no proper port or database: {error}",
+                f"{mask_url(url)!r} has no proper port or database",
                 hint="write redis://host:6379/0",
             ) from None
         if not parts.hostname:

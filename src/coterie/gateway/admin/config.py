@@ -25,7 +25,8 @@ def masked(option: Option, value: Any) -> Any:
     """Return the value of a setting without its secrets."""
     if option.secret and value:
         return "(secret)"
-    return mask_url(value) if isinstance(value, str) else value
+    is_url = isinstance(value, str) and (":" in value or option.name in {"engine", "store", "events", "rows"})
+    return mask_url(value) if is_url else value
 
 
 @query("config list")

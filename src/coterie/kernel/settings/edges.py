@@ -33,7 +33,7 @@ def check_centre(url: str, *, mesh: bool) -> None:
     found = _URL.fullmatch(url)
     if found is None or int(found[3] or 0) > 65535:
         raise InvalidConfiguration(
-            f"edge must be wss://HOST[:PORT][/PATH], not {mask_url(url.partition('?')[0])!r}",
+            f"edge must be wss://HOST[:PORT][/PATH], not {mask_url(url)!r}",
             hint="name the HTTP gateway of the centre; credentials go in COTERIE_EDGE_TOKEN",
         )
     if found[1] == "ws" and found[2] not in {"localhost", "127.0.0.1", "[::1]"} and not mesh:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import logging
 import re
 import threading
@@ -41,7 +40,6 @@ MAX_EXAMPLES = 10
 """How many trace ids, and how many request ids, a group keeps."""
 
 _LEVELS = ("debug", "info", "warning", "error", "critical")
-_MAX_URLS, _MAX_URL = 16, 300
 _MIN_SECRET = 6
 """Shorter texts occur by chance, and masking them would give them away."""
 _secrets: set[str] = set()
@@ -75,20 +73,16 @@ def redact(text: str, limit: int = 100_000) -> str:
         text = text.replace(secret, "(secret)")
     if len(text) > limit:
         text = f"{text[: limit // 2]} [{len(text) - limit} characters omitted] {text[-limit // 2 :]}"
-    urls = itertools.count()
-    text = re.sub(r"\w{1,20}://\S{1,2000}", lambda url: _masked(url[0], next(urls)), text)
+    text = re.sub(r"\w{1,20}://\S+", _masked, text)
+    text = re.sub(r"(?i)(password=)(?:'(?:\\.|[^'\\])*+'|\S+)", r"\1(secret)", text)  # As in a libpq string.
     text = re.sub(r"Bearer [\w.~+/=-]{8,}", "Bearer (secret)", text)
     return text.encode(errors="backslashreplace").decode()
 
 
-def _masked(url: str, index: int) -> str:
-    """Mask one of a text's URLs. `mask_url` can take cubic time, and a caller may have written the text."""
-    if "@" not in url and "=" not in url:
-        return url
-    if index < _MAX_URLS and len(url) <= _MAX_URL:
-        return mask_url(url)
-    start, separator, _ = url.partition("://" if "@" in url else "=")
-    return f"{start}{separator}(omitted)"
+def _masked(url: re.Match[str]) -> str:
+    """Return a URL that was found in a text without its login and options. Punctuation after it stays."""
+    bare = url[0].rstrip("'\"`),.:;>")
+    return mask_url(bare) + url[0][len(bare) :] if "@" in bare or "=" in bare else url[0]
 
 
 def describe(error: BaseException) -> str:

@@ -41,6 +41,22 @@ async def test_a_password_that_was_not_escaped_is_refused_and_not_shown(scheme: 
     assert not {"one", "two"} & set(re.findall(r"\w+", str(refused.value)))
 
 
+@pytest.mark.parametrize(
+    "url",
+    [
+        "host=db password=hunter2:x",
+        "postgresql://ann:hunter2?x=y@host/db",
+        "redis://ann:hunter2",
+        "etcd://ann:hunter2",
+        "memory://ann:hunter2@host/a?b",
+    ],
+)
+async def test_what_cannot_be_parsed_is_not_quoted(url: str) -> None:
+    with pytest.raises(InvalidConfiguration) as refused:
+        await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
+    assert "hunter2" not in str(refused.value)
+
+
 def test_the_parts_of_a_url() -> None:
     assert split_url("etcd://ann:p%2Fw@a:1,b:2?user=a@b").netloc == "ann:p%2Fw@a:1,b:2"
     with pytest.raises(InvalidConfiguration, match="port"):
