@@ -115,6 +115,12 @@ async def test_each_member_of_a_union_arrives_as_itself(value: Value) -> None:
                 assert got.model_dump(exclude_unset=True) == value.model_dump(exclude_unset=True)
 
 
+async def test_a_batch_takes_and_returns_unions() -> None:
+    values: list[Value] = [Approve("a"), Reject("a"), Patch(name="a"), None]
+    async with Cluster(app, nodes=1):
+        assert [each async for each in (await echo.map(values)).results()] == values
+
+
 async def test_a_model_that_would_arrive_changed_is_refused() -> None:
     private = Lossy()
     private._private = 1

@@ -107,7 +107,7 @@ def _decodable(tp: Any) -> Any:
         origin = Union
     if origin is None or (inner := tuple(map(_decodable, given))) == given:
         return tp
-    return tp if dataclasses.is_dataclass(origin) or hasattr(origin, "__struct_fields__") else origin[inner]
+    return tp if dataclasses.is_dataclass(origin) else origin[inner]
 
 
 def _members(tp: object) -> list[object]:

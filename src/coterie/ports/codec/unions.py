@@ -33,7 +33,7 @@ def tagged_classes(info: inspect.Type) -> set[type]:
         elif isinstance(part, inspect.StructType) and any(
             isinstance(each, ChoiceType) for each in parts(part)
         ):
-            found.add(part.cls)
+            found.add(get_origin(part.cls) or part.cls)
     return found
 
 
