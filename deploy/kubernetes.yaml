@@ -32,7 +32,7 @@ spec:
         - name: node
           image: shop:1
           ports:
-            - {name: http, containerPort: 8000}
+            - {name: http, containerPort: 8400}
             - {name: wire, containerPort: 7400}
           env:
             - name: COTERIE_NAME
@@ -137,4 +137,4 @@ spec:
         - namespaceSelector:
             matchLabels: {shop-client: "true"}
       ports:
-        - port: 8000
+        - port: 8400

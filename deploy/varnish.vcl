@@ -8,7 +8,7 @@ vcl 4.1;
 import std;
 
 backend node {
-    .host = "127.0.0.1:8000";
+    .host = "127.0.0.1:8400";
 }
 
 sub vcl_recv {

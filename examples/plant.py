@@ -5,7 +5,7 @@
 Or with real processes, each in its own terminal. Stop the centre for a while, and watch the sensor catch up:
 
     coterie run examples/plant.py --edge-maps hours
-    coterie run examples/plant.py --name hall-7 --edge ws://127.0.0.1:8000 --sync hours=hall-7/
+    coterie run examples/plant.py --name hall-7 --edge ws://127.0.0.1:8400 --sync hours=hall-7/
     coterie services call examples/plant.py Plant.parts
     coterie maps edges examples/plant.py
 

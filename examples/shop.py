@@ -1,6 +1,6 @@
 """A shop: services, strong maps, a workflow, a topic, and stock that is never sold twice.
 
-    coterie run examples/shop.py                            one node, http://127.0.0.1:8000
+    coterie run examples/shop.py                            one node, http://127.0.0.1:8400
     coterie up examples/shop.py --nodes 3                   three nodes on this machine
     coterie services call examples/shop.py Shop.restock '{"sku": "tea", "quantity": 10}'
     coterie maps scan examples/shop.py stock

@@ -8,6 +8,6 @@ rule_files: [alerts.yml]
 scrape_configs:
   - job_name: shop # One job per app: the alerts and dashboards group by it.
     static_configs:
-      - targets: ["127.0.0.1:8000"] # Every node, not the load balancer. `coterie status` lists them.
+      - targets: ["127.0.0.1:8400"] # Every node, not the load balancer. `coterie status` lists them.
     # Beyond loopback, a gateway needs credentials:
     # authorization: {credentials_file: /etc/prometheus/shop-token}

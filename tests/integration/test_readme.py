@@ -94,7 +94,7 @@ def test_the_first_task_survives_its_node(tmp_path: Path, monkeypatch: pytest.Mo
 def test_the_first_page(folder: Path, port: int) -> None:
     assert len(STEPS) == 5
     for command, expected in STEPS[1:]:
-        printed = run(command.replace(":8000", f":{port}"), folder)
+        printed = run(command.replace(":8400", f":{port}"), folder)
         if "status" in command:
             assert printed.split()[:3] == expected.split()[:3] == ["node", "state", "answers"]
             deadline = time.monotonic() + 10  # A node is in the table as soon as it has joined.

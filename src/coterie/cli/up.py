@@ -70,7 +70,7 @@ def command(
         --console: Serve the console without a login. Never behind a proxy.
 
     Examples:
-        coterie up examples/shop.py --nodes 3                     # http://127.0.0.1:8000, :8001, :8002
+        coterie up examples/shop.py --nodes 3                     # http://127.0.0.1:8400, :8401, :8402
         coterie up shop.py --nodes 1 --reload                     # while you work on it
         coterie up shop:app --nodes 2 --http 127.0.0.1:0          # any free ports
         coterie up examples/shop.py --engine etcd                 # starts three members of etcd as well

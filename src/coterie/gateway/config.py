@@ -54,7 +54,7 @@ class OidcConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The limits and timeouts of the gateway. Validated on construction."""
 
-    address: str = "127.0.0.1:8000"
+    address: str = "127.0.0.1:8400"
     """Where `HttpServer` listens: `host:port`, port 0 for any free one. IPv6 hosts go in brackets."""
     token: str = ""
     """The bearer token that clients must send; empty for none. Only loopback needs no authentication."""
@@ -182,6 +182,6 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         if not colon or not host or not (port.isascii() and port.isdigit()) or int(port) > 65535:
             raise InvalidConfiguration(
                 f"the HTTP address must be HOST:PORT, not {self.address!r}",
-                hint="for instance 127.0.0.1:8000 or [::1]:8000; port 0 takes any free one",
+                hint="for instance 127.0.0.1:8400 or [::1]:8400; port 0 takes any free one",
             )
         return host, int(port)

@@ -66,7 +66,7 @@ class Site:
     def varnish(self, node: str, more: str = "") -> tuple[str, str]:
         """Start Varnish with deploy/varnish.vcl and `more`. Return its URLs for clients and for purges."""
         text = (
-            (ROOT / "deploy/varnish.vcl").read_text().replace("127.0.0.1:8000", node.removeprefix("http://"))
+            (ROOT / "deploy/varnish.vcl").read_text().replace("127.0.0.1:8400", node.removeprefix("http://"))
         )
         (file := self.folder / "varnish.vcl").write_text(text + more)
         front, purges = f"127.0.0.1:{free_ports()}", f"127.0.0.1:{free_ports()}"

@@ -62,7 +62,7 @@ def test_the_manifests_match_the_schemas_of_kubernetes() -> None:
 
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     def complaints(unit: str) -> str:
-        path = tmp_path / "shop@8001.service"
+        path = tmp_path / "shop@8401.service"
         path.write_text(unit.replace("/opt/shop/.venv", sys.prefix))
         done = subprocess.run(
             [program("systemd-analyze"), "verify", path], capture_output=True, text=True, check=False
@@ -76,7 +76,7 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("host")
 def test_the_command_of_the_unit_reports_that_it_is_ready(start: Start, tmp_path: Path) -> None:
-    specifiers = {"%i": "8001", "%l": "host", "%d": str(tmp_path), "%S": str(tmp_path)}
+    specifiers = {"%i": "8401", "%l": "host", "%d": str(tmp_path), "%S": str(tmp_path)}
     unit = re.sub(r"%\w", lambda match: specifiers[match[0]], UNIT)
     environment = dict(each.split("=") for each in values(unit, "Environment")) | {
         "NOTIFY_SOCKET": "@systemd"
@@ -84,7 +84,7 @@ def test_the_command_of_the_unit_reports_that_it_is_ready(start: Start, tmp_path
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind("\0systemd")
         node = start(*values(unit, "ExecStart")[0].split()[1:], environment=environment)
-        assert "10.83.0.1:18001" in node.wait_line("host-8001 is ready")
+        assert "10.83.0.1:18401" in node.wait_line("host-8401 is ready")
         assert manager.recv(100) == b"READY=1"
     node.kill()
 
@@ -127,12 +127,12 @@ async def rolling_restart(start_node: Start, restarts: int, *options: str) -> Co
 
     async def start(index: int) -> Coterie:
         return await asyncio.to_thread(
-            start_node, "--name", f"n{index}", "--http", f"127.0.0.1:800{index + 1}", *options
+            start_node, "--name", f"n{index}", "--http", f"127.0.0.1:840{index + 1}", *options
         )
 
     async def polled(index: int) -> bool:
         async with httpx.AsyncClient(timeout=PATIENCE_S, verify=False, trust_env=False) as http:
-            metrics = (await http.get(f"http://127.0.0.1:800{index + 1}/metrics")).text
+            metrics = (await http.get(f"http://127.0.0.1:840{index + 1}/metrics")).text
         return sum(map(float, re.findall(r'requests_total.*/readyz.*"200".* (\S+)', metrics))) >= 2
 
     nodes, done = [await start(0), await start(1)], asyncio.Event()

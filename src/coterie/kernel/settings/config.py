@@ -101,7 +101,7 @@ class NodeConfig:
         "HOST:PORT",
     )
     advertise: str = _setting("", "Where other nodes reach it, if not at `listen`.", "HOST[:PORT]")
-    http: str = _setting("127.0.0.1:8000", "Where the HTTP gateway listens, or `off`.", "HOST:PORT|off")
+    http: str = _setting("127.0.0.1:8400", "Where the HTTP gateway listens, or `off`.", "HOST:PORT|off")
     grpc: str = _setting("off", "Where the gateway also listens for gRPC, or `off`.", "HOST:PORT|off")
     data: str = _setting(".coterie", "Where the embedded engine keeps its files.", "DIR", for_clients=True)
 
