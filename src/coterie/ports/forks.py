@@ -1,4 +1,4 @@
-"""Sockets and locks that a forked child must not keep.
+"""Sockets, locks and signal handlers that a forked child must not keep.
 
 A child that a process pool forks has a copy of every open descriptor. While the child lives, its parent's
 ports stay bound and its connections open, even if the parent has died. So the child closes its copies.
@@ -8,13 +8,24 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
+import threading
+from collections.abc import Iterable
 from contextlib import suppress
 
-__all__ = ["keep_from_children", "keep_transport_from_children", "own_descriptor", "return_to_children"]
+__all__ = [
+    "keep_from_children",
+    "keep_signals_from_children",
+    "keep_transport_from_children",
+    "own_descriptor",
+    "return_to_children",
+]
 
 _kept: set[int] = set()
 """Global because a fork copies the whole process."""
 _transports: list[asyncio.BaseTransport] = []
+_signals: set[int] = set()
+_forking = threading.local()
 
 
 def keep_from_children(descriptor: int) -> None:
@@ -44,6 +55,33 @@ def keep_transport_from_children(transport: asyncio.BaseTransport) -> None:
     _transports.append(transport)
 
 
+def keep_signals_from_children(numbers: Iterable[int]) -> None:
+    """Have every child that is forked from now on treat these signals as a new Python process does.
+
+    Otherwise a child would ignore them, and report them to its parent's event loop through the wakeup socket.
+    """
+    _signals.update(numbers)
+
+
+def _block_signals() -> None:
+    """Delay a signal that is sent to a new child until the child has reset its handlers."""
+    _forking.blocked = _signals - signal.pthread_sigmask(signal.SIG_BLOCK, _signals) if _signals else ()
+
+
+def _unblock_signals() -> None:
+    if _forking.blocked:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _forking.blocked)
+
+
+def _reset_signals_in_child() -> None:
+    if _signals:
+        signal.set_wakeup_fd(-1)
+    for number in _signals:
+        signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
+    _signals.clear()
+    _unblock_signals()
+
+
 def _close_in_child() -> None:
     for transport in _transports:
         if not transport.is_closing():
@@ -59,3 +97,6 @@ def _close_in_child() -> None:
 
 
 os.register_at_fork(after_in_child=_close_in_child)
+os.register_at_fork(
+    before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_reset_signals_in_child
+)
