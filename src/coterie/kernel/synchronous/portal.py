@@ -44,8 +44,23 @@ def has_loop() -> bool:
     return True
 
 
+def _green_threads() -> str | None:
+    """Return the name of the library that has monkey-patched `threading`, if any."""
+    if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("threading"):
+        return "gevent"
+    if (eventlet := sys.modules.get("eventlet.patcher")) and eventlet.is_monkey_patched("thread"):
+        return "eventlet"
+    return None
+
+
 def check_may_block() -> None:
-    """Raise `InvalidArgument` if the running code is on an event loop."""
+    """Raise `InvalidArgument` if the running code is on an event loop, or if threads are greenlets."""
+    # A greenlet cannot run an event loop in the background: all others would seem to run on that loop.
+    if (library := _green_threads()) is not None:
+        raise InvalidArgument(
+            f".sync needs real threads, and {library} has replaced them with greenlets",
+            hint="start tasks with db.start, or use real threads, as gunicorn -k gthread does",
+        )
     if has_loop():
         raise InvalidArgument(
             ".sync would block the event loop that this code runs on", hint="leave out .sync, and await it"
