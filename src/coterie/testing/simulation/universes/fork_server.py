@@ -240,7 +240,7 @@ def main() -> None:
     with contextlib.suppress(EOFError, pickle.UnpicklingError, BrokenPipeError):
         while True:
             requests, jobs = pickle.load(sys.stdin.buffer)  # noqa: S301
-            with contextlib.closing(explore(scenario, requests, settings, jobs=jobs)) as running:
+            with contextlib.closing(explore(scenario, requests, settings, jobs=jobs, lifeline=0)) as running:
                 for result in running:
                     _write(results, result)
             _write(results, None)

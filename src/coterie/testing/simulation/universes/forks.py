@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from types import FrameType
 from typing import Any, TypeVar
 
+from ...lab.linux import die_with_parent
 from ..errors import SimulationError
 from ..host.install import importing, installed
 from ..host.patches import outside
@@ -94,17 +95,25 @@ def how_it_ended(status: int) -> str:
 
 
 def explore(
-    scenario: Scenario, requests: Iterable[Request], settings: Settings | None = None, *, jobs: int = 1
+    scenario: Scenario,
+    requests: Iterable[Request],
+    settings: Settings | None = None,
+    *,
+    jobs: int = 1,
+    lifeline: int | None = None,
 ) -> Generator[Result, None, None]:
     """Run universes in forked processes, `jobs` at a time; yield their results as they come.
 
-    Closing the iterator ends what is under way.
+    Closing the iterator ends what is under way. So does the end of the pipe `lifeline`, to which nobody may
+    write meanwhile; that raises `EOFError`.
     """
     settings = settings or Settings()
     waiting = iter(requests)
     children: dict[int, _Child] = {}
     # The universes inherit what is installed here.
     with installed(), selectors.DefaultSelector() as selector:
+        if lifeline is not None:
+            selector.register(lifeline, selectors.EVENT_READ)
         try:
             while True:
                 while len(children) < jobs and (request := next(waiting, None)) is not None:
@@ -126,7 +135,8 @@ def _collect(children: dict[int, _Child], selector: selectors.BaseSelector) -> I
     wait_s = max(0.0, min(child.left_s() for child in children.values()))
     finished: list[_Child] = []
     for key, _ in selector.select(wait_s):
-        child = children[key.fd]
+        if (child := children.get(key.fd)) is None:
+            raise EOFError("nobody waits for these universes any more")
         data = os.read(key.fd, 1 << 20)
         if data:
             child.received += data
@@ -146,10 +156,14 @@ def _collect(children: dict[int, _Child], selector: selectors.BaseSelector) -> I
 def _split() -> int:
     sys.stdout.flush()
     sys.stderr.flush()
+    parent = os.getpid()
     with warnings.catch_warnings():
         # Python warns if there are threads. A universe waits for none, and is killed if it hangs.
         warnings.filterwarnings("ignore", ".*multi-threaded", DeprecationWarning)
-        return os.fork()
+        pid = os.fork()
+    if pid == 0:
+        die_with_parent(parent)  # Only the parent ends a child that hangs.
+    return pid
 
 
 def _fork(scenario: Scenario, request: Request, settings: Settings) -> _Child:
