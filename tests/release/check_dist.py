@@ -22,6 +22,7 @@ TEST_TOOLS = "httpx hypothesis joserfc psutil pytest pytest-asyncio pytest-rerun
 
 MODULES = {
     "fast": "uvloop",
+    "reload": "watchfiles",
     "pydantic": "pydantic",
     "redis": "coterie.engines.redis.client",
     "etcd": "coterie.engines.etcd.client",

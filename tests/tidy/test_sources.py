@@ -34,6 +34,7 @@ EXTRAS += [
     "eth_utils",
     "pyspark",
     "sqlalchemy",
+    "watchfiles",
 ]
 NEED_A_PROJECT = {f"coterie.django.{name}" for name in ("backend", "models", "setup", "simulation")}
 NEEDS_SPARK = "coterie.integrations.spark"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import os
-import signal
 import socket
 import sys
 from collections.abc import Awaitable, Callable
@@ -17,10 +16,12 @@ import click
 from ..errors import InvalidConfiguration
 from ..kernel.telemetry.log_output import configure
 from ..node import App, Node, NodeConfig
+from ..ports.forks import keep_signals_from_children
 from . import generator
-from .generator import Program
+from .generator import Terminal
 from .options import (
     as_json,
+    load,
     name_option,
     node_options,
     note_exposed,
@@ -29,33 +30,47 @@ from .options import (
     run_async,
 )
 from .output import echo, forget_reader, json_line
+from .reloading import STOP_SIGNALS, run_reloading
 
 __all__ = ["command", "serve"]
 
 
 @generator.command("run", (name_option, node_options, as_json))
-def command(program: Program, *, until_eof: bool = False, console: bool = False) -> None:
+def command(
+    terminal: Terminal,
+    target: str,
+    *,
+    reload: bool = False,
+    until_eof: bool = False,
+    console: bool = False,
+    **options: object,
+) -> None:
     """Run one node of the app TARGET.
 
     SIGTERM or Ctrl-C drains it: it finishes what it accepted, then leaves. A second one hurries.
 
     Options:
+        --reload: Restart the node whenever a Python file of the program changes. For development.
         --until-eof: Stop when standard input ends, as with its parent process.
         --console: Serve the console without a login. Never behind a proxy.
 
     Examples:
         coterie run examples/shop.py
+        coterie run shop.py --reload
         coterie run shop:app --http 127.0.0.1:8080 --name alpha
         coterie run shop:app --engine sqlite:////var/lib/shop/shop.db --http off
         coterie run plant.py --edge wss://centre.example --sync hours=hall-7/
     """
-    note_exposed(program.settings)
-    note_unknown_variables(program.app, only_misspelt=True)
-    config = program.config
+    if reload:
+        run_reloading(terminal, target, options, until_eof=until_eof, console=console)
+        return
+    app, config, settings = load(target, options)
+    note_exposed(settings)
+    note_unknown_variables(app, only_misspelt=True)
     if console:
         config = dataclasses.replace(config, gateway={"console": True, **config.gateway})
     configure(config.log_level, config.log_format, config.name, own_process=True)
-    run_async(serve(program.app, config, until_eof=until_eof, as_json=program.json))
+    run_async(serve(app, config, until_eof=until_eof, as_json=terminal.json))
 
 
 async def serve(app: App, config: NodeConfig, *, until_eof: bool, as_json: bool) -> None:
@@ -67,7 +82,8 @@ async def serve(app: App, config: NodeConfig, *, until_eof: bool, as_json: bool)
         (hurry if drain.is_set() else drain).set()
 
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+    keep_signals_from_children(STOP_SIGNALS)
+    for number in STOP_SIGNALS:
         loop.add_signal_handler(number, stop)
     if until_eof:
         _watch_input(loop, drain.set)

@@ -1,4 +1,4 @@
-"""The Python files of a program, which `coterie up --reload` watches."""
+"""The Python files of a program, which `--reload` watches."""
 
 from __future__ import annotations
 
@@ -16,18 +16,41 @@ from .generator import Terminal
 from .output import fail
 from .program import ProgramError
 
-__all__ = ["Sources"]
+__all__ = ["Sources", "folder_of", "forget_bytecode", "is_source"]
 
 _PAUSE_S = 0.3
 _FOREIGN = ("__pycache__", "node_modules", "site-packages")
+
+
+def folder_of(target: str) -> str:
+    """Return the folder from which the program is imported."""
+    file, script = Path(target.partition(":")[0]), Path(sys.argv[0])
+    if file.is_file():
+        return module_of(file)[1]
+    return str(script.resolve().parent if script.name == "manage.py" else Path.cwd())
+
+
+def is_source(path: Path) -> bool:
+    """Return whether a path below the program's folder names one of its own Python files."""
+    return path.suffix == ".py" and not any(map(_is_foreign, path.parts))
+
+
+def _is_foreign(name: str) -> bool:
+    return name.startswith(".") or name in _FOREIGN
+
+
+def forget_bytecode(files: list[str]) -> None:
+    """Delete cached bytecode, since Python would miss a change in the same second that keeps the size."""
+    for file in files:
+        with suppress(OSError):
+            Path(cache_from_source(file)).unlink()
 
 
 class Sources:
     """The files in and below the folder from which TARGET is imported. It polls, which works everywhere."""
 
     def __init__(self, target: str) -> None:
-        file = Path(target.partition(":")[0])
-        self.folder: str = module_of(file)[1] if file.is_file() else str(Path.cwd())
+        self.folder: str = folder_of(target)
         self.pause_s: float = _PAUSE_S
         """How long to wait between two looks, so that a large folder takes at most a tenth of a core."""
         self._seen = self._look()
@@ -36,15 +59,13 @@ class Sources:
         """Return the files that were changed, added or removed since the last look."""
         before, self._seen = self._seen, self._look()
         files = sorted({file for file, *_ in before ^ self._seen})
-        for file in files:
-            with suppress(OSError):  # Python would miss a change in the same second that keeps the size.
-                Path(cache_from_source(file)).unlink()
+        forget_bytecode(files)
         return files
 
     def _look(self) -> set[tuple[str, int, int]]:
         began, found = time.thread_time(), set()
         for folder, folders, names in os.walk(self.folder):
-            folders[:] = [name for name in folders if not name.startswith(".") and name not in _FOREIGN]
+            folders[:] = [name for name in folders if not _is_foreign(name)]
             for file in (Path(folder, name) for name in names if name.endswith(".py") and name[0] != "."):
                 with suppress(OSError):  # An editor is replacing it.
                     status = file.stat()
