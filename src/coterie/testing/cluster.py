@@ -7,12 +7,16 @@ from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
+from operator import attrgetter
 from tempfile import TemporaryDirectory
 from types import TracebackType
 from typing import Any, Self, cast
 
+from msgspec.structs import asdict
+
 from ..engines.memory.network import MemoryNetwork
 from ..errors import DeadlineExceeded, InvalidConfiguration, Outcome, Unavailable
+from ..kernel import read_all
 from ..kernel.settings.config import DEFAULT_URL
 from ..kernel.synchronous import forms, on_own_loop
 from ..node import App, Node, NodeConfig, Ports
@@ -24,7 +28,9 @@ from ..ports import Clock, Durability, Engine, Log, Store
 from ..ports.bindings import Bindings
 from ..ports.context import CURRENT, Call
 from ..ports.system import SystemClock, SystemEntropy
-from .idle import work_left
+from ..work.workflows import Workflow
+from ..work.workflows.records import read_head
+from .idle import pending_outboxes, work_left
 
 __all__ = ["Cluster"]
 
@@ -45,6 +51,18 @@ class _LinkedLog:
         if self._is_cut():
             raise Unavailable("the link to the Log is cut", outcome=Outcome.NOT_APPLIED)
         return await method(*args, **options)
+
+
+async def _arguments_of_runs(task: Workflow[..., Any]) -> list[dict[str, object]]:
+    # A search by status could miss a run that changes its status meanwhile, so this reads all heads.
+    runs, found = task.runs(), []
+    entries = await read_all(runs.store, f"{runs.keys.runs}{task.base}/")
+    heads = [read_head(each.value) for each in entries if each.key.endswith("/")]
+    for head in sorted(heads, key=attrgetter("created")):
+        if head.chunk is None:
+            encoded = await runs.payloads(head.path).read(head.arguments)
+            found.append(asdict(runs.workflows.get(head.workflow, task).arguments.decode(encoded)))
+    return found
 
 
 class Cluster:
@@ -138,6 +156,23 @@ class Cluster:
                 raise DeadlineExceeded(f"after {timeout_s:g} s, there is still work: {', '.join(left)}")
             quiet = 0 if left else quiet + 1
             await asyncio.sleep(_POLL_S)
+
+    async def started(self, task: Workflow[..., Any], *, timeout_s: float = 30.0) -> list[dict[str, object]]:
+        """Return the arguments, by name, of each run of a task or a workflow, the oldest run first.
+
+            assert await cluster.started(welcome) == [{"address": "ada@example.org"}]
+
+        This includes runs that are delayed, have ended, or were started with `db.start`, but not the inputs
+        of `map`. It waits until the outboxes are delivered, and raises `DeadlineExceeded` if that takes more
+        than `timeout_s`. It does not wait for the runs.
+        """
+        until = self._clock.monotonic() + timeout_s
+        with self.on(self.nodes[0]):
+            while left := await pending_outboxes(self.nodes[0].runtime):
+                if self._clock.monotonic() > until:
+                    raise DeadlineExceeded(f"after {timeout_s:g} s, there is still work: {', '.join(left)}")
+                await asyncio.sleep(_POLL_S)
+            return await _arguments_of_runs(task)
 
     async def _open_engine(self) -> None:
         url = self._url

@@ -13,16 +13,22 @@ from ..work.tables import TablesBlock
 from ..work.workflows import Runs
 from ..work.workflows.keys import path_in_index
 
-__all__ = ["work_left"]
+__all__ = ["pending_outboxes", "work_left"]
+
+
+async def pending_outboxes(runtime: Runtime) -> list[str]:
+    """Name the outboxes that have rows to deliver. Call it as a part of `runtime`."""
+    with suppress(LookupError):
+        databases = runtime.block(TablesBlock).databases
+        return [f"the outbox of {each.source}" for each in databases if await each.has_pending()]
+    return []
 
 
 async def work_left(runtime: Runtime) -> AsyncIterator[str]:
     """Yield a few words on each kind of work that is under way or due. Call it as a part of `runtime`."""
     store = runtime.ports.store
-    with suppress(LookupError):
-        for database in runtime.block(TablesBlock).databases:
-            if await database.has_pending():
-                yield f"the outbox of {database.source}"
+    for outbox in await pending_outboxes(runtime):
+        yield outbox
     if (runs := runtime.bindings.get(Runs)) is not None:
         found = [*(await Timers(store, runs.clock, runs.keys.due).due(1)).entries]
         for prefix in (runs.keys.queues, runs.keys.owned):

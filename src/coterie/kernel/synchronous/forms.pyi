@@ -75,6 +75,8 @@ class BlockingCluster(_Form):
     def nodes(self) -> list[Node]: ...
     def run_until_idle(self, timeout_s: float = 30.0) -> None:
         """Wait until no run is under way or due, and all events and rows of outboxes are dealt with."""
+    def started(self, task: Workflow[..., Any], *, timeout_s: float = 30.0) -> list[dict[str, object]]:
+        """Return the arguments, by name, of each run of a task or a workflow, the oldest run first."""
     def add(self, *, zone: str = "", weight: float = 1.0, queues: str = "") -> Node:
         """Start one more node and return it. The parameters are the settings of these names."""
     def restart(self, node: Node) -> Node:

@@ -34,6 +34,15 @@ class WithCluster:
     def setUp(self) -> None:
         self.cluster = self.enterContext(running_cluster())
 
+    def test_started_shows_what_has_committed(self) -> None:
+        tasks.note.sync.start("direct")
+        db.start(tasks.note.options(after_s=3600), word="later")
+        with suppress(ValueError), transaction.atomic():
+            db.start(tasks.note, "rolled back")
+            raise ValueError
+        assert self.cluster.started(tasks.note) == [{"word": "direct"}, {"word": "later"}]
+        assert self.cluster.started(tasks.note_later) == []
+
     def test_only_what_commits_is_started(self) -> None:
         with transaction.atomic():
             run = db.start(tasks.note, "kept")
