@@ -53,14 +53,14 @@ _GROUPS = {
     "logs": "Show the errors of all nodes, and change what they log.",
     "maps": "Read, write and watch the entries of maps, and show their copies.\n\n"
     "Values are JSON of the map's type. Eventual and causal maps need a running node and have no versions.",
-    "schedules": "Show what is scheduled, pause it, and start runs of workflows for past ticks.",
+    "schedules": "Show what is scheduled, pause it, and start runs for past ticks.",
     "security": "Manage keys and logins, and explain permissions.",
     "security api-keys": "Create, list and revoke the keys with which programs call over HTTP.\n\n"
     "Nodes accept them if coterie.toml has api_keys = true in [gateway].",
     "services": "Call services, show their circuit breakers, and describe them for gRPC and Envoy.",
     "topics": "Show the lag of groups; follow, publish and replay events; resolve dead letters.",
     "topics dead-letters": "Show, replay or drop the events that groups have given up.",
-    "workflows": "Show the runs of workflows, and cancel, resume or retry them.\n\n"
+    "workflows": "Show the runs of tasks and workflows, and cancel, resume or retry them.\n\n"
     "The commands that change runs take names of runs, or a filter.",
 }
 

@@ -56,7 +56,7 @@ def list_schedules(
 
 @command("schedules backfill")
 def backfill(program: Program, name: str, *, since: datetime, until: datetime) -> None:
-    """Start the runs of the workflow NAME for all past ticks that have none.
+    """Start the runs of the task or workflow NAME for all past ticks that have none.
 
     Runs that ended more than a week ago are forgotten, so they start again.
 

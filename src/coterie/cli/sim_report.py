@@ -209,7 +209,7 @@ def _summary(progress: Progress, trial: Trial, *, interrupted: bool) -> Iterator
         yield f"{operations}, {_counts('calls', progress.calls)}, {progress.looks:,} looks at promises"
     if progress.workflows:
         became = ", ".join(f"{count:,} {status}" for status, count in progress.workflows.most_common())
-        yield f"{progress.workflows.total():,} runs of workflows ({became})"
+        yield f"{progress.workflows.total():,} runs of tasks and workflows ({became})"
     if progress.merged:
         checked = ", ".join(f"{count:,} {what}" for what, count in sorted(progress.merged.items()))
         yield f"checked in eventual and causal maps: {checked}"

@@ -81,7 +81,7 @@ def list_workflow_runs(
         coterie workflows shop:app --workflow checkout@1   # what still needs the old version
     """
     if not program.app.workflows:
-        program.report(f"The app {program.app.name!r} declares no workflows.", runs=[])
+        program.report(f"The app {program.app.name!r} declares no tasks or workflows.", runs=[])
         return
 
     async def read(runtime: Runtime) -> tuple[RunList, RunCounts, bool]:
@@ -161,7 +161,10 @@ def show(program: Program, run: str) -> None:
         return
     for line in _story(program.target, found):
         echo(line)
-    told = _told(found) | {name: json_line(value) for name, value in values.items() if value}
+    kinds = {each.base: each.kind for each in program.app.workflows.values()}
+    told = _told(found, kinds.get(found.workflow, "workflow")) | {
+        name: json_line(value) for name, value in values.items() if value
+    }
     for name, value in told.items():
         shown = visible(value)
         cut = "…" if len(shown) > _MAX_SHOWN else ""
@@ -185,10 +188,10 @@ def _story(target: str, run: RunDetail) -> Iterator[str]:
     yield ""
 
 
-def _told(run: RunSummary) -> dict[str, str]:
+def _told(run: RunSummary, kind: str) -> dict[str, str]:
     """Return what else a person may want to know of a run."""
     facts = {
-        "workflow": f"{run.workflow} version {run.version}",
+        kind: f"{run.workflow} version {run.version}",
         "started": moment(run.started),
         "node": run.node,
         "queue": run.queue,

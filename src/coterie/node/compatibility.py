@@ -200,11 +200,13 @@ def _workflows(old: App, new: App) -> Iterator[Change]:
             "its runs under way need it: first release a version that starts none, and remove it when the "
             f"last one has ended: `coterie workflows TARGET --workflow {version}` lists them"
         )
-        yield Change(Verdict.TWO_STEPS, f"the workflow {name!r}", reason)
+        yield Change(Verdict.TWO_STEPS, f"the {old.workflows[name].kind} {name!r}", reason)
     for name in new.workflows.keys() - old.workflows.keys():
-        yield Change(Verdict.COMPATIBLE, f"the workflow {name!r}", "it is new: only new nodes run it")
+        what = f"the {new.workflows[name].kind} {name!r}"
+        yield Change(Verdict.COMPATIBLE, what, "it is new: only new nodes run it")
     for name in old.workflows.keys() & new.workflows.keys():
-        yield from _workflow(f"the workflow {name!r}", old.workflows[name], new.workflows[name])
+        what = f"the {new.workflows[name].kind} {name!r}"
+        yield from _workflow(what, old.workflows[name], new.workflows[name])
 
 
 def _workflow(what: str, old: Workflow[..., Any], new: Workflow[..., Any]) -> Iterator[Change]:
@@ -212,7 +214,7 @@ def _workflow(what: str, old: Workflow[..., Any], new: Workflow[..., Any]) -> It
         reason = f"the patch {patch!r} is gone: remove it when the last run has ended that began with it"
         yield Change(Verdict.TWO_STEPS, what, reason)
     if problem := next(unreadable(new.arguments.info, old.arguments.info), ""):
-        beside = f"declare the new one beside it: @app.workflow(name={old.base!r}, version=...)"
+        beside = f"declare the new one beside it: @app.{new.kind}(name={old.base!r}, version=...)"
         reason = f"the new version cannot go on with runs of the old one: {problem}; {beside}"
         yield Change(Verdict.BREAKS, what, reason)
     elif _outline(old.arguments.info) != _outline(new.arguments.info) or set(new.patches) - set(old.patches):

@@ -381,3 +381,17 @@ def test_changes_of_topics_and_groups(changed: dict[str, Any], verdict: str, rea
     assert worst.verdict == verdict
     assert reason in worst.reason
     assert not compare(publishing(**changed), publishing(**changed))
+
+
+def test_a_task_is_called_a_task() -> None:
+    old, new = App("shop"), App("shop")
+
+    @old.task(name="welcome")
+    def before(recipient: str) -> None: ...
+
+    @new.task(name="welcome")
+    def after(address: str) -> None: ...
+
+    (change,) = compare(old, new)
+    assert change.what == "the task 'welcome'"
+    assert "@app.task(name='welcome', version=...)" in change.reason

@@ -57,7 +57,7 @@ CHECKS: Mapping[str, Check] = {
     ),
     "no_nodes": Check(
         "critical", "nodes", "coterie run TARGET",
-        "Calls fail, and workflows, events and schedules wait. If nodes should be running, check that "
+        "Calls fail, and runs, events and schedules wait. If nodes should be running, check that "
         "--engine names their engine.",
     ),
     "all_silent": Check(
@@ -184,8 +184,8 @@ CHECKS: Mapping[str, Check] = {
     ),
     "runs_not_taken": Check(
         "warning", "workflows", "coterie workflows show TARGET {0}",
-        "They wait until a node has this version of the workflow, accepts their arguments and has room. "
-        "Start one that does, or cancel them.",
+        "They wait until a node has this version of the task or workflow, accepts their arguments and has "
+        "room. Start one that does, or cancel them.",
     ),
     "queue_stalled": Check(
         "warning", "workflows", "coterie workflows queues TARGET",

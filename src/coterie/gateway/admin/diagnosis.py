@@ -402,7 +402,7 @@ def _versions(facts: Facts) -> Iterator[Finding]:
     for member in sorted(facts.members, key=lambda each: each.started):
         versions: dict[str, object] = {"Coterie": member.version}
         versions |= {f"the topic {topic}": fingerprint for topic, fingerprint in member.schemas}
-        versions |= {f"the workflow {each.partition('@')[0]}": each for each in sorted(member.workflows)}
+        versions |= {each.partition("@")[0]: each for each in sorted(member.workflows)}
         for part, version in versions.items():
             parts[part].setdefault(version, []).append(member)
     for part, by_version in parts.items():
@@ -491,7 +491,7 @@ def _backlogs(facts: Facts) -> Iterator[Finding]:
         if facts.members and not serving:
             continue  # That is `queue_unserved`.
         if serving and all(head.workflow not in each.workflows for each in serving):
-            yield finding("runs_not_taken", f"No node has the workflow {head.title}: {waiting}", head.path)
+            yield finding("runs_not_taken", f"No node has the code of {head.title}: {waiting}", head.path)
         elif waited_s >= LAG_S and not (queue and serving):
             yield finding("runs_not_taken", f"No node takes the runs of {head.title}: {waiting}", head.path)
         elif min(waited_s, still_s) >= _STALLED_S and queue not in stalled:

@@ -59,7 +59,7 @@ _MAX_ARGUMENTS = 200
 Paths = Annotated[tuple[str, ...], Cli(metavar="RUN")]
 Statuses = Annotated[tuple[Status, ...], Cli("--status", help="Only runs with this status; can be repeated.")]
 WorkflowName = Annotated[
-    str, Cli(metavar="NAME", help="Only runs of this workflow, or of a version: checkout@1.")
+    str, Cli(metavar="NAME", help="Only runs of this task or workflow, or of a version: checkout@1.")
 ]
 Attributes = Annotated[
     dict[str, str] | None,
@@ -171,7 +171,8 @@ def runs_of(runtime: Runtime) -> Runs:
     """Return the runs of the app, or raise `NotFound` if it has no workflows."""
     if not runtime.app.declared(Workflow):
         raise NotFound(
-            f"the app {runtime.app.name!r} declares no workflows", hint="@app.workflow declares one"
+            f"the app {runtime.app.name!r} declares no tasks or workflows",
+            hint="@app.task or @app.workflow declares one",
         )
     return runtime.bindings[Runs]
 

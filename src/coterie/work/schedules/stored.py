@@ -175,7 +175,7 @@ class Schedules(Synchronous, Generic[*Ts]):
         _check_id(id)
         definition = await recorded(f"get {self.name}:{id}", partial(self.definition_of, id), bytes)
         if not definition or not self._may_access(schedule := StoredSchedule(self.workflow, id, definition)):
-            raise NotFound(f"the workflow {self.name} has no schedule {id!r}")
+            raise NotFound(f"the {self.workflow.kind} {self.name} has no schedule {id!r}")
         return schedule
 
     async def list(self) -> Sequence[StoredSchedule]:
@@ -236,14 +236,14 @@ class Schedules(Synchronous, Generic[*Ts]):
             if definition := await self.definition_of(schedule.id):
                 if _essence(StoredSchedule(self.workflow, schedule.id, definition)) != _essence(schedule):
                     raise AlreadyExists(
-                        f"the workflow {self.name} has another schedule {schedule.id!r}",
+                        f"the {self.workflow.kind} {self.name} has another schedule {schedule.id!r}",
                         hint="remove that one first",
                     )
                 await step.saw(b"")
                 return
             if is_full:
                 raise TooLarge(
-                    f"the workflow {self.name} may have at most {self._limit:,} schedules",
+                    f"the {self.workflow.kind} {self.name} may have at most {self._limit:,} schedules",
                     hint="remove some, or let one schedule serve many. Or raise app.schedules(..., limit=): "
                     "each takes some kilobytes of memory on every node",
                 )

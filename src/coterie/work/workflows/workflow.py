@@ -528,8 +528,8 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         runs = current().bindings.get(Runs)
         if runs is None or runs.workflows.get(self.name) is not self:
             raise NotRunning(
-                f"the workflow {self.name!r} is not declared by the app that runs here",
-                hint="declare it with @app.workflow before the node starts, and use the same app",
+                f"the {self.kind} {self.name!r} is not declared by the app that runs here",
+                hint=f"declare it with @app.{self.kind} before the node starts, and use the same app",
             )
         return runs
 
