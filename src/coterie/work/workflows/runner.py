@@ -101,6 +101,9 @@ class Runner(Runs):
         self._telling: set[str] = set()
         """The ids of the nodes that are being told of their shares."""
         self._claims = itertools.count()
+        self._turns = itertools.count(1)
+        self._last_turn: dict[str, int] = {}
+        """By queue or pool: the number of the turn in which this node last took one of its runs."""
         self._retired: tuple[Run, ...] = ()
         self._due = asyncio.Event()
         self._orphaned = asyncio.Event()
@@ -295,6 +298,7 @@ class Runner(Runs):
         if version is None:
             return False
         for path, head in zip(paths, heads, strict=True):
+            self._last_turn[head.queue or head.pool] = next(self._turns)
             if (other := self.runs.get(path)) is not None:  # Two claims overlapped: the later one wins.
                 if other.claim.version > version:
                     self.workload.count(self.workload.needs(head), -1)
@@ -343,11 +347,13 @@ class Runner(Runs):
             self._due.clear()
             wake_at = await self._fire(timers)
             if was_told or await self._has_queued():
-                for queue in self.queues.values():
-                    if self.workload.serves(queue.name):
-                        wake_at = min(wake_at, await self._take_queued(queue))
-                for pool in self._pools_to_search():
-                    await self._take_pooled(pool)
+                # Queues compete for threads and workers, so the one that was served longest ago goes first.
+                names = [*filter(self.workload.serves, self.queues), *self._pools_to_search()]
+                for name in sorted(names, key=lambda each: self._last_turn.get(each, 0)):
+                    if name in self.queues:
+                        wake_at = min(wake_at, await self._take_queued(self.queues[name]))
+                    else:
+                        await self._take_pooled(name)
             poll_s = POLL_S * self._timekeeping.rounds
             await wait_at_most(self._due, min(poll_s, max(0.0, wake_at - self.clock.time())))
 
@@ -407,9 +413,16 @@ class Runner(Runs):
         self._searched_all = now
         return THREADS, WORKERS
 
+    def _turn_is_over(self, name: str, last_turn: int | None) -> bool:
+        """Return whether a queue or pool has been served since `last_turn`, and another round is waiting.
+
+        Without this limit, a backlog of short tasks would refill each free thread before the others get one.
+        """
+        return self._due.is_set() and self._last_turn.get(name) != last_turn
+
     async def _take_pooled(self, pool: str) -> None:
         """Take as many of the tasks that wait for a pool as it has room for, and tell others of the rest."""
-        prefix, after, more = self.keys.queue(pool), "", True
+        prefix, after, more, last_turn = self.keys.queue(pool), "", True, self._last_turn.get(pool)
         while more and self.workload.has_room and (free := self.workload.free(pool)) > 0:
             page = await self.store.scan(
                 prefix, after=after, limit=int(min(_PAGE, free * (1 + len(self.nodes))))
@@ -420,11 +433,12 @@ class Runner(Runs):
                 del left[:room]
             if left and len(self.nodes) > 1:
                 self._tell_of(path_in_index(left[0]).partition("/")[0], "")
-            after, more = page.entries[-1].key if page.entries else "", page.more
+            after = page.entries[-1].key if page.entries else ""
+            more = page.more and not self._turn_is_over(pool, last_turn)
 
     async def _take_queued(self, queue: Queue) -> float:
         """Take the runs that a queue has places for; return when its rate lets the next one begin."""
-        places = Places(self.store, self.keys, queue)
+        places, last_turn = Places(self.store, self.keys, queue), self._last_turn.get(queue.name)
         at_once = min(_AT_ONCE, (self.store.guarantees.max_commit_keys - 2) // _KEYS_PER_RUN)
         while self.workload.has_room and len(places.passed_over) < _PAGE:
             most = int(min(at_once, self.workload.free(queue.name)))
@@ -458,6 +472,8 @@ class Runner(Runs):
                 break
             if not self.workload.fits(heads[-1]):  # Others may have room for the rest.
                 self._tell_of(heads[-1].workflow, queue.name)
+            if self._turn_is_over(queue.name, last_turn):
+                break
         if len(places.passed_over) >= _PAGE and any(
             await asyncio.gather(*map(self._set_aside, places.passed_over))
         ):
