@@ -82,7 +82,9 @@ class WorkflowBlock(Block):
             await self._runner.drain(timeout_s)
 
     async def leave(self) -> None:
-        await self.close()  # Other nodes take over the runs as soon as this one has left the cluster.
+        if self._runner is not None:
+            await self._runner.leave()
+        await self.close()
 
     async def close(self) -> None:
         if self._runs is not None:

@@ -102,6 +102,10 @@ class Keys:
         """Return the key of the record that says whom a queue has served last."""
         return f"{self.all}served/{queue}"
 
+    def shutdown(self, member: str) -> str:
+        """Return the key that says that a node was told to stop while it worked on runs."""
+        return f"{self.all}shutdown/{member}"
+
     def latest(self, path: str) -> str:
         """Return the key that holds the id of the latest run for a debounced id."""
         return f"{self.all}latest/{path}"

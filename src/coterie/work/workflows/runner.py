@@ -30,7 +30,7 @@ from ...kernel.members import Event, EventKind, Member
 from ...kernel.telemetry import Counter, Meter
 from ...kernel.timers import Timers
 from ...ports.background import cancel_and_wait, wait_at_most
-from ...ports.store import Check, Commit
+from ...ports.store import Check, Commit, Put
 from ...state.strong.draft import Draft
 from .definition import WorkflowDefinition
 from .keys import path_in_index
@@ -105,6 +105,7 @@ class Runner(Runs):
         self._last_turn: dict[str, int] = {}
         """By queue or pool: the number of the turn in which this node last took one of its runs."""
         self._retired: tuple[Run, ...] = ()
+        self._has_recorded_shutdown = False
         self._due = asyncio.Event()
         self._orphaned = asyncio.Event()
         self._gone: dict[str, None] = {}
@@ -222,9 +223,10 @@ class Runner(Runs):
     async def drain(self, timeout_s: float) -> None:
         """Wait for the steps in progress, and hand each run over as soon as its step has ended."""
         if self._retired:
+            busy = [run for run in self._retired if not (run.task.cancelling() or run.task.done())]
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
-                    await asyncio.gather(*map(self._release, self._retired))
+                    await asyncio.gather(self._record_shutdown(busy), *map(self._release, self._retired))
                     await self._wake([node for node in self.nodes if node.id != self.runtime.id])
 
     async def _release(self, run: Run) -> None:
@@ -235,6 +237,24 @@ class Runner(Runs):
                 await self.store.commit(
                     self.keys.change(run.head, run.claim.version, run.head.released(self.clock.time()))
                 )
+
+    async def _record_shutdown(self, runs: Collection[Run]) -> None:
+        """Store that this node was told to stop, so that taking over its runs does not count as a death.
+
+        This precedes the wait for the steps, because the process may be killed during that wait. The runs
+        cannot simply be released: nothing can stop a thread, and no other node may work beside it.
+        """
+        if runs and not self._has_recorded_shutdown:
+            with suppress(CoterieError):
+                put = Put(self.keys.shutdown(self.runtime.id), b"", await self.retention.lease())
+                await self.store.commit(Commit((put,)))
+                self._has_recorded_shutdown = True
+
+    async def leave(self) -> None:
+        """Stop all runs. Other nodes take them over as soon as this one has left the cluster."""
+        unfinished = tuple(self.runs.values())
+        await self.close()
+        await self._record_shutdown(unfinished)
 
     async def close(self) -> None:
         """Stop all runs without writing to the Store. Idempotent."""
@@ -619,7 +639,10 @@ class Runner(Runs):
                 self.keys.change(head, version, msgspec.structs.replace(head, queued=True))
             )
             return
-        takeovers = head.takeovers + (head.status is Status.RUNNING)
+        takeovers = head.takeovers
+        if head.status is Status.RUNNING:
+            has_died = await self.store.get(self.keys.shutdown(head.owner)) is None
+            takeovers = takeovers + 1 if has_died else 0
         if not (self.workload.serves(head.queue) or (head.cause is not None and head.idle)):
             return
         if await self._predecessors.is_at_work(head, is_pooled=head.workflow in self.workload.pools):

@@ -1,0 +1,64 @@
+"""A node that was told to stop has not died, so its shutdown does not count against its runs."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+import pytest
+from virtual import until, virtual
+
+from coterie import App
+from coterie.testing import Cluster
+
+SHUTDOWNS = 22
+"""More than the deaths that a step may cause, and more than the takeovers that a run may have."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("drains", [True, False])
+@virtual
+async def test_a_long_task_outlasts_many_deployments(*, drains: bool) -> None:
+    app, attempts = App("jobs"), list[None]()
+
+    @app.task
+    async def export() -> int:
+        attempts.append(None)
+        if len(attempts) <= SHUTDOWNS:
+            await asyncio.Event().wait()
+        return len(attempts)
+
+    async with Cluster(app, nodes=1) as cluster:
+        run = await export.start()
+        for count in range(SHUTDOWNS):
+            await until(lambda count=count: len(attempts) > count)
+            if drains:
+                await cluster.nodes[0].drain(0.5)
+            await cluster.nodes[0].close()
+            await cluster.stop(0)
+            await cluster.add()
+        assert await export.handle(run.id).result() == SHUTDOWNS + 1
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_task_whose_thread_is_still_running_outlasts_many_deployments() -> None:
+    app, attempts, may_end = App("jobs"), list[None](), threading.Event()
+
+    @app.task
+    def export() -> int:
+        attempts.append(None)
+        if len(attempts) <= 6:
+            may_end.wait()
+        return len(attempts)
+
+    async with Cluster(app, nodes=1) as cluster:
+        run = await export.start()
+        try:
+            for count in range(6):
+                await until(lambda count=count: len(attempts) > count)
+                await cluster.stop(0)
+                await cluster.add()
+            assert await export.handle(run.id).result() == 7
+        finally:
+            may_end.set()
