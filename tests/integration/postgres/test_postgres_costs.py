@@ -57,6 +57,30 @@ async def test_a_lease_is_found_without_the_old_renewals_that_a_backup_keeps() -
         assert 0 < await server.fetchval(read) < 1000
 
 
+@pytest.mark.parametrize("keys", [1, 3])
+async def test_a_commit_reads_few_rows_of_a_table_that_was_analyzed_while_it_was_small(keys: int) -> None:
+    async def write(number: int) -> None:
+        puts = tuple(Put(f"a/{number}/{each}", b"") for each in range(keys))
+        await engine.store.commit(Commit(puts, (), (Check(puts[0].key, 0),)))
+
+    settings = {"fsync": "off", "autovacuum": "off"}
+    async with lab.start("postgres", settings=settings) as cluster, back_door(cluster) as server:
+        async with engine_at(cluster.url) as engine:
+            await write(0)
+            await server.execute("ANALYZE")
+            for number in range(1, 20):  # The server caches its plans.
+                await write(number)
+            await server.execute(
+                "INSERT INTO coterie.kv SELECT 'Z/' || n, '', 1, 0 FROM generate_series(1, $1) n", OTHERS
+            )
+            for number in range(20, 30):
+                await write(number)
+        await wait_for_statistics(server)
+        read = """SELECT seq_tup_read + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes WHERE relname = 'kv')
+          FROM pg_stat_user_tables WHERE relname = 'kv'"""
+        assert await server.fetchval(read) < OTHERS
+
+
 @pytest.mark.parametrize("operation", ["scan", "range", "watch"])
 async def test_a_prefix_is_read_only_to_its_end_also_by_a_cached_plan(operation: str) -> None:
     settings = {**QUICK, "fsync": "off", "plan_cache_mode": "force_generic_plan", "autovacuum": "off"}

@@ -44,7 +44,11 @@ INSERT INTO @.meta VALUES (true, {format});
 
 # `synchronous_commit = off` would acknowledge what is not on the disk; it is fixed for this transaction.
 # A wait for a lock ends by itself, in case the node has given up. Otherwise the node tries again.
+# Every statement finds its rows by an index. A plan that was cached while a table was small would scan all of
+# it until the next ANALYZE. The penalty for scans raises the estimated costs, which would turn on the JIT.
 _SAFE = """
+  DECLARE v_set text := set_config('enable_seqscan', 'off', true) || set_config('jit', 'off', true)
+    || set_config('plan_cache_mode', 'force_generic_plan', true); BEGIN END;
   IF current_setting('synchronous_commit') = 'off' THEN
     PERFORM set_config('synchronous_commit', 'on', true);
   END IF;
