@@ -17,11 +17,13 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from ..errors import InvalidConfiguration
 from ..ports.background import Background
 from ..ports.system import SystemEntropy
+from ..work.tables.connector import Trouble, trouble_of
 
 __all__ = [
     "Shared",
     "close_if_lost",
     "close_with_thread",
+    "discard",
     "in_test_case",
     "in_transaction",
     "is_testing",
@@ -66,6 +68,11 @@ def managed() -> Generator[None, None, None]:
     close_old_connections()
     try:
         yield
+    except Exception as error:
+        if trouble_of(error) is Trouble.AWAY:
+            for connection in connections.all(initialized_only=True):
+                discard(connection)
+        raise
     finally:
         close_old_connections()
         for connection in connections.all(initialized_only=True):
@@ -93,12 +100,22 @@ def _close(connection: BaseDatabaseWrapper) -> None:
         connection.close()
 
 
+def discard(connection: BaseDatabaseWrapper) -> None:
+    """Close a connection for good, unless it is in an `atomic` block."""
+    if connection.connection is not None and not connection.in_atomic_block:
+        if connection.settings_dict["OPTIONS"].get("pool"):  # Django would only return it to the pool.
+            connection.connection.close()
+        _close(connection)
+
+
 def close_if_lost(connection: BaseDatabaseWrapper) -> None:
-    """Let the next statement connect again, if an error has left the connection unusable."""
+    """Let the next statement connect again, if an error may have left the connection unusable.
+
+    A health check cannot tell: a connection that a failover has made read-only passes it.
+    """
     if connection.errors_occurred and connection.connection is not None and not connection.in_atomic_block:
         connection.errors_occurred = False
-        if not connection.is_usable():
-            _close(connection)
+        discard(connection)
 
 
 async def keep_async_connections() -> AsyncIterator[None]:

@@ -14,7 +14,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ..errors import InvalidArgument, InvalidConfiguration
 from ..work.tables.connector import Connector, Dialect, Isolation, OwnSql, Result, Sql
-from .connections import Shared, close_if_lost, close_with_thread, in_test_case, in_transaction
+from .connections import Shared, close_if_lost, close_with_thread, discard, in_test_case, in_transaction
 
 __all__ = ["DjangoConnector"]
 
@@ -72,6 +72,9 @@ class _Connection:
                 hint="let the error end the function, or catch it outside of an inner `with atomic():`",
             )
         return result
+
+    def discard(self) -> None:
+        discard(self._connection)
 
     def _only_read(self, alias: str, execute: Callable[..., Any], statement: Any, *rest: Any) -> Any:
         if _WRITE.match(str(statement)):

@@ -148,6 +148,38 @@ def test_the_commands_know_their_target(project: Project) -> None:
     assert "manage.py coterie" in project.run("-c", pasted, "status", "coterie.django.setup", status=2)
 
 
+FAILOVER = """
+from django.db import DatabaseError, connection, transaction
+from orders.models import Order
+from coterie import Retry
+from coterie.django import app, db
+from coterie.testing import Cluster
+
+connection.settings_dict["CONN_MAX_AGE"] = None
+demoted = {}
+
+def write(how: str) -> bool:
+    with transaction.atomic(), connection.cursor() as cursor:
+        if demoted.setdefault(how, connection.connection) is connection.connection:
+            cursor.execute("SET TRANSACTION READ ONLY")
+        Order.objects.create(sku=how, quantity=1)
+    return demoted[how].closed
+
+plain = app.task(name="plain", retry=Retry(attempts=2, base_s=0.01))(write)
+atomic = app.task(name="atomic")(db.transaction(write))
+with Cluster(app, nodes=1, lease_s=20).sync:
+    assert plain.sync("plain")
+    assert atomic.sync("atomic")
+"""
+
+
+@on_postgres
+def test_a_connection_that_a_failover_has_made_read_only_is_discarded(project: Project) -> None:
+    project.run(MANAGE, "migrate")
+    project.run("-c", f"import django; django.setup(){FAILOVER}")
+    assert sorted(project.sql("SELECT sku FROM orders_order")) == [("atomic",), ("plain",)]
+
+
 @on_postgres
 async def test_a_node_keeps_its_connections_and_replaces_lost_ones(project: Project) -> None:
     """The views run under `gunicorn --preload`, and wait for runs through `.sync`."""

@@ -76,6 +76,23 @@ async def test_a_lost_connection_is_no_attempt(urls: Urls) -> None:
     assert shop.sales == ["end", "end", "relayed", "tea"]
 
 
+@pytest.mark.parametrize("urls", POSTGRES, indirect=True)
+async def test_a_connection_that_a_failover_has_made_read_only_is_discarded(urls: Urls) -> None:
+    shop, used = Shop(urls), list[int]()
+
+    def demote(session: Session, what: str) -> str:
+        used.append(session.scalar(sa.text("SELECT pg_backend_pid()")))
+        if used[-1] == used[0]:
+            session.execute(sa.text("SET TRANSACTION READ ONLY"))
+        return sell(session, what)
+
+    task = shop.app.task(retry=ONCE)(shop.transaction(demote))
+    async with shop.running(), asyncio.timeout(20):
+        assert await task("tea") == "tea"
+        await until(lambda: used[0] not in shop.sql(f"SELECT pid {OTHERS}"))
+    assert shop.sales == ["tea"]
+
+
 @pytest.mark.slow
 @pytest.mark.servers("postgres")
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg"])

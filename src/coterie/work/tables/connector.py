@@ -62,6 +62,10 @@ class OwnSql(Sql, Protocol):
         """Call the program's function within the transaction, and send what it has left unsent."""
         ...
 
+    def discard(self) -> None:
+        """Close the connection, and keep any pool from handing it out again."""
+        ...
+
 
 class Connector(ABC):
     """One database, through one library."""
@@ -118,7 +122,9 @@ class Connector(ABC):
             try:
                 yield sql
             except Exception as error:
-                if trouble_of(error) in {Trouble.AWAY, Trouble.CONTENTION}:
+                if (trouble := trouble_of(error)) is Trouble.AWAY:
+                    sql.discard()  # After a failover it may still answer, but only as a read-only replica.
+                if trouble in {Trouble.AWAY, Trouble.CONTENTION}:
                     raise _away(error, Outcome.UNKNOWN) from error
                 raise
 

@@ -140,6 +140,9 @@ class _Connection:
             session.flush()
         return result
 
+    def discard(self) -> None:
+        self._connection.invalidate()
+
 
 def _is_autocommit(dialect: sa.Dialect, driver: Any) -> bool:
     try:
