@@ -60,6 +60,18 @@ def misbehave(how: str) -> bytes:
     return how.encode()
 
 
+LEAKED: list[bytes] = []
+
+
+def leak(size_mb: int) -> int:
+    LEAKED.append(bytes(size_mb << 20))
+    return os.getpid()
+
+
+leak_freely = app.task(name="leak_freely", process=True, retry=ONCE)(leak)
+leak_within_limit = app.task(name="leak_within_limit", process=True, retry=ONCE, memory_mb=400)(leak)
+
+
 def linger(file: str) -> None:
     """Ignore SIGTERM, start a child, and write both ids to a file."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)

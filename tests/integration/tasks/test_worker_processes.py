@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from crunching import TooBigError, app, forever, key, limited, misbehave, pid
+from crunching import TooBigError, app, forever, key, leak_freely, leak_within_limit, limited, misbehave, pid
 from test_plain_functions import until
 
 from coterie import CoterieError
@@ -83,6 +83,21 @@ async def test_the_processes_end_when_idle_and_come_back(monkeypatch: pytest.Mon
         await asyncio.sleep(0.05)
         last = await pid()
     assert not is_alive(last)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_proc", [True, False])
+async def test_what_earlier_runs_have_leaked_does_not_count_against_memory_mb(
+    monkeypatch: pytest.MonkeyPatch, *, has_proc: bool
+) -> None:
+    if not has_proc:
+        monkeypatch.setattr(pool, "_STATM", "/nowhere/{}")
+    async with Cluster(app, nodes=1, workers=1, lease_s=20):
+        assert await leak_freely(400) == await leak_freely(0)
+        for _ in range(3):
+            await leak_within_limit(200)
+        if has_proc and sys.platform == "linux":
+            assert await leak_within_limit(0) == await leak_within_limit(0)
 
 
 async def test_without_workers_it_runs_on_a_thread() -> None:

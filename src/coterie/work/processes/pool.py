@@ -11,6 +11,7 @@ import sys
 from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 from contextvars import Context
+from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
@@ -30,6 +31,9 @@ _IDLE_S = 60.0
 """After this time without calls, all the processes end."""
 _IMPORT_S = 120.0
 _MAX_WAITING = 10_000
+_MAX_LEFTOVER = 0.1
+"""The share of a task's `memory_mb` that earlier calls may have left behind in its worker."""
+_STATM = "/proc/{}/statm"
 _MAIN = "import sys; sys.path.insert(0, {!r}); from coterie.work.processes.template import main; main()"
 _PACKAGES = __file__.removesuffix(f"/{__name__.replace('.', '/')}.py")
 _read_reply = msgspec.msgpack.Decoder(Reply).decode
@@ -43,6 +47,17 @@ class _Worker(asyncio.Protocol):
         self.transport: asyncio.Transport
         self._reply: asyncio.Future[Reply | None] | None = None
         self._buffer = bytearray()
+        self._fresh_mb = _data_mb(pid)
+
+    def can_take(self, job: Job) -> bool:
+        """Return whether it is alive, and earlier calls have not used up the memory that `job` may have."""
+        if self.transport.is_closing():
+            return False
+        if not job.memory_mb or self._reply is None:
+            return True
+        if self._fresh_mb is None or (now_mb := _data_mb(self.pid)) is None:
+            return False  # Without a measurement, only an unused worker is safe.
+        return now_mb - self._fresh_mb <= _MAX_LEFTOVER * job.memory_mb
 
     def call(self, request: Request) -> Awaitable[Reply | None]:
         """Return the reply, or None if the worker dies."""
@@ -151,7 +166,7 @@ class Workers:
         )
 
     async def _call(self, job: Job, request: Request) -> Reply:
-        worker = await self._free_worker()
+        worker = await self._free_worker(job)
         try:
             reply = await worker.call(request)
         except BaseException:
@@ -168,8 +183,8 @@ class Workers:
             self._idle.append(worker)
         return reply
 
-    async def _free_worker(self) -> _Worker:
-        while not self._idle or self._idle[-1].transport.is_closing():
+    async def _free_worker(self, job: Job) -> _Worker:
+        while not self._idle or not self._idle[-1].can_take(job):
             await (self._kill(self._idle.pop()) if self._idle else self._errand(self._fork()))
         return self._idle.pop()
 
@@ -233,6 +248,15 @@ class Workers:
             self._timer.cancel()
         await self._end()  # First, since an errand may be waiting for an import.
         await self._errand(self._end())
+
+
+def _data_mb(pid: int) -> float | None:
+    """Return the memory of a process that counts against `memory_mb`, or None where there is no /proc."""
+    try:
+        pages = int(Path(_STATM.format(pid)).read_bytes().split()[5])
+    except OSError:
+        return None
+    return pages * os.sysconf("SC_PAGE_SIZE") / (1 << 20) or None  # Some sandboxes always report 0.
 
 
 def _how(code: int | None) -> str:
