@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import re
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
@@ -164,6 +166,34 @@ async def test_a_long_queue_is_healthy_as_long_as_it_moves() -> None:
         hangs.set()
         await asyncio.sleep(5)
         assert await found(cluster) == {}
+
+
+@virtual
+async def test_a_backlog_in_the_default_queue_shows_in_the_findings_and_the_metrics() -> None:
+    app = App("a")
+
+    @app.task
+    def send(number: int) -> None:
+        time.sleep(80)
+
+    def gauge(name: str) -> float | None:
+        [family] = [each for each in cluster.nodes[0].collect() if each.name == f"coterie_workflows_{name}"]
+        return {each.labels: each.value for each in family.samples}.get(("default",))
+
+    async with Quiet(app) as cluster:
+        threads = cluster.nodes[0].config.threads
+        await send.start_many([(number,) for number in range(threads + 4)], id=str)
+        await asyncio.sleep(30)
+        assert await found(cluster) == {}
+        await asyncio.sleep(40)
+        [finding] = (await found(cluster)).values()
+        assert finding.check == "backlog"
+        assert re.search(r"has waited for 7\d\.\d s, as the first of 4 runs", finding.summary)
+        gauge("queued")  # The first scrape starts the counting.
+        await asyncio.sleep(1)
+        assert (gauge("queued"), gauge("lag_seconds")) == (4, pytest.approx(70, abs=2))
+        await asyncio.sleep(120)
+        assert (gauge("queued"), gauge("lag_seconds"), await found(cluster)) == (0, 0, {})
 
 
 @virtual

@@ -76,8 +76,8 @@ async def test_a_commit_reads_few_rows_of_a_table_that_was_analyzed_while_it_was
             for number in range(20, 30):
                 await write(number)
         await wait_for_statistics(server)
-        read = """SELECT seq_tup_read + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes WHERE relname = 'kv')
-          FROM pg_stat_user_tables WHERE relname = 'kv'"""
+        read = """SELECT max(seq_tup_read) + sum(idx_tup_read)
+          FROM pg_stat_user_tables JOIN pg_stat_user_indexes USING (relname) WHERE relname = 'kv'"""
         assert await server.fetchval(read) < OTHERS
 
 

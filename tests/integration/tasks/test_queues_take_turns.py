@@ -6,19 +6,20 @@ import asyncio
 import time
 
 import pytest
+from virtual import virtual
 
 from coterie import App
 from coterie.testing import Cluster
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("threads", [1, 4])
-async def test_each_queue_gets_threads_while_the_others_have_a_backlog(threads: int) -> None:
+@virtual
+async def test_each_queue_gets_threads_while_the_others_have_a_backlog() -> None:
     app, began = App("jobs"), list[str]()
 
     def work(queue: str, number: int) -> None:
         began.append(queue)
-        time.sleep(0.002)
+        time.sleep(0.1 + number / 1000)
 
     tasks = {name: app.task(name=name, queue=app.queue(name))(work) for name in ("first", "second")}
     tasks["default"] = app.task(name="plain")(work)
@@ -26,7 +27,7 @@ async def test_each_queue_gets_threads_while_the_others_have_a_backlog(threads: 
     async with Cluster(app, nodes=1, lease_s=30) as cluster:
         await cluster.add(queues="other")
         await cluster.stop(0)
-        runs = [await task.start(name, number) for name, task in tasks.items() for number in range(40)]
-        await cluster.add(threads=threads)
+        runs = [await task.start(name, number) for name, task in tasks.items() for number in range(150)]
+        await cluster.add()
         await asyncio.gather(*(run.result() for run in runs))
-    assert set(began[:40]) == set(began[40:80]) == set(tasks)
+    assert set(began[:140]) == set(began[140:280]) == set(tasks)

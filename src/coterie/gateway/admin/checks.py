@@ -191,6 +191,11 @@ CHECKS: Mapping[str, Check] = {
         "warning", "workflows", "coterie workflows queues TARGET",
         "The runs that hold its places hang, sleep or are very long. Cancel them, or give it more places.",
     ),
+    "backlog": Check(
+        "warning", "workflows", "coterie workflows queues TARGET",
+        "Tasks arrive faster than they end. Add nodes, raise `threads` or `workers`, or move bulk work into "
+        "a queue of its own.",
+    ),
     "outbox_stalled": Check(
         "warning", "workflows", "coterie logs errors TARGET",
         "Starts, events and signals wait in your database, and none is lost. One node moves them: make sure "
@@ -300,7 +305,7 @@ CHECKS: Mapping[str, Check] = {
 _POLICIES = {"retry_budget", "overload", "breaker_open"}
 _CALLS = {"calls_failing", *_POLICIES}
 _WORK = {"runs_failing", "publishes_failing", *_CALLS}
-_WAITING = {"runs_not_taken", "queue_stalled", "lag"}
+_WAITING = {"runs_not_taken", "queue_stalled", "backlog", "lag"}
 _WITHOUT_ENGINE = {
     *("engine_was_away", "unchecked", "no_nodes", "node_not_ready", "node_restarted"),
     *("node_flapping", "outbox_stalled", "handler_waiting", "actor_waiting", *_WAITING, *_WORK),

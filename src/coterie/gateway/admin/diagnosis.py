@@ -499,6 +499,9 @@ def _backlogs(facts: Facts) -> Iterator[Finding]:
             name = f"for {queue[1:]}" if queue == head.pool else queue
             summary = f"The queue {name} has not moved for {span(still_s)}: {waiting}"
             yield finding("queue_stalled", summary, head.path)
+        # A named queue limits its runs on purpose, and the chunks of a batch are meant to wait their turn.
+        elif waited_s >= LAG_S and queue == head.pool and queue not in stalled and head.chunk is None:
+            yield finding("backlog", f"The default queue has too few {queue[1:]}: {waiting}", head.path)
 
 
 def _outboxes(facts: Facts) -> Iterator[Finding]:

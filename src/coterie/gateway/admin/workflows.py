@@ -12,12 +12,18 @@ from ...calls.services import ServiceBlock
 from ...errors import CoterieError, NotFound
 from ...kernel import Runtime, read_all, read_record
 from ...kernel.executions import TRIES, read_tries
-from ...kernel.reading import pages
 from ...kernel.telemetry.logs import redact
 from ...work.workflows import Head, Queue, Runs, Signal, Status, Workflow
 from ...work.workflows.batch import progress_of, read_batch
-from ...work.workflows.history import Filter, count_runs, find_runs, last_step_at, queries_of, read_run
-from ...work.workflows.keys import waits_since
+from ...work.workflows.history import (
+    Filter,
+    count_runs,
+    find_runs,
+    last_step_at,
+    queries_of,
+    read_run,
+    waiting_since,
+)
 from ...work.workflows.payloads import pieces_of
 from ...work.workflows.records import read_detail, read_past
 from ...work.workflows.replay import Replayed, replay
@@ -272,12 +278,7 @@ async def batches(runtime: Runtime, *, limit: Listed = 20) -> list[BatchSummary]
 
 
 async def _backlog(runs: Runs, name: str, *indexes: str) -> QueueSummary:
-    since: list[float] = []
-    for prefix in indexes:
-        async for entries in pages(runs.store, prefix, size=1000):
-            since += (waits_since(entry.key) for entry in entries)
-            if len(since) >= _MAX_WAITING:
-                break
+    since = await waiting_since(runs, indexes, _MAX_WAITING)
     oldest_s = max(0.0, runs.clock.time() - min(since)) if since else None
     return QueueSummary(name, min(len(since), _MAX_WAITING), len(since) >= _MAX_WAITING, oldest_s)
 

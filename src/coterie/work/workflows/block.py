@@ -16,7 +16,9 @@ from ...ports.background import Background
 from ...ports.store import Entry
 from ...ports.usage import Usage
 from ..processes import Workers
+from .history import waiting_since
 from .keys import Keys
+from .queues import DEFAULT
 from .runner import Runner
 from .runs import Runs
 from .task import Task
@@ -27,6 +29,7 @@ __all__ = ["WorkflowBlock"]
 
 _SAMPLE_S = 30.0
 _MAX_COUNTED = 1000
+_MAX_QUEUED = 10_000
 
 
 class WorkflowBlock(Block):
@@ -43,6 +46,7 @@ class WorkflowBlock(Block):
         self._sampling: asyncio.Task[None] | None = None
         self._parked: dict[Key, float] = {}
         self._queued: dict[Key, float] = {}
+        self._lag_s: dict[Key, float] = {}
         self._places: dict[str, Usage] = {}
 
     @classmethod
@@ -120,20 +124,29 @@ class WorkflowBlock(Block):
         )
         yield gauges(
             "coterie_workflows_queued",
-            "Runs of the whole app that wait in a queue, up to 1,000.",
+            "Runs of the whole app that wait in a queue, up to 10,000.",
             ("queue",),
             self._queued,
         )
+        yield gauges(
+            "coterie_workflows_lag_seconds",
+            "How long the oldest queued run has waited.",
+            ("queue",),
+            self._lag_s,
+        )
 
     async def _keep_sampling(self, runner: Runner) -> NoReturn:
-        async def count(prefix: str) -> int:
-            return len((await runner.store.scan(prefix, limit=_MAX_COUNTED)).entries)
-
+        indexes = {name: [runner.keys.queue(name)] for name in runner.queues}
+        indexes.setdefault(DEFAULT, []).extend(runner.keys.ready)
         while True:
             with suppress(CoterieError):  # The last counts stay, so that an outage does not resolve an alert.
-                self._parked[()] = await count(runner.keys.parked)
+                parked = await runner.store.scan(runner.keys.parked, limit=_MAX_COUNTED)
+                self._parked[()] = len(parked.entries)
+                for name, prefixes in indexes.items():
+                    since, now = await waiting_since(runner, prefixes, _MAX_QUEUED), runner.clock.time()
+                    self._queued[name,] = min(len(since), _MAX_QUEUED)
+                    self._lag_s[name,] = max(0.0, now - min(since, default=now))
                 for name, queue in runner.queues.items():
-                    self._queued[name,] = await count(runner.keys.queue(name))
                     taken = len(await read_all(runner.store, runner.keys.places(name)))
                     self._places[name] = Usage("workflow_queue", name, taken, queue.concurrency)
             await asyncio.sleep(_SAMPLE_S)

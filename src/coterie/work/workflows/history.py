@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from contextlib import aclosing, suppress
 
 import msgspec
@@ -18,7 +18,7 @@ from ...kernel.commits import erase, in_parts
 from ...kernel.reading import pages
 from ...ports.store import ABSENT, Check, Commit, Entry, Put
 from ...ports.wire import to_failure
-from .keys import path_in_index
+from .keys import path_in_index, waits_since
 from .ownership import OwnedRun
 from .records import (
     CHILD,
@@ -49,6 +49,7 @@ __all__ = [
     "restart",
     "runs_in_pages",
     "terminate",
+    "waiting_since",
 ]
 
 _PAGE = 500
@@ -314,3 +315,14 @@ async def _terminate(runs: Runs, path: str) -> bool:
                 )
                 return True
     raise Conflict(f"the run {path} changed during each attempt to terminate it")
+
+
+async def waiting_since(runs: Runs, prefixes: Iterable[str], limit: int) -> list[float]:
+    """Return since when each run in these indexes has waited. Reading an index stops after `limit` runs."""
+    since: list[float] = []
+    for prefix in prefixes:
+        async for entries in pages(runs.store, prefix, size=1000):
+            since += (waits_since(entry.key) for entry in entries)
+            if len(since) >= limit:
+                break
+    return since

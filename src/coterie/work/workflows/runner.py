@@ -462,7 +462,8 @@ class Runner(Runs):
         at_once = min(_AT_ONCE, (self.store.guarantees.max_commit_keys - 2) // _KEYS_PER_RUN)
         while self.workload.has_room and len(places.passed_over) < _PAGE:
             most = int(min(at_once, self.workload.free(queue.name)))
-            if most <= 0 or not (indexes := await places.next(self.clock.time(), most)):
+            is_over = most <= 0 or self._turn_is_over(queue.name, last_turn)
+            if is_over or not (indexes := await places.next(self.clock.time(), most)):
                 break
             found = await asyncio.gather(*map(self._find_free, indexes), return_exceptions=True)
             taken: list[str] = []
@@ -492,8 +493,6 @@ class Runner(Runs):
                 break
             if not self.workload.fits(heads[-1]):  # Others may have room for the rest.
                 self._tell_of(heads[-1].workflow, queue.name)
-            if self._turn_is_over(queue.name, last_turn):
-                break
         if len(places.passed_over) >= _PAGE and any(
             await asyncio.gather(*map(self._set_aside, places.passed_over))
         ):
