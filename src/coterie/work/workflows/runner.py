@@ -31,7 +31,7 @@ from ...kernel.members import Event, EventKind, Member
 from ...kernel.telemetry import Counter, Meter
 from ...kernel.timers import Timers
 from ...ports.background import cancel_and_wait, wait_at_most
-from ...ports.store import Check, Commit
+from ...ports.store import Check, Commit, Put
 from ...state.strong.draft import Draft
 from .definition import WorkflowDefinition
 from .keys import path_in_index
@@ -104,7 +104,11 @@ class Runner(Runs):
         self._telling: set[str] = set()
         """The ids of the nodes that are being told of their shares."""
         self._claims = itertools.count()
+        self._turns = itertools.count(1)
+        self._last_turn: dict[str, int] = {}
+        """By queue or pool: the number of the turn in which this node last took one of its runs."""
         self._retired: tuple[Run, ...] = ()
+        self._has_recorded_shutdown = False
         self._due = asyncio.Event()
         self._orphaned = asyncio.Event()
         self._gone: dict[str, None] = {}
@@ -223,9 +227,10 @@ class Runner(Runs):
     async def drain(self, timeout_s: float) -> None:
         """Wait for the steps in progress, and hand each run over as soon as its step has ended."""
         if self._retired:
+            busy = [run for run in self._retired if not (run.task.cancelling() or run.task.done())]
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
-                    await asyncio.gather(*map(self._release, self._retired))
+                    await asyncio.gather(self._record_shutdown(busy), *map(self._release, self._retired))
                     await self._wake([node for node in self.nodes if node.id != self.runtime.id])
 
     async def _release(self, run: Run) -> None:
@@ -236,6 +241,24 @@ class Runner(Runs):
                 await self.store.commit(
                     self.keys.change(run.head, run.claim.version, run.head.released(self.clock.time()))
                 )
+
+    async def _record_shutdown(self, runs: Collection[Run]) -> None:
+        """Store that this node was told to stop, so that taking over its runs does not count as a death.
+
+        This precedes the wait for the steps, because the process may be killed during that wait. The runs
+        cannot simply be released: nothing can stop a thread, and no other node may work beside it.
+        """
+        if runs and not self._has_recorded_shutdown:
+            with suppress(CoterieError):
+                put = Put(self.keys.shutdown(self.runtime.id), b"", await self.retention.lease())
+                await self.store.commit(Commit((put,)))
+                self._has_recorded_shutdown = True
+
+    async def leave(self) -> None:
+        """Stop all runs. Other nodes take them over as soon as this one has left the cluster."""
+        unfinished = tuple(self.runs.values())
+        await self.close()
+        await self._record_shutdown(unfinished)
 
     async def close(self) -> None:
         """Stop all runs without writing to the Store. Idempotent."""
@@ -299,6 +322,7 @@ class Runner(Runs):
         if version is None:
             return False
         for path, head in zip(paths, heads, strict=True):
+            self._last_turn[head.queue or head.pool] = next(self._turns)
             if (other := self.runs.get(path)) is not None:  # Two claims overlapped: the later one wins.
                 if other.claim.version > version:
                     self.workload.count(self.workload.needs(head), -1)
@@ -348,11 +372,13 @@ class Runner(Runs):
             self._due.clear()
             wake_at = await self._fire(timers)
             if was_told or await self._has_queued():
-                for queue in self.queues.values():
-                    if self.workload.serves(queue.name):
-                        wake_at = min(wake_at, await self._take_queued(queue))
-                for pool in self._pools_to_search():
-                    await self._take_pooled(pool)
+                # Queues compete for threads and workers, so the one that was served longest ago goes first.
+                names = [*filter(self.workload.serves, self.queues), *self._pools_to_search()]
+                for name in sorted(names, key=lambda each: self._last_turn.get(each, 0)):
+                    if name in self.queues:
+                        wake_at = min(wake_at, await self._take_queued(self.queues[name]))
+                    else:
+                        await self._take_pooled(name)
             poll_s = POLL_S * self._timekeeping.rounds
             await wait_at_most(self._due, min(poll_s, max(0.0, wake_at - self.clock.time())))
 
@@ -412,9 +438,16 @@ class Runner(Runs):
         self._searched_all = now
         return THREADS, WORKERS
 
+    def _turn_is_over(self, name: str, last_turn: int | None) -> bool:
+        """Return whether a queue or pool has been served since `last_turn`, and another round is waiting.
+
+        Without this limit, a backlog of short tasks would refill each free thread before the others get one.
+        """
+        return self._due.is_set() and self._last_turn.get(name) != last_turn
+
     async def _take_pooled(self, pool: str) -> None:
         """Take as many of the tasks that wait for a pool as it has room for, and tell others of the rest."""
-        prefix, after, more = self.keys.queue(pool), "", True
+        prefix, after, more, last_turn = self.keys.queue(pool), "", True, self._last_turn.get(pool)
         while more and self.workload.has_room and (free := self.workload.free(pool)) > 0:
             page = await self.store.scan(
                 prefix, after=after, limit=int(min(_PAGE, free * (1 + len(self.nodes))))
@@ -425,15 +458,17 @@ class Runner(Runs):
                 del left[:room]
             if left and len(self.nodes) > 1:
                 self._tell_of(path_in_index(left[0]).partition("/")[0], "")
-            after, more = page.entries[-1].key if page.entries else "", page.more
+            after = page.entries[-1].key if page.entries else ""
+            more = page.more and not self._turn_is_over(pool, last_turn)
 
     async def _take_queued(self, queue: Queue) -> float:
         """Take the runs that a queue has places for; return when its rate lets the next one begin."""
-        places = Places(self.store, self.keys, queue)
+        places, last_turn = Places(self.store, self.keys, queue), self._last_turn.get(queue.name)
         at_once = min(_AT_ONCE, (self.store.guarantees.max_commit_keys - 2) // _KEYS_PER_RUN)
         while self.workload.has_room and len(places.passed_over) < _PAGE:
             most = int(min(at_once, self.workload.free(queue.name)))
-            if most <= 0 or not (indexes := await places.next(self.clock.time(), most)):
+            is_over = most <= 0 or self._turn_is_over(queue.name, last_turn)
+            if is_over or not (indexes := await places.next(self.clock.time(), most)):
                 break
             found = await asyncio.gather(*map(self._find_free, indexes), return_exceptions=True)
             taken: list[str] = []
@@ -608,7 +643,10 @@ class Runner(Runs):
                 self.keys.change(head, version, msgspec.structs.replace(head, queued=True))
             )
             return
-        takeovers = head.takeovers + (head.status is Status.RUNNING)
+        takeovers = head.takeovers
+        if head.status is Status.RUNNING:
+            has_died = await self.store.get(self.keys.shutdown(head.owner)) is None
+            takeovers = takeovers + 1 if has_died else 0
         if not (self.workload.serves(head.queue) or (head.cause is not None and head.idle)):
             return
         if await self._predecessors.is_at_work(head, is_pooled=head.workflow in self.workload.pools):
