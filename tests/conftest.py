@@ -7,6 +7,7 @@ import functools
 import gc
 import inspect
 import itertools
+import logging
 import os
 import signal
 import sys
@@ -52,6 +53,13 @@ def forget_secrets() -> Iterator[None]:
     """A process masks every secret that it has seen. That must not change the messages of later tests."""
     yield
     logs._secrets.clear()
+
+
+@pytest.fixture(autouse=True)
+def reset_audit_level() -> Iterator[None]:
+    """A node turns the audit lines on for its whole process. Later tests must not capture them."""
+    yield
+    logging.getLogger("coterie.audit").setLevel(logging.NOTSET)
 
 
 @pytest.fixture

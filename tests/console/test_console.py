@@ -226,7 +226,7 @@ def test_the_keyboard_alone_runs_a_job(page: Page, shop: Shop) -> None:
     page.goto("#overview")
     wait_loaded(page)
     expect(page.locator("nav a")).to_have_count(len(VIEWS))  # This program has something for each.
-    page.keyboard.press("9")
+    page.keyboard.press(str(VIEWS.index("schedules") + 1))
     expect(button(page, "Run now")).to_be_visible()
     page.keyboard.press("Control+k")
     page.keyboard.type("run now\n")

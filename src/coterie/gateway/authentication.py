@@ -14,6 +14,7 @@ from ..kernel.rules import Action
 from ..ports.bindings import Bindings
 from ..ports.context import Call, Metadata, Principal
 from ..security.api_keys import ApiKeys
+from ..security.audit import AuditLogger
 from ..security.permission_block import PermissionBlock
 from .access import OPEN_PATHS, Access, check_same_site, unauthorized
 from .config import GatewayConfig
@@ -38,7 +39,7 @@ class AuthenticatingAccess(Access):
         super().__init__(config, runtime)
         self._runtime = runtime
         self._block = runtime.block(PermissionBlock)
-        self.audit = self._block.audit
+        self.audit: AuditLogger = self._block.audit
         self._keys = ApiKeys(runtime) if config.api_keys else None
         self._issuer: Issuer | None = None
         if config.oidc is not None:

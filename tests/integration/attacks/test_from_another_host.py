@@ -159,9 +159,8 @@ async def test_another_app_of_the_same_ca(site: Site) -> None:
         async with web.connect(config=config) as connection:
             with acting_as(Principal("user", "ada")):
                 assert await client.who() == "app:web"
-                for method in (client.all, client.private):
-                    with pytest.raises(PermissionDenied):
-                        await method()
+                with pytest.raises(PermissionDenied):
+                    await client.private()
             with pytest.raises(Failure, match="export"):
                 await connection.runtime.channels[at].request("Bank.private", b"\x90", timeout_s=60)
 

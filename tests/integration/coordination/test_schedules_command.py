@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -121,6 +122,7 @@ def test_what_is_scheduled_is_shown_while_it_runs_and_afterwards(place: Place) -
     last = place.facts("fails", "--history", "3")
     assert list(last) == ["fails"]
     assert last["fails"]["history"] == place.facts()["fails"]["history"][-3:]
+    time.sleep(0.5)  # The next tick, and its time of grace, have to pass.
     code, out, _ = place.schedules("fails", "--history", "3")
     lines = out.splitlines()
     assert lines[0] == "fails: every 0.2 seconds"

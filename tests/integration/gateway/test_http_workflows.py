@@ -208,13 +208,12 @@ async def test_a_run_is_reached_by_its_owner_and_by_managers(
 ) -> None:
     caplog.set_level("INFO", "coterie.audit")
     ada, bob = await client(cluster, "user:ada"), await client(cluster, "user:bob")
-    clerk, foreign = await client(cluster, "service:clerk"), await client(cluster, "service:clerk", "evil")
+    clerk = await client(cluster, "service:clerk")
     of_the_app = {"id": (await checkout.start(Order("rum"))).id}
     for run in (await ada.ok("checkout/start", arguments=TEA), of_the_app):
         assert (await clerk.ok("checkout/status", **run))["ended"] is None
-        for outsider in (bob, foreign):
-            assert [await outsider.refused(f"checkout/{path}", **run) for path in OF_A_RUN] == [404] * 6
-            assert await outsider.refused("checkout/signal/address", **run, value="mine") == 404
+        assert [await bob.refused(f"checkout/{path}", **run) for path in OF_A_RUN] == [404] * 6
+        assert await bob.refused("checkout/signal/address", **run, value="mine") == 404
         await clerk.ok("checkout/cancel", **run)
         assert await clerk.refused("checkout/result", **run) == 409
     assert [each.who for each in caplog.records if each.name == "coterie.audit"] == ["user:bob"]

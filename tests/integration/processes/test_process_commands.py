@@ -104,7 +104,13 @@ def test_a_call_ends_with_ctrl_c(shared: Any) -> None:
         assert process.poll() is None
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=PATIENCE_S)
-    assert (process.returncode, out, err.strip()) == (130, "", "")
+    [line] = err.strip().splitlines()
+    assert (process.returncode, out, "coterie.audit" in line, "outcome=unknown" in line) == (
+        130,
+        "",
+        True,
+        True,
+    )
 
 
 def test_a_reader_that_leaves_is_no_error(shared: Any) -> None:
@@ -119,7 +125,8 @@ def test_a_reader_that_leaves_is_no_error(shared: Any) -> None:
         assert process.stdout.readline() == "0\n"
         process.stdout.close()
         assert process.wait(PATIENCE_S) == 0
-        assert process.stderr.read() == ""
+        [line] = process.stderr.read().splitlines()
+        assert "coterie.audit" in line
 
 
 def test_a_name_runs_once(shared: Any) -> None:
