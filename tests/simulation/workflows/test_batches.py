@@ -107,10 +107,9 @@ async def test_a_bad_input_fails_alone_and_in_its_place() -> None:
     one, raised, hiccup, hung, two = [each async for each in batch.results()]
     assert (one, hiccup, two) == ("one", "hiccup", "two")
     assert isinstance(raised, RemoteError)
-    assert (raised.type_name, raised.__notes__) == (
-        "OSError",
-        [f"for input 1 of the batch behave/{batch.id}"],
-    )
+    traceback, place = raised.__notes__
+    assert (raised.type_name, place) == ("OSError", f"for input 1 of the batch behave/{batch.id}")
+    assert "in behave" in traceback
     assert "took longer than 5 s" in str(hung)
     assert calls == {"one": 1, "raise": 2, "hiccup": 2, "hang": 2, "two": 1}
     assert await batch.progress() == Progress(done=3, failed=2, total=5)

@@ -93,10 +93,7 @@ export function runPanel(path) {
         showsValues() && values(run),
       ),
     ]),
-    footer(
-      cli("workflows show", path),
-      askForValues("Show its values"),
-    ),
+    footer(cli("workflows show", path), askForValues("Show its values")),
   );
 }
 

@@ -103,6 +103,8 @@ class Run(OwnedRun, Player):
         self._playback: Playback | None = None
         self._reported: set[tuple[str, str]] = set()
         """The code and the message of each error of a step that this node has reported."""
+        self._last_step_error: tuple[Cause, BaseException] | None = None
+        """The body gets a copy of a step's error. If it lets that through, this original is reported."""
 
     @property
     def waits(self) -> Waits:
@@ -234,6 +236,9 @@ class Run(OwnedRun, Player):
             await self._do(step, undoes=True)
         status = Status.CANCELLED if cause.code == Cancelled.code else Status.FAILED
         if status is Status.FAILED and (cause.code, cause.message) not in self._reported:
+            last, original = self._last_step_error or (None, None)
+            if last is not None and (last.code, last.message) == (cause.code, cause.message):
+                error = original
             await self._report(
                 f"the {self._workflow.kind} {self.path}", error or self.runs.error_of(cause), 1
             )
@@ -438,6 +443,7 @@ class Run(OwnedRun, Player):
             self._reported.add((cause.code, cause.message))
             subject = f"the task {self.path}" if call.is_of_a_task else f"{call.name} of {self.path}"
             await self._report(subject, failure, max(verdict.tries.failures, 1))
+        self._last_step_error = cause, failure
         return await self._fail(call, cause, verdict.tries.failures, began)
 
     async def _settled_elsewhere(self, call: StepCall, cause: Cause) -> bool:
