@@ -35,11 +35,11 @@ def work(order: str) -> dict[str, str]:
         "id": run.id,
         "attempt": str(run.attempt),
     }
-    if order == "flaky" and run.attempt == 1:
-        raise OSError("busy")
     logging.getLogger("ways").warning("working")
     customer.set("the previous run")
     decimal.getcontext().prec = 3
+    if order == "flaky" and run.attempt == 1:
+        raise OSError("busy")
     return seen
 
 

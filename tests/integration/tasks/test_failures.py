@@ -14,7 +14,7 @@ import pytest
 from commands import coterie
 
 from coterie import App, Retry, current_run, sleep, step
-from coterie.errors import CoterieError, InvalidArgument, NotFound
+from coterie.errors import CoterieError, InvalidArgument, NotFound, TimedOut
 from coterie.testing import Cluster
 from coterie.types import RunInfo
 
@@ -100,7 +100,21 @@ async def test_a_broken_hook_neither_hides_the_failure_nor_stops_other_hooks(
             current_run()
     assert heard == [3]
     assert "a failure hook has failed" in caplog.text
-    assert 1000 < len(raised.value.__notes__[0]) < 9000
+    [traceback] = raised.value.__notes__
+    assert ("in huge" in traceback, len(traceback) < 9000) == (True, True)
+
+
+async def test_the_traceback_of_a_timeout_shows_where_the_task_was_waiting() -> None:
+    app = App("shop")
+
+    @app.task(retry=ONCE, timeout_s=0.01)
+    async def hang() -> None:
+        await asyncio.Event().wait()
+
+    async with Cluster(app, nodes=1, lease_s=60):
+        with pytest.raises(TimedOut) as raised:
+            await hang()
+    assert "asyncio.Event().wait()" in raised.value.__notes__[0]
 
 
 PROGRAM = """

@@ -35,9 +35,9 @@ async def within(
     try:
         async with scope:
             return await resume(work, awaited)
-    except TimeoutError:
+    except TimeoutError as error:
         if scope.expired():
-            raise late() from None
+            raise late() from error.__context__  # The cancellation shows where `work` was waiting.
         raise
     finally:
         if waiting is not None:

@@ -41,7 +41,7 @@ _BUILT_IN: dict[str, type[CoterieError]] = {
     for cls in vars(_errors).values()
     if isinstance(cls, type) and issubclass(cls, CoterieError) and cls is not RemoteError
 }
-_MAX_TRACEBACK = 16_000
+_MAX_TRACEBACK, _MAX_PART = 16_000, 2000
 _encode = msgspec.msgpack.Encoder(enc_hook=encode_hook).encode
 _decode_name = msgspec.msgpack.Decoder(str).decode
 _decode_built_in = msgspec.msgpack.Decoder(
@@ -209,7 +209,8 @@ def _text(text: str) -> str:
 
 
 def _traceback(error: BaseException) -> str:
-    return _text(redact("".join(traceback.format_exception(error)))[-_MAX_TRACEBACK:])
+    parts = traceback.format_exception(error)  # A long message must not crowd out the frames.
+    return _text("".join(redact(part, _MAX_PART) for part in parts)[-_MAX_TRACEBACK:])
 
 
 def _detail(declared: _Declared, error: BaseException) -> bytes:

@@ -15,11 +15,10 @@ from typing import Any, Generic, Protocol, TypeVar
 import msgspec
 
 from ...calls.resilience import Retry
-from ...calls.resilience.stepping import in_context
 from ...calls.services import ErrorRegistry
 from ...errors import InvalidArgument, TooLarge
 from ...ports.codec import UNENCODABLE, Codec, codec_for
-from ...ports.context import current, own_context
+from ...ports.context import current
 from ..processes import SLICE_S, Job, Workers
 from .definition import WorkflowDefinition
 from .records import Cause, Head
@@ -128,7 +127,7 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
         return await workers.run(job, inputs, worker_step(_key()), first) if job and workers.size else b""
 
     async def _call(self, at: int, value: Any) -> Any:
-        result = await in_context(own_context(), self._task.call({self._parameter: value}, f"{_key()}-{at}"))
+        result = await self._task.call({self._parameter: value}, f"{_key()}-{at}")
         try:
             encode_result(self._task.result, result)  # Otherwise the step would park the whole chunk.
         except (*UNENCODABLE, InvalidArgument) as error:

@@ -12,7 +12,7 @@ from typing import Any, cast
 
 import msgspec
 
-from ...calls.resilience.stepping import within
+from ...calls.resilience.stepping import in_context, within
 from ...calls.services.outcomes import came_through_a_handle
 from ...errors import (
     Cancelled,
@@ -484,7 +484,7 @@ class Run(OwnedRun, Player):
             if isinstance(function, Workflow):
                 child = Child(self, self.waits, call, key)
                 return child.run(function, given, None if undoes else call.timeout_s)
-            working = _called(function, given, running)
+            working = _isolated(_called(function, given, running))
             return working if until is None else within(working, until, partial(_late, call))
 
         with span, self.runs.operations.begin("undo" if undoes else "step", call.name, function):
@@ -613,6 +613,11 @@ def _called(function: Callable[..., Any], given: Arguments, step: RunningStep) -
         return in_thread(function, *given.positional, **given.keywords)
     working = function(*given.positional, **given.keywords)
     return working if asyncio.iscoroutine(working) else _awaited(working)
+
+
+async def _isolated(attempt: Coro[Any]) -> Any:
+    """Await an attempt in a context of its own, so that no retry or later step sees what it sets."""
+    return await in_context(own_context(), attempt)
 
 
 async def _awaited(result: Any) -> Any:
