@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import decimal
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Coroutine, Generator
 from contextvars import Context, ContextVar, Token, copy_context
 from typing import Any, Protocol, TypeAlias, TypeVar
 
@@ -24,6 +24,7 @@ __all__ = [
     "Call",
     "Caller",
     "Carrier",
+    "Isolated",
     "Metadata",
     "Principal",
     "RunInfo",
@@ -212,6 +213,25 @@ def own_context() -> Context:
     context = copy_context()
     context.run(decimal.setcontext, decimal.getcontext().copy())  # Programs change this one in place.
     return context
+
+
+class Isolated(Generator[Any, Any, T]):
+    """Awaits the coroutine `work` in a context of its own, without making a task for it."""
+
+    def __init__(self, work: Coroutine[Any, Any, T]) -> None:
+        self.work: Coroutine[Any, Any, T] = work
+        self._context = own_context()
+
+    def __await__(self) -> Generator[Any, Any, T]:
+        return self
+
+    def send(self, value: object, /) -> object:
+        """Continue `work` until it waits or ends."""
+        return self._context.run(self.work.send, value)
+
+    def throw(self, *error: Any) -> object:
+        """Raise an error in `work`, where it waits."""
+        return self._context.run(self.work.throw, *error)
 
 
 def save_session() -> str:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
-from contextvars import Context
 from types import coroutine
 from typing import Any, TypeVar
 
-__all__ = ["in_context", "resume", "within"]
+__all__ = ["resume", "within"]
 
 T = TypeVar("T")
 
@@ -59,20 +58,3 @@ def resume(work: Coroutine[Any, Any, T], awaited: Any) -> Generator[Any, Any, T]
         except StopIteration as stop:
             result: T = stop.value
             return result
-
-
-@coroutine
-def in_context(context: Context, work: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
-    """Await `work` in another context, without making a task for it."""
-    advance: Callable[[Any], Any] = work.send
-    value: object = None
-    while True:
-        try:
-            awaited = context.run(advance, value)
-        except StopIteration as stop:
-            result: T = stop.value
-            return result
-        try:
-            advance, value = work.send, (yield awaited)
-        except BaseException as error:  # noqa: BLE001 - passed on to `work`
-            advance, value = work.throw, error

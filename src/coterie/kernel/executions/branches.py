@@ -18,7 +18,7 @@ from types import CoroutineType, FrameType
 from typing import Any
 from weakref import ref
 
-from ...ports.context import CURRENT
+from ...ports.context import CURRENT, Isolated
 from .frames import Variable, arguments_of, of_the_program, program_frames
 
 __all__ = ["Branch", "Branches", "follow_branches"]
@@ -72,7 +72,8 @@ class Branch:
         coroutine = task.get_coro() if isinstance(task, asyncio.Task) else None
         while inspect.iscoroutine(coroutine) and coroutine.cr_frame and not coroutine.cr_running:
             frames.append(coroutine.cr_frame)
-            coroutine = coroutine.cr_await
+            awaited = coroutine.cr_await
+            coroutine = awaited.work if isinstance(awaited, Isolated) else awaited
         return frames[::-1]
 
 

@@ -6,10 +6,9 @@ import asyncio
 import inspect
 import logging
 
-from ...calls.resilience.stepping import in_context
 from ...kernel import Runtime
 from ...kernel.telemetry.logs import logged_as
-from ...ports.context import CURRENT, Call, Metadata, own_context
+from ...ports.context import CURRENT, Call, Isolated, Metadata
 from .records import Head
 
 __all__ = ["report_failure"]
@@ -34,4 +33,4 @@ async def report_failure(runtime: Runtime, head: Head, attempt: int, text: str, 
             except Exception:  # noqa: BLE001 - a broken hook must not keep the run from ending
                 _log.exception("a failure hook has failed for %s", head.path)
 
-    await in_context(own_context(), report())
+    await Isolated(report())

@@ -12,7 +12,7 @@ from typing import Any, cast
 
 import msgspec
 
-from ...calls.resilience.stepping import in_context, within
+from ...calls.resilience.stepping import within
 from ...calls.services.outcomes import came_through_a_handle
 from ...errors import (
     Cancelled,
@@ -31,7 +31,7 @@ from ...kernel.executions import Again, Done, Execution, Failed, RetryPolicy, is
 from ...kernel.synchronous import in_thread, is_plain
 from ...kernel.telemetry.logs import redact, unexpected
 from ...ports.codec import UNENCODABLE
-from ...ports.context import CURRENT, Call, Carrier, Metadata, own_context
+from ...ports.context import CURRENT, Call, Carrier, Isolated, Metadata, own_context
 from ...ports.store import Commit
 from .body import Stuck, Unclosed
 from .children import Child
@@ -617,7 +617,7 @@ def _called(function: Callable[..., Any], given: Arguments, step: RunningStep) -
 
 async def _isolated(attempt: Coro[Any]) -> Any:
     """Await an attempt in a context of its own, so that no retry or later step sees what it sets."""
-    return await in_context(own_context(), attempt)
+    return await Isolated(attempt)
 
 
 async def _awaited(result: Any) -> Any:
