@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Any, Protocol
 
-from coterie.engines.tcp import TcpWire
-from coterie.kernel.detection.config import DetectionConfig
-from coterie.kernel.detection.detector import Detector
-from coterie.kernel.detection.table import Known
-from coterie.ports.system import SystemEntropy
-from coterie.ports.wire import Channel, Handlers, Request
+from coterie._core.engines.tcp import TcpWire
+from coterie._core.kernel.detection.config import DetectionConfig
+from coterie._core.kernel.detection.detector import Detector
+from coterie._core.kernel.detection.table import Known
+from coterie._core.ports.system import SystemEntropy
+from coterie._core.ports.wire import Channel, Handlers, Request
 
 __all__ = ["Crowd", "OurCrowd", "PeerCrowd", "have_peer"]
 

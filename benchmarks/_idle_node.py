@@ -11,7 +11,7 @@ import sys
 import time
 
 from coterie import App
-from coterie.node import Node, NodeConfig
+from coterie._core.node import Node, NodeConfig
 
 from ._harness import loop_factory
 

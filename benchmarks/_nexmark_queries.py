@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie import App, Hopping, Latest, SessionWindow, Sliding, Topic, Transaction, Tumbling
-from coterie.node import Node, NodeConfig
+from coterie._core.node import Node, NodeConfig
 
 from ._nexmark_events import (
     HOP_S,

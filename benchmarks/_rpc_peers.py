@@ -60,7 +60,7 @@ shop = app.client(Shop)
 
 
 async def serve_coterie(folder: str, **settings: Any) -> str:
-    from coterie.node import Node, NodeConfig
+    from coterie._core.node import Node, NodeConfig
 
     await Node(app, NodeConfig(engine=f"sqlite:///{folder}/bench.db", http="off", **settings)).start()
     return f"sqlite:///{folder}/bench.db"
@@ -68,7 +68,7 @@ async def serve_coterie(folder: str, **settings: Any) -> str:
 
 @asynccontextmanager
 async def call_coterie(engine: str, **settings: Any) -> AsyncIterator[Call]:
-    from coterie.node import NodeConfig
+    from coterie._core.node import NodeConfig
 
     async with app.connect(config=NodeConfig(engine=engine, **settings)):
         yield shop.buy

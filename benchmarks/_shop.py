@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from coterie import Actor, App, Transaction, sleep, step
-from coterie.node import Node, NodeConfig
+from coterie._core.node import Node, NodeConfig
 
 from ._harness import loop_factory
 

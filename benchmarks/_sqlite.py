@@ -13,8 +13,8 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from coterie.engines.sqlite.engine import SqliteEngine, open_engine
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.engines.sqlite.engine import SqliteEngine, open_engine
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 __all__ = ["GET", "KEYS", "SWAP", "UPSERT", "VALUE", "RawWriter", "connect_raw", "open_sqlite"]
 

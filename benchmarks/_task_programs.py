@@ -22,7 +22,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from coterie import App
-from coterie.node import Node, NodeConfig
+from coterie._core.node import Node, NodeConfig
 
 from ._harness import loop_factory
 

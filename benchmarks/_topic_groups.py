@@ -14,7 +14,7 @@ from collections.abc import Awaitable
 import psutil  # type: ignore[import-untyped]
 
 from coterie import App, Event
-from coterie.ports.context import current
+from coterie._core.ports.context import current
 from coterie.testing import Cluster
 
 from ._harness import Sample, loop_factory

@@ -17,8 +17,8 @@ from contextlib import AsyncExitStack
 import msgspec
 
 from coterie import App, Transaction
-from coterie.node import Node, NodeConfig
-from coterie.ports.context import CURRENT
+from coterie._core.node import Node, NodeConfig
+from coterie._core.ports.context import CURRENT
 
 from ._harness import loop_factory
 from ._topic_load import KEYS, PARTITIONS, Load, Order, Publish, order

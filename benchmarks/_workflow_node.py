@@ -19,8 +19,8 @@ from contextlib import asynccontextmanager
 import psutil  # type: ignore[import-untyped]
 
 from coterie import App, now, sleep, step
-from coterie.node import Node, NodeConfig
-from coterie.ports.context import CURRENT
+from coterie._core.node import Node, NodeConfig
+from coterie._core.ports.context import CURRENT
 
 from ._harness import Sample, loop_factory
 

@@ -28,9 +28,9 @@ from functools import partial
 from tempfile import TemporaryDirectory
 
 from coterie import Actor, App, Policy, idempotent
-from coterie.gateway.admin.actors import actors
-from coterie.kernel import Runtime
-from coterie.node import Node, NodeConfig
+from coterie.actors.admin import actors
+from coterie._core.kernel import Runtime
+from coterie._core.node import Node, NodeConfig
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 from .nodes import rate

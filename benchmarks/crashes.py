@@ -19,7 +19,7 @@ from functools import partial
 from uuid import uuid4
 
 from coterie import Actor, App, idempotent, step
-from coterie.testing import lab
+from lab import servers as lab
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, start_node
 

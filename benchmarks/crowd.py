@@ -21,9 +21,9 @@ from typing import Any
 import asyncpg
 import psutil  # type: ignore[import-untyped]
 
-from coterie.node import connect
-from coterie.testing import lab
-from coterie.testing.lab.pooler import Pooler
+from coterie._core.node import connect
+from lab import servers as lab
+from lab.servers.pooler import Pooler
 
 from ._harness import Row, figure, loop_factory, main, worker
 from ._shop import Program, program

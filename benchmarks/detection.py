@@ -15,10 +15,10 @@ from collections.abc import Callable
 from functools import partial
 from itertools import count
 
-from coterie.kernel.detection.config import DetectionConfig
-from coterie.kernel.detection.gossip import Gossip, Send
-from coterie.kernel.detection.messages import State, decode, encode
-from coterie.kernel.detection.table import Known
+from coterie._core.kernel.detection.config import DetectionConfig
+from coterie._core.kernel.detection.gossip import Gossip, Send
+from coterie._core.kernel.detection.messages import State, decode, encode
+from coterie._core.kernel.detection.table import Known
 
 from ._detection_peers import Crowd, OurCrowd, PeerCrowd, have_peer
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns

@@ -22,13 +22,13 @@ from msgspec.msgpack import encode
 
 from coterie import App
 from coterie.crdt import PNCounter, Record, Register
-from coterie.edge import Edge, protocol
-from coterie.edge.connection import connect
-from coterie.engines.tcp.links import TcpLinks
-from coterie.node import Node, NodeConfig
-from coterie.ports.system import SystemEntropy
-from coterie.state.crdt import EMPTY, Entries
-from coterie.state.merged.patches import Patch
+from coterie.replicated.edge import Edge, protocol
+from coterie.replicated.edge.connection import connect
+from coterie._core.engines.tcp.links import TcpLinks
+from coterie._core.node import Node, NodeConfig
+from coterie._core.ports.system import SystemEntropy
+from coterie.replicated.crdt import EMPTY, Entries
+from coterie.replicated.merged.patches import Patch
 from coterie.testing import Cluster
 
 from ._harness import Goal, Row, Sample, compare, main

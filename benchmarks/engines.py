@@ -2,7 +2,7 @@
 
     python -m benchmarks.engines [--quick] [--json]
 
-One real server of each kind, started by `coterie.testing.lab`, with everything synced; values of 100 bytes; a
+One real server of each kind, started by `lab.servers`, with everything synced; values of 100 bytes; a
 read is of 100 records, and no two readers ask for the same page, whose query they could share. `raw` is what
 a person would write with the plain client, see `_engine_peers.py`.
 COTERIE_BENCH_ENGINES=postgres,etcd chooses some.
@@ -17,12 +17,12 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 
-from coterie.node.engines import open_engine
-from coterie.ports import Engine
-from coterie.ports.log import Record
-from coterie.ports.store import Check, Commit, Put
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.testing import lab
+from coterie._core.node.engines import open_engine
+from coterie._core.ports import Engine
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import Check, Commit, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from lab import servers as lab
 
 from ._engine_peers import Etcd, Peer, Postgres, Redis
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns

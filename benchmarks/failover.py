@@ -20,10 +20,10 @@ from typing import Any
 import grpc.aio
 
 from coterie.errors import CoterieError
-from coterie.node.engines import open_engine
-from coterie.ports.store import Commit, Put
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.testing import lab
+from coterie._core.node.engines import open_engine
+from coterie._core.ports.store import Commit, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from lab import servers as lab
 
 from ._failover_peers import raw_writer
 from ._harness import Goal, Row, Sample, compare, loop_factory, main

@@ -23,8 +23,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from coterie.node import Ports
-from coterie.ports.store import Batch, Commit
+from coterie._core.node import Ports
+from coterie._core.ports.store import Batch, Commit
 from coterie.testing.simulation import Members, World
 from coterie.testing.simulation import run as simulate
 from coterie.testing.simulation.nodes import Watch, connected, run_node

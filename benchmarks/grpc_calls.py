@@ -18,10 +18,10 @@ import grpc
 import psutil  # type: ignore[import-untyped]
 from google.protobuf import message_factory
 
-from coterie.gateway import GatewayConfig
-from coterie.gateway.app import Gateway
-from coterie.gateway.grpc.schema import ProtoSchema
-from coterie.gateway.grpc.server import GrpcServer
+from coterie._core.gateway import GatewayConfig
+from coterie._core.gateway.app import Gateway
+from coterie.services.grpc.schema import ProtoSchema
+from coterie.services.grpc.server import GrpcServer
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 from .http import HOST, Backend

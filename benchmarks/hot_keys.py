@@ -23,10 +23,10 @@ from itertools import count
 import asyncpg
 
 from coterie import App, Transaction
-from coterie.kernel import NodeConfig
-from coterie.node import Node
-from coterie.ports.context import CURRENT
-from coterie.testing import lab
+from coterie._core.kernel import NodeConfig
+from coterie._core.node import Node
+from coterie._core.ports.context import CURRENT
+from lab import servers as lab
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 

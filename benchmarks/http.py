@@ -18,8 +18,8 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
-from coterie.calls.services.spec import MethodSpec, ServiceSpec, describe
-from coterie.ports.context import Metadata
+from coterie.services.spec import MethodSpec, ServiceSpec, describe
+from coterie._core.ports.context import Metadata
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 
@@ -55,8 +55,8 @@ class Backend:
     """Calls the service where it stands."""
 
     def __init__(self) -> None:
-        from coterie.calls.services.registry import ErrorRegistry
-        from coterie.ports.system import SystemClock, SystemEntropy
+        from coterie._core.kernel.error_registry import ErrorRegistry
+        from coterie._core.ports.system import SystemClock, SystemEntropy
 
         self.name = "bench"
         self.app_name = "shop"
@@ -96,8 +96,8 @@ class Backend:
 
 
 async def serve_gateway() -> int:
-    from coterie.gateway import GatewayConfig, HttpServer
-    from coterie.ports.system import SystemClock
+    from coterie._core.gateway import GatewayConfig, HttpServer
+    from coterie._core.ports.system import SystemClock
 
     server = HttpServer(Backend(), GatewayConfig(address=f"{HOST}:0"), clock=SystemClock())
     await server.start()

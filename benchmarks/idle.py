@@ -19,7 +19,7 @@ from typing import Any
 import asyncpg
 import psutil  # type: ignore[import-untyped]
 
-from coterie.testing import lab
+from lab import servers as lab
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, worker
 from ._idle_node import app, topics, workflows

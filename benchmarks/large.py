@@ -19,8 +19,8 @@ from coterie import App
 from coterie.crdt import PNCounter
 from coterie.engines.cassandra.config import CassandraConfig
 from coterie.engines.cassandra.session import Session, open_session
-from coterie.node import NodeConfig, connect
-from coterie.testing import lab
+from coterie._core.node import NodeConfig, connect
+from lab import servers as lab
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main
 

@@ -21,7 +21,7 @@ import msgspec
 
 from coterie import App, Topic, Transaction
 from coterie.access import Ledger, verify_receipt
-from coterie.security.ledger.notes import Signer
+from coterie.ledger.notes import Signer
 from coterie.testing import Cluster
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns

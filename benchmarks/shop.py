@@ -39,10 +39,10 @@ import aiohttp
 import asyncpg
 from aiohttp import web
 
-from coterie.testing import lab
-from coterie.testing.lab.linux import die_with_parent
-from coterie.testing.lab.process_tree import destroy
-from coterie.testing.lab.registry import find
+from lab import servers as lab
+from lab.servers.linux import die_with_parent
+from lab.servers.process_tree import destroy
+from lab.servers.registry import find
 
 from ._checkout import Order, on_coterie
 from ._checkout_audit import STOCK, Books, Provider, audit, make_order

@@ -24,11 +24,11 @@ from kazoo.client import KazooClient
 from coterie import App
 from coterie.engines.consul.client import Client
 from coterie.engines.zookeeper.client import Connection
-from coterie.node import Node, NodeConfig, open_engine
-from coterie.ports import Engine
-from coterie.ports.store import Check, Commit, Put
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.testing import lab
+from coterie._core.node import Node, NodeConfig, open_engine
+from coterie._core.ports import Engine
+from coterie._core.ports.store import Check, Commit, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from lab import servers as lab
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns
 from .engines import VALUE, Act, turn

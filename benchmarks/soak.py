@@ -31,7 +31,7 @@ import asyncpg
 import psutil  # type: ignore[import-untyped]
 
 from coterie import CoterieError, idempotency_key
-from coterie.testing import lab
+from lab import servers as lab
 
 from ._harness import Row, figure, loop_factory, main, start_node
 from ._soak_shop import BOOKS, KEPT_S, Declined, Desk, Order, app

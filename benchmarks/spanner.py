@@ -20,10 +20,10 @@ from google.cloud.spanner_v1.services.spanner.transports import SpannerGrpcAsync
 
 from coterie.engines.spanner.config import SpannerConfig
 from coterie.engines.spanner.schema import RECORDS
-from coterie.node import open_engine
-from coterie.ports.store import ABSENT, Check, Commit, Put
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.testing import lab
+from coterie._core.node import open_engine
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from lab import servers as lab
 
 from ._harness import Goal, Row, compare, loop_factory, main, take_turns
 from .engines import VALUE, Act, turn

@@ -19,12 +19,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from coterie.engines.sqlite.engine import SqliteEngine
-from coterie.ports.bindings import Bindings
-from coterie.ports.context import CURRENT, Call
-from coterie.ports.store import Check, Commit, Put
-from coterie.ports.system import SystemEntropy
-from coterie.state.strong import MapBinding, StrongMap
+from coterie._core.engines.sqlite.engine import SqliteEngine
+from coterie._core.ports.bindings import Bindings
+from coterie._core.ports.context import CURRENT, Call
+from coterie._core.ports.store import Check, Commit, Put
+from coterie._core.ports.system import SystemEntropy
+from coterie._core.state.strong import MapBinding, StrongMap
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns
 from ._sqlite import GET, KEYS, SWAP, UPSERT, VALUE, RawWriter, connect_raw, open_sqlite

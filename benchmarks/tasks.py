@@ -31,7 +31,8 @@ from tempfile import NamedTemporaryFile
 
 import psutil  # type: ignore[import-untyped]
 
-from coterie.testing import Cluster, lab
+from coterie.testing import Cluster
+from lab import servers as lab
 
 from . import _task_calls as calls
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker

@@ -24,7 +24,7 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
-from coterie.testing import lab
+from lab import servers as lab
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 from ._topic_groups import CONSUMERS, rebalances

@@ -16,12 +16,12 @@ from typing import TypeGuard
 
 from generate_stub import STUB, stub
 
-from coterie import errors
-from coterie.engines import all_engines, configurations
-from coterie.engines.tcp import TcpWire
-from coterie.kernel.settings.config import OPTIONS
-from coterie.ports import LogGuarantees, StoreGuarantees, WireGuarantees
-from coterie.ports.system import SystemEntropy
+from coterie._core import errors
+from coterie._core.engines import all_engines, configurations
+from coterie._core.engines.tcp import TcpWire
+from coterie._core.kernel.settings.config import OPTIONS
+from coterie._core.ports import LogGuarantees, StoreGuarantees, WireGuarantees
+from coterie._core.ports.system import SystemEntropy
 
 __all__ = ["out_of_date"]
 

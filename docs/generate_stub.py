@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import ParamSpec, TypeVar, TypeVarTuple
 
 from coterie import App
-from coterie.kernel.synchronous import Synchronous, forms
-from coterie.node import Connection
+from coterie._core.kernel.synchronous import Synchronous, forms
+from coterie._core.node import Connection
 from coterie.testing import Cluster
 
 __all__ = ["STUB", "stub"]

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 from coterie import App, gather, step, step_key, wait_for
 from coterie.errors import Conflict, Unavailable
-from coterie.node import Node, NodeConfig
+from coterie._core.node import Node, NodeConfig
 
 app = App("agent")
 

@@ -35,10 +35,10 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-from coterie.engines import find_engine, keeps_events
-from coterie.ports import mask_url
-from coterie.testing import lab
-from coterie.testing.lab.linux import die_with_parent
+from coterie._core.engines import find_engine, keeps_events
+from coterie._core.ports import mask_url
+from lab import servers as lab
+from lab.servers.linux import die_with_parent
 
 SHOP = Path(__file__).with_name("shop.py")
 BUSY_SHOP = SHOP.with_name("busy_shop.py")

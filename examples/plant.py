@@ -21,7 +21,7 @@ from datetime import UTC, datetime, timedelta
 
 from coterie import App
 from coterie.crdt import PNCounter, Record, Register
-from coterie.edge import this_edge
+from coterie.replicated.edge import this_edge
 
 app = App("plant")
 

@@ -23,8 +23,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from coterie import App, CoterieError, Policy, Retry, idempotent
-from coterie.calls.resilience import AdaptiveLimitConfig, BreakerConfig, RetryBudgetConfig
-from coterie.gateway.html import Markup, Timeline
+from coterie.services.resilience import AdaptiveLimitConfig, BreakerConfig, RetryBudgetConfig
+from coterie._core.gateway.html import Markup, Timeline
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn

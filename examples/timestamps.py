@@ -30,7 +30,7 @@ from opentimestamps.core.timestamp import DetachedTimestampFile, Timestamp
 
 from coterie import App, sleep, step
 from coterie.errors import AlreadyExists, CorruptData, Unavailable
-from coterie.security.ledger import Checkpoint
+from coterie.ledger import Checkpoint
 
 app = App("timestamps")
 log = logging.getLogger("timestamps")

@@ -28,8 +28,8 @@ from typing import Any, Literal
 import pytest
 from requirements import NOT_TESTED, not_tested
 
-from coterie.testing.lab import LabError
-from coterie.testing.lab.registry import PLATFORMS, PROGRAMS, find
+from lab.servers import LabError
+from lab.servers.registry import PLATFORMS, PROGRAMS, find
 
 Tier = Literal["fast", "slow", "all"]
 TARGETS: dict[Tier, str] = {"fast": "make test", "slow": "make test-slow", "all": "make test-all"}

@@ -13,7 +13,7 @@ from typing import NoReturn
 
 import pytest
 
-from coterie.testing.lab.namespaces import find_obstacle
+from lab.servers.namespaces import find_obstacle
 
 NOT_TESTED = "NOT TESTED"
 

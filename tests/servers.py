@@ -13,8 +13,8 @@ from contextlib import AbstractAsyncContextManager
 from itertools import count
 from typing import Any, TypeVar, cast
 
-from coterie.testing import lab
-from coterie.testing.lab.pooler import Pooler
+from lab import servers as lab
+from lab.servers.pooler import Pooler
 
 T = TypeVar("T")
 A = TypeVar("A", bound=AbstractAsyncContextManager[Any])

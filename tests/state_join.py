@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coterie.state.crdt import Entries, VersionVector
+from coterie.replicated.crdt import Entries, VersionVector
 
 
 def merge(ours: Entries, we_saw: VersionVector, theirs: Entries, they_saw: VersionVector) -> Entries:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from coterie.ports.store import Store
+from coterie._core.ports.store import Store
 
 
 class WrappedStore:

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from coterie import App, CoterieError, StrongMap
 from coterie.errors import Unavailable
-from coterie.node import Connection, Node, connect
-from coterie.ports.store import Commit, Entry, Store
+from coterie._core.node import Connection, Node, connect
+from coterie._core.ports.store import Commit, Entry, Store
 from coterie.testing import Cluster
 from coterie.testing.simulation import World
 from coterie.testing.simulation.world import run

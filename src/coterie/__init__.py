@@ -14,42 +14,19 @@ Run it with `coterie run shop:app`. More names are in `coterie.errors`, `coterie
 `coterie.types` and `coterie.testing`.
 """
 
-from .calls.resilience import Policy, Retry, deadline, idempotency_key
-from .calls.services import (
-    Replicated,
-    cacheable,
-    fallback,
-    idempotent,
-    last_good,
-    limit,
-    policy,
-    priority,
-    quorum,
-)
+from .services.resilience import Policy, Retry, deadline, idempotency_key
+from .services import Replicated, cacheable, fallback, idempotent, last_good, limit, policy, priority, quorum
 from .errors import CoterieError
 from .events import Event, Hopping, Latest, SessionWindow, Sliding, Topic, Tumbling
-from .kernel.executions import once
-from .node.app import App
-from .state.coordination import Lease
-from .state.merged.maps import MergedMap
-from .state.strong import StrongMap, Transaction
-from .version import __version__ as __version__
-from .work.actors import Actor, reentrant
-from .work.schedules import SchedulePolicy, Tick
-from .work.workflows import (
-    Handle,
-    Task,
-    Workflow,
-    current_run,
-    first,
-    gather,
-    now,
-    patched,
-    sleep,
-    step,
-    step_key,
-    wait_for,
-)
+from ._core.kernel.executions import once
+from ._core.node.app import App
+from ._core.state.coordination import Lease
+from .replicated.merged.maps import MergedMap
+from ._core.state.strong import StrongMap, Transaction
+from ._core.version import __version__ as __version__
+from .actors import Actor, reentrant
+from ._core.work.schedules import SchedulePolicy, Tick
+from ._core.work.workflows import Handle, Task, Workflow, current_run, first, gather, now, patched, sleep, step, step_key, wait_for
 
 __all__ = [
     "Actor",

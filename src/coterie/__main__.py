@@ -2,7 +2,7 @@
 
 import gc
 
-from . import cli
+from ._core import cli
 
 __all__ = ["main"]
 

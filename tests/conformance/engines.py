@@ -12,15 +12,15 @@ from typing import TypeVar
 
 from servers import fresh_name, pooler, shared
 
-from coterie.engines import configurations
-from coterie.engines.memory.network import MemoryNetwork
-from coterie.engines.tcp import TcpWire
-from coterie.node.engines import open_engine
-from coterie.ports import Clock, Entropy, LogGuarantees, Store, StoreGuarantees, Wire
-from coterie.ports.store import Commit
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.testing.conformance import LogFixture, StoreFixture, WireFixture, log_fixture, store_fixture
-from coterie.testing.lab.registry import SERVERS
+from coterie._core.engines import configurations
+from coterie._core.engines.memory.network import MemoryNetwork
+from coterie._core.engines.tcp import TcpWire
+from coterie._core.node.engines import open_engine
+from coterie._core.ports import Clock, Entropy, LogGuarantees, Store, StoreGuarantees, Wire
+from coterie._core.ports.store import Commit
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from lab.conformance import LogFixture, StoreFixture, WireFixture, log_fixture, store_fixture
+from lab.servers.registry import SERVERS
 
 T = TypeVar("T")
 StoreFactory = Callable[[Path], AbstractAsyncContextManager[StoreFixture]]

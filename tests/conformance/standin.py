@@ -11,10 +11,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from coterie.engines.memory.log import MemoryLog
-from coterie.engines.memory.store import MemoryStore
-from coterie.ports import Durability, Log, LogGuarantees, Scope, Store, StoreGuarantees
-from coterie.ports.system import SystemClock
+from coterie._core.engines.memory.log import MemoryLog
+from coterie._core.engines.memory.store import MemoryStore
+from coterie._core.ports import Durability, Log, LogGuarantees, Scope, Store, StoreGuarantees
+from coterie._core.ports.system import SystemClock
 
 
 @dataclass

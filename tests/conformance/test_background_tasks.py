@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from coterie.errors import Unavailable
-from coterie.ports.background import Background
-from coterie.ports.store import Commit, Put, Store, Watch
+from coterie._core.ports.background import Background
+from coterie._core.ports.store import Commit, Put, Store, Watch
 
 from .engines import STORES
 

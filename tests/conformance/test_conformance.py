@@ -8,20 +8,8 @@ from typing import Any
 
 import pytest
 
-from coterie.ports import Clock, Entropy
-from coterie.testing.conformance import (
-    Check,
-    ClockSuite,
-    EntropySuite,
-    LogFixture,
-    LogSuite,
-    StoreFixture,
-    StoreSuite,
-    Suite,
-    WireFixture,
-    WireSuite,
-    run_check,
-)
+from coterie._core.ports import Clock, Entropy
+from lab.conformance import Check, ClockSuite, EntropySuite, LogFixture, LogSuite, StoreFixture, StoreSuite, Suite, WireFixture, WireSuite, run_check
 
 from .engines import CLOCKS, ENTROPIES, LOGS, NOT_PROMISED, STORES, WIRES
 

@@ -9,9 +9,9 @@ from contextlib import suppress
 import pytest
 from servers import shared
 
-from coterie.node.engines import open_engine
-from coterie.ports.store import Commit, Put
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.node.engines import open_engine
+from coterie._core.ports.store import Commit, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 from .engines import server_url
 

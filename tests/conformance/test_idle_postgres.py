@@ -14,12 +14,12 @@ import asyncpg
 import pytest
 from servers import fresh_name, shared
 
-from coterie.engines.postgres.engine import PostgresEngine, open_engine
-from coterie.engines.postgres.hints import checksum
+from coterie._core.engines.postgres.engine import PostgresEngine, open_engine
+from coterie._core.engines.postgres.hints import checksum
 from coterie.errors import NotFound
-from coterie.ports.log import Record
-from coterie.ports.store import Commit, Put, Watch
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import Commit, Put, Watch
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 from .engines import pooled_url
 

@@ -9,15 +9,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coterie.ports.store import Commit, Put
-from coterie.testing.conformance import (
-    LogFixture,
-    LogSuite,
-    StoreFixture,
-    StoreSuite,
-    Violation,
-    run_check,
-)
+from coterie._core.ports.store import Commit, Put
+from lab.conformance import LogFixture, LogSuite, StoreFixture, StoreSuite, Violation, run_check
 
 from .standin import DiskLog, DiskLogs, DiskStore, DiskStores
 

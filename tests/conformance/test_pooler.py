@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from coterie.errors import InvalidConfiguration
-from coterie.node.engines import open_engine
-from coterie.ports.store import Commit, Put
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.node.engines import open_engine
+from coterie._core.ports.store import Commit, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 from .engines import pooled_url
 

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from coterie.node.engines import open_engine
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.ports.usage import queues_of
+from coterie._core.node.engines import open_engine
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.ports.usage import queues_of
 
 from .engines import server_url
 

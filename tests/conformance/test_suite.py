@@ -10,20 +10,8 @@ from typing import Any
 
 import pytest
 
-from coterie.testing.conformance import (
-    Check,
-    ClockSuite,
-    EntropySuite,
-    LogSuite,
-    Report,
-    StoreSuite,
-    Suite,
-    Violation,
-    WireSuite,
-    run_check,
-    run_suite,
-)
-from coterie.testing.conformance.suite import check
+from lab.conformance import Check, ClockSuite, EntropySuite, LogSuite, Report, StoreSuite, Suite, Violation, WireSuite, run_check, run_suite
+from lab.conformance.suite import check
 
 SUITES = [StoreSuite(), LogSuite(), WireSuite(), ClockSuite(), EntropySuite()]
 

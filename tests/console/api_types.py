@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from coterie.gateway.admin.registry import Preview, endpoints
+from coterie._core.gateway.admin.registry import Preview, endpoints
 
 OUTPUT = Path(__file__).parents[2] / "build" / "console" / "api.d.ts"
 

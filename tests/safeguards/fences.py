@@ -7,17 +7,17 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coterie.engines.memory.store import MemoryStore
-from coterie.kernel.claims import Claim
-from coterie.kernel.partitions.groups import Ownership
-from coterie.ports.store import ABSENT, Check, Commit
-from coterie.state.coordination import Lease, queueing
-from coterie.state.coordination.lock_machine import Granted, Removed, Waiting
-from coterie.state.strong.draft import Draft
-from coterie.state.strong.two_phase import Decision
-from coterie.work.actors.saving import Saver
-from coterie.work.schedules import runner
-from coterie.work.workflows import ownership
+from coterie._core.engines.memory.store import MemoryStore
+from coterie._core.kernel.claims import Claim
+from coterie._core.kernel.partitions.groups import Ownership
+from coterie._core.ports.store import ABSENT, Check, Commit
+from coterie._core.state.coordination import Lease, queueing
+from coterie._core.state.coordination.lock_machine import Granted, Removed, Waiting
+from coterie._core.state.strong.draft import Draft
+from coterie.two_phase.coordinator import Decision
+from coterie.actors.saving import Saver
+from coterie._core.work.schedules import runner
+from coterie._core.work.workflows import ownership
 
 from .switches import safeguard
 from .wrapping import around

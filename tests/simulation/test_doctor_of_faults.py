@@ -9,10 +9,10 @@ from contextlib import suppress
 import pytest
 
 from coterie import Actor, App, CoterieError, deadline
-from coterie.gateway.admin.diagnosis import Finding
-from coterie.gateway.admin.doctor import doctor
-from coterie.kernel.questions import TIMEOUT_S
-from coterie.node import NodeConfig, connect
+from coterie._core.gateway.admin.diagnosis import Finding
+from coterie._core.gateway.admin.doctor import doctor
+from coterie._core.kernel.questions import TIMEOUT_S
+from coterie._core.node import NodeConfig, connect
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import open_ports, run_node
 from coterie.testing.simulation.standin import StandIn

@@ -16,12 +16,12 @@ from virtual import FaultyCluster, deploy, virtual
 
 from coterie import App, CoterieError, Retry, deadline, step
 from coterie.errors import Unavailable
-from coterie.gateway.admin.diagnosis import Finding
-from coterie.gateway.admin.doctor import doctor
-from coterie.gateway.admin.logs import errors
-from coterie.ports import Store
+from coterie._core.gateway.admin.diagnosis import Finding
+from coterie._core.gateway.admin.doctor import doctor
+from coterie._core.gateway.admin.logs import errors
+from coterie._core.ports import Store
 from coterie.testing import Cluster
-from coterie.testing.conformance.store.fixture import contents, put_all
+from lab.conformance.store.fixture import contents, put_all
 
 
 class SoldOut(Exception):

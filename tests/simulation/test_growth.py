@@ -14,14 +14,14 @@ from msgspec.structs import replace
 from virtual import FaultyCluster, until, virtual
 
 from coterie import App, Transaction, step
-from coterie.engines.memory.store import MemoryStore
-from coterie.engines.tcp import TcpWire, WireConfig
-from coterie.kernel.members import Member, members_of
-from coterie.kernel.questions import PING
-from coterie.node import Node, NodeConfig
-from coterie.ports.context import current
-from coterie.ports.store import Commit, Put
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.engines.memory.store import MemoryStore
+from coterie._core.engines.tcp import TcpWire, WireConfig
+from coterie._core.kernel.members import Member, members_of
+from coterie._core.kernel.questions import PING
+from coterie._core.node import Node, NodeConfig
+from coterie._core.ports.context import current
+from coterie._core.ports.store import Commit, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 MANY = 12
 """So many nodes that most of them have no chores."""

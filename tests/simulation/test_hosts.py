@@ -13,13 +13,13 @@ import httpx
 import pytest
 
 from coterie import App
-from coterie.engines.memory.store import MemoryStore
-from coterie.engines.tcp import TcpWire
+from coterie._core.engines.memory.store import MemoryStore
+from coterie._core.engines.tcp import TcpWire
 from coterie.errors import AlreadyExists, Unavailable
-from coterie.kernel import Ports
-from coterie.kernel.membership import block
-from coterie.node import Node, NodeConfig, connect
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.kernel import Ports
+from coterie._core.kernel.membership import block
+from coterie._core.node import Node, NodeConfig, connect
+from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.testing.simulation import World
 from coterie.testing.simulation.world import run
 

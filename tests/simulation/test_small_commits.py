@@ -19,19 +19,19 @@ from virtual import FaultyCluster, deploy, entries, until, virtual
 
 from coterie import Actor, App, Retry, Sliding, idempotent, step
 from coterie.crdt import Register
-from coterie.engines.memory import store as memory
-from coterie.engines.memory.engine import MemoryEngine
-from coterie.engines.memory.watches import MemoryWatch
+from coterie._core.engines.memory import store as memory
+from coterie._core.engines.memory.engine import MemoryEngine
+from coterie._core.engines.memory.watches import MemoryWatch
 from coterie.errors import Overloaded, TooLarge
-from coterie.node import opening
-from coterie.ports.log import Record
-from coterie.ports.queue import Message
-from coterie.ports.store import Batch, Commit, Put, StoreGuarantees, validate_commit
-from coterie.ports.system import SystemClock
-from coterie.state.coordination.inspection import force_release
-from coterie.testing.verify.target import Target
-from coterie.work.workflows.history import fork
-from coterie.work.workflows.runs import Runs
+from coterie._core.node import opening
+from coterie._core.ports.log import Record
+from coterie._core.ports.queue import Message
+from coterie._core.ports.store import Batch, Commit, Put, StoreGuarantees, validate_commit
+from coterie._core.ports.system import SystemClock
+from coterie._core.state.coordination.inspection import force_release
+from lab.verify.target import Target
+from coterie._core.work.workflows.history import fork
+from coterie._core.work.workflows.runs import Runs
 from simulation.topics.numbers_topic import collect, values
 
 MANY = 130

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from coterie.engines.tcp import TcpWire
+from coterie._core.engines.tcp import TcpWire
 from coterie.errors import Outcome, Unavailable
-from coterie.ports import Log, Store, Wire
-from coterie.ports.store import Commit, Put
-from coterie.ports.system import SystemEntropy
-from coterie.testing.conformance import LogSuite, StoreSuite, WireSuite, run_check
+from coterie._core.ports import Log, Store, Wire
+from coterie._core.ports.store import Commit, Put
+from coterie._core.ports.system import SystemEntropy
+from lab.conformance import LogSuite, StoreSuite, WireSuite, run_check
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.standin import StandIn, StandInClient, Weakness
 

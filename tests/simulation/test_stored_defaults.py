@@ -11,7 +11,7 @@ from virtual import deploy, virtual
 
 from coterie import Actor, App, sleep, step
 from coterie.events.formats import Json
-from coterie.ports.codec import canonical, codec_for
+from coterie._core.ports.codec import canonical, codec_for
 from coterie.testing import Cluster
 
 KINDS = ("dataclass", "struct", "array", "model")

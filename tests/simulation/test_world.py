@@ -22,7 +22,7 @@ from typing import Any
 import pytest
 
 from coterie.errors import InvalidArgument
-from coterie.ports.system import SystemClock
+from coterie._core.ports.system import SystemClock
 from coterie.testing.simulation import ProcessFailed, Refused, World, run
 
 BEGINNING = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)

@@ -12,8 +12,8 @@ from virtual import FaultyCluster, until, virtual
 
 from coterie import Actor, App, Transaction, now, sleep, step, wait_for
 from coterie.errors import DeadlineExceeded
-from coterie.kernel.clock import ClusterClock
-from coterie.node import Node
+from coterie._core.kernel.clock import ClusterClock
+from coterie._core.node import Node
 from simulation.topics.numbers_topic import DAY_S, WrongClock
 
 DELAY_S = 30

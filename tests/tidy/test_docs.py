@@ -12,7 +12,7 @@ import pytest
 
 import coterie.errors
 from coterie import access, crdt, types
-from coterie.cli.main import _cli
+from coterie._core.cli.main import _cli
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 from requirements import program
 
-from coterie.testing.lab import LabError, find
+from lab.servers import LabError, find
 
 def fails_once(name):
     first = not Path(name).exists()

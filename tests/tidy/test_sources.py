@@ -17,8 +17,8 @@ import grimp
 import pytest
 
 import coterie
-from coterie.engines import all_engines
-from coterie.kernel.settings.config import DEFAULT_URL
+from coterie._core.engines import all_engines
+from coterie._core.kernel.settings.config import DEFAULT_URL
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "src" / "coterie"

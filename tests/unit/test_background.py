@@ -10,7 +10,7 @@ import pytest
 from virtual import virtual
 
 from coterie.errors import Unavailable
-from coterie.ports.background import Background, backoff_s, cancel_and_wait, wait_at_most
+from coterie._core.ports.background import Background, backoff_s, cancel_and_wait, wait_at_most
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from django.apps import AppConfig
 from django.conf import settings
 from django.utils.module_loading import autodiscover_modules
 
-from ..errors import InvalidConfiguration
+from coterie.errors import InvalidConfiguration
 from .project import SIMULATED, app, app_name
 
 __all__ = ["CoterieConfig"]

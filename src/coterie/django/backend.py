@@ -25,15 +25,15 @@ from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
 
-from ..errors import CoterieError, InvalidArgument, NotFound
-from ..kernel.synchronous import in_thread
-from ..ports.context import current
-from ..ports.system import SystemClock, SystemEntropy
-from ..work.tables.letters import arguments_in, lane_of
-from ..work.workflows import Handle, Queue
-from ..work.workflows.records import Status
-from ..work.workflows.steps import step_here
-from ..work.workflows.workload import THREADS
+from coterie.errors import CoterieError, InvalidArgument, NotFound
+from coterie._core.kernel.synchronous import in_thread
+from coterie._core.ports.context import current
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.work.tables.letters import arguments_in, lane_of
+from coterie._core.work.workflows import Handle, Queue
+from coterie._core.work.workflows.records import Status
+from coterie._core.work.workflows.steps import step_here
+from coterie._core.work.workflows.workload import THREADS
 from .models import Outbox
 from .project import app, db
 

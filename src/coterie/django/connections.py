@@ -14,10 +14,10 @@ from asgiref.sync import sync_to_async
 from django.db import DatabaseError, close_old_connections, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from ..errors import InvalidConfiguration
-from ..ports.background import Background
-from ..ports.system import SystemEntropy
-from ..work.tables.connector import Trouble, trouble_of
+from coterie.errors import InvalidConfiguration
+from coterie._core.ports.background import Background
+from coterie._core.ports.system import SystemEntropy
+from coterie._core.work.tables.connector import Trouble, trouble_of
 
 __all__ = [
     "Shared",

@@ -6,7 +6,7 @@ import django
 from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.db import connections
 
-from ..errors import InvalidConfiguration
+from coterie.errors import InvalidConfiguration
 from .project import app
 
 __all__ = ["app"]

@@ -7,11 +7,11 @@ from typing import Any, ParamSpec, Protocol, TypeVar, overload
 
 from asgiref.sync import sync_to_async
 
-from ..node import App
-from ..work.tables import BaseTables, SqlStep
-from ..work.tables.connector import Isolation
-from ..work.tables.tables import AnyHandle, AnyTopic, Startable
-from ..work.workflows import Handle, Signal
+from coterie._core.node import App
+from coterie._core.work.tables import BaseTables, SqlStep
+from coterie._core.work.tables.connector import Isolation
+from coterie._core.work.tables.tables import AnyHandle, AnyTopic, Startable
+from coterie._core.work.workflows import Handle, Signal
 from .connector import DjangoConnector
 
 __all__ = ["DjangoTables"]

@@ -19,10 +19,10 @@ from unittest.mock import patch
 from asgiref.sync import SyncToAsync
 from django.db import connections
 
-from ..errors import InvalidConfiguration, NotRunning
-from ..kernel.synchronous.portal import Portal
-from ..ports.threads import Threads
-from ..testing import Cluster
+from coterie.errors import InvalidConfiguration, NotRunning
+from coterie._core.kernel.synchronous.portal import Portal
+from coterie._core.ports.threads import Threads
+from coterie.testing import Cluster
 from .connections import Shared, in_transaction
 from .project import app
 

@@ -11,9 +11,9 @@ from typing import TypeVar
 
 import msgspec
 
-from ..errors import CoterieError, Outcome, Overloaded, Unavailable
-from ..ports.background import cancel_and_wait
-from ..ports.log import Record
+from coterie.errors import CoterieError, Outcome, Overloaded, Unavailable
+from coterie._core.ports.background import cancel_and_wait
+from coterie._core.ports.log import Record
 
 __all__ = ["MAX_APPEND_BYTES", "Appender", "chunks", "size_of"]
 

@@ -8,16 +8,16 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from ..errors import Unsupported
-from ..kernel import Block, Declarations, NodeConfig, Requirement, Runtime
-from ..kernel.partitions.groups import Groups, Ownership, Unit, Worker
-from ..kernel.telemetry import Counter, Family, Key, Meter, Reading, gauge
-from ..ports import Queue
-from ..ports.background import Background
-from ..ports.codec import fingerprint
-from ..ports.external import ExternalTopic
-from ..ports.store import Entry
-from ..ports.usage import Usage, queues_of
+from coterie.errors import Unsupported
+from coterie._core.kernel import Block, Declarations, NodeConfig, Requirement, Runtime
+from coterie._core.kernel.partitions.groups import Groups, Ownership, Unit, Worker
+from coterie._core.kernel.telemetry import Counter, Family, Key, Meter, Reading, gauge
+from coterie._core.ports import Queue
+from coterie._core.ports.background import Background
+from coterie._core.ports.codec import fingerprint
+from coterie._core.ports.external import ExternalTopic
+from coterie._core.ports.store import Entry
+from coterie._core.ports.usage import Usage, queues_of
 from .checkpoints import fix_start
 from .consumer import Consumer
 from .delegation import assist

@@ -17,13 +17,13 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from ..errors import Conflict, Outcome, outcome_of
-from ..kernel import Execution, Journal, Owner, Runtime, Step, StepRecord
-from ..kernel.commits import in_parts
-from ..kernel.executions import OUTAGES, SUSPECT, FinalStep, outage_pause_s, patiently
-from ..kernel.partitions.groups import Ownership
-from ..ports.log import Stored
-from ..ports.store import ABSENT, Check, Commit, Put
+from coterie.errors import Conflict, Outcome, outcome_of
+from coterie._core.kernel import Execution, Journal, Owner, Runtime, Step, StepRecord
+from coterie._core.kernel.commits import in_parts
+from coterie._core.kernel.executions import OUTAGES, SUSPECT, FinalStep, outage_pause_s, patiently
+from coterie._core.kernel.partitions.groups import Ownership
+from coterie._core.ports.log import Stored
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
 from .events import encode, journal_of
 from .keys import Keys
 from .parked import PARKED, REPLAY, ParkedJournal

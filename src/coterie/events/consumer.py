@@ -19,14 +19,14 @@ from typing import NoReturn
 import msgspec
 from msgspec.structs import astuple, replace
 
-from ..errors import Conflict, Diverged, Overloaded, Parked, TooLarge
-from ..kernel import Runtime
-from ..kernel.executions import MANY_OUTAGES, OUTAGES, SUSPECT, Again, Failed, Tries, is_outage, patiently
-from ..kernel.partitions.groups import Ownership
-from ..kernel.telemetry.logs import unexpected
-from ..ports.background import Background
-from ..ports.store import Commit
-from ..ports.threads import STARTED, Started
+from coterie.errors import Conflict, Diverged, Overloaded, Parked, TooLarge
+from coterie._core.kernel import Runtime
+from coterie._core.kernel.executions import MANY_OUTAGES, OUTAGES, SUSPECT, Again, Failed, Tries, is_outage, patiently
+from coterie._core.kernel.partitions.groups import Ownership
+from coterie._core.kernel.telemetry.logs import unexpected
+from coterie._core.ports.background import Background
+from coterie._core.ports.store import Commit
+from coterie._core.ports.threads import STARTED, Started
 from .checkpoints import PARENT_POLL_S, Checkpoint, EventExecution, done_step, owed_keys
 from .delegation import AssistantDied, delegate, is_on_a_thread
 from .events import journal_of

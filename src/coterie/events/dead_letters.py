@@ -14,11 +14,11 @@ from typing import Any
 
 import msgspec
 
-from ..errors import Conflict, NotFound, TooLarge
-from ..kernel import Runtime, read_all
-from ..kernel.commits import erase
-from ..ports.log import Bounds, Record, Stored
-from ..ports.store import ABSENT, Check, Commit, Put
+from coterie.errors import Conflict, NotFound, TooLarge
+from coterie._core.kernel import Runtime, read_all
+from coterie._core.kernel.commits import erase
+from coterie._core.ports.log import Bounds, Record, Stored
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
 from .events import ID, JOURNAL, OMITTED, ONLY, default_id, header, number_of
 from .keys import RELAY, Keys
 from .letters import CALL, FAILURE

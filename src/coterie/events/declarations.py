@@ -7,10 +7,10 @@ from datetime import datetime
 from functools import partial
 from typing import Any, TypeVar
 
-from ..errors import InvalidConfiguration
-from ..kernel.declarations import Declarations
-from ..kernel.rules import Who
-from ..state.strong import StrongMap, Transaction
+from coterie.errors import InvalidConfiguration
+from coterie._core.kernel.declarations import Declarations
+from coterie.access.rules import Who
+from coterie._core.state.strong import StrongMap, Transaction
 from .formats import Format
 from .topic import Subscription, Topic
 from .views import Hopping, Latest, SessionWindow, Sliding, Source, Tumbling, View, fold_over, join_over

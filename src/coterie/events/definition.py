@@ -7,18 +7,12 @@ from collections.abc import Callable
 from typing import Generic, TypeVar
 from urllib.parse import urlsplit
 
-from ..errors import (
-    CoterieError,
-    InvalidArgument,
-    InvalidConfiguration,
-    Outcome,
-    Unavailable,
-)
-from ..kernel import checked_name
-from ..ports.codec import PLAIN_PAYLOADS, Codec, PayloadHook, UndecodablePayload, codec_for, type_name
-from ..ports.external import TOMBSTONE
-from ..ports.log import Record
-from ..ports.ranges import Range
+from coterie.errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable
+from coterie._core.kernel import checked_name
+from coterie._core.ports.codec import PLAIN_PAYLOADS, Codec, PayloadHook, UndecodablePayload, codec_for, type_name
+from coterie._core.ports.external import TOMBSTONE
+from coterie._core.ports.log import Record
+from coterie._core.ports.ranges import Range
 from .formats import Format, Json, MessagePack, when_ready
 
 __all__ = ["TopicDefinition", "check_plain_functions"]

@@ -8,10 +8,10 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from ..errors import InvalidArgument
-from ..ports.codec import record_decoder
-from ..ports.external import ESCAPE, TOMBSTONE, as_bytes
-from ..ports.log import Record, Stored
+from coterie.errors import InvalidArgument
+from coterie._core.ports.codec import record_decoder
+from coterie._core.ports.external import ESCAPE, TOMBSTONE, as_bytes
+from coterie._core.ports.log import Record, Stored
 
 __all__ = [
     "JOURNAL",

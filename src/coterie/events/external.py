@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from ..errors import Conflict, CoterieError, InvalidConfiguration, Outcome, Unavailable, Unsupported
-from ..kernel import Runtime
-from ..ports.background import Background
-from ..ports.external import ExternalTopic
-from ..ports.log import Bounds, LogGuarantees, Record, Segment, Stored
-from ..ports.store import ABSENT, Check, Commit, Put
+from coterie.errors import Conflict, CoterieError, InvalidConfiguration, Outcome, Unavailable, Unsupported
+from coterie._core.kernel import Runtime
+from coterie._core.ports.background import Background
+from coterie._core.ports.external import ExternalTopic
+from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment, Stored
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
 from .definition import TopicDefinition
 from .events import ID, RESERVED, escaped, header, unescaped
 from .keys import Keys

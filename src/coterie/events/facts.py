@@ -10,13 +10,13 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from ..errors import CoterieError
-from ..kernel import Runtime, read_all
-from ..kernel.membership import MembershipBlock
-from ..kernel.partitions.groups import Groups, Ownership
-from ..kernel.telemetry import Family, gauges
-from ..ports.background import Background
-from ..ports.log import Bounds
+from coterie.errors import CoterieError
+from coterie._core.kernel import Runtime, read_all
+from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.kernel.partitions.groups import Groups, Ownership
+from coterie._core.kernel.telemetry import Family, gauges
+from coterie._core.ports.background import Background
+from coterie._core.ports.log import Bounds
 from .consumer import Consumer
 from .keys import Keys
 from .native import NativeConsumer

@@ -8,8 +8,8 @@ from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from typing import NoReturn
 
-from ..errors import NotFound
-from ..ports.log import Segment
+from coterie.errors import NotFound
+from coterie._core.ports.log import Segment
 from .appending import size_of
 from .handling import Handler
 from .positions import Mark, replaced_from

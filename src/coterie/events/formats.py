@@ -14,10 +14,10 @@ from urllib.parse import quote
 
 import msgspec
 
-from ..errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
-from ..ports.codec import UNREADABLE, Codec, type_name
-from ..ports.engine import EngineDescriptor
-from ..ports.log import Record
+from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
+from coterie._core.ports.codec import UNREADABLE, Codec, type_name
+from coterie._core.ports.engine import EngineDescriptor
+from coterie._core.ports.log import Record
 
 __all__ = ["CloudEvents", "Format", "Headers", "Json", "MessagePack", "Pending", "Raw", "when_ready"]
 

@@ -11,17 +11,17 @@ from typing import Any
 
 import msgspec
 
-from ..errors import InvalidArgument, Outcome, Unavailable
-from ..kernel import Operation, Runtime
-from ..kernel.executions import Again
-from ..kernel.membership import MembershipBlock
-from ..kernel.telemetry import Counter, Meter
-from ..kernel.telemetry.logs import unexpected
-from ..kernel.telemetry.tracing import Span, is_tracing
-from ..ports.codec import UNREADABLE
-from ..ports.context import CURRENT, Call, Metadata
-from ..ports.log import Stored
-from ..ports.store import Put
+from coterie.errors import InvalidArgument, Outcome, Unavailable
+from coterie._core.kernel import Operation, Runtime
+from coterie._core.kernel.executions import Again
+from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.kernel.telemetry import Counter, Meter
+from coterie._core.kernel.telemetry.logs import unexpected
+from coterie._core.kernel.telemetry.tracing import Span, is_tracing
+from coterie._core.ports.codec import UNREADABLE
+from coterie._core.ports.context import CURRENT, Call, Metadata
+from coterie._core.ports.log import Stored
+from coterie._core.ports.store import Put
 from .checkpoints import EventExecution
 from .events import JOURNAL, SEEN, event_of, header, time_of
 from .letters import letter_of

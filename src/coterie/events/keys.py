@@ -15,8 +15,8 @@ writer/<topic>                          the secret that signs the headers of thi
 
 from __future__ import annotations
 
-from ..kernel.names import quoted
-from ..kernel.partitions.keys import MOSTLY_IDLE, GroupKeys
+from coterie._core.kernel.names import quoted
+from coterie._core.kernel.partitions.keys import MOSTLY_IDLE, GroupKeys
 
 __all__ = ["INBOX", "RELAY", "SENDING", "Keys"]
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import traceback
 
-from ..kernel.telemetry.logs import redact
-from ..ports.log import Record
-from ..ports.store import Store
+from coterie._core.kernel.telemetry.logs import redact
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import Store
 from .events import OMITTED, PARTITION, RESERVED, TIME, encode
 
 __all__ = ["CALL", "FAILURE", "letter_of"]

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import math
 
-from ..errors import Unavailable
-from ..kernel import Runtime
-from ..ports import Log
-from ..ports.log import Record
+from coterie.errors import Unavailable
+from coterie._core.kernel import Runtime
+from coterie._core.ports import Log
+from coterie._core.ports.log import Record
 
 __all__ = ["LogClock"]
 

@@ -12,12 +12,12 @@ import logging
 
 import msgspec
 
-from ..errors import CoterieError, Unsupported
-from ..kernel import Runtime
-from ..kernel.partitions.groups import Groups, Ownership
-from ..ports.background import Background
-from ..ports.external import GroupMember, HasGroups
-from ..ports.store import Commit, Put
+from coterie.errors import CoterieError, Unsupported
+from coterie._core.kernel import Runtime
+from coterie._core.kernel.partitions.groups import Groups, Ownership
+from coterie._core.ports.background import Background
+from coterie._core.ports.external import GroupMember, HasGroups
+from coterie._core.ports.store import Commit, Put
 from .consumer import Consumer
 from .events import encode
 from .keys import Keys

@@ -8,15 +8,15 @@ from collections.abc import Callable, Container
 from contextlib import suppress
 from functools import partial
 
-from ..errors import CoterieError, InvalidArgument, Overloaded
-from ..kernel import Runtime, read_all
-from ..kernel.clock import ClusterClock
-from ..kernel.membership import MembershipBlock
-from ..kernel.questions import Question
-from ..kernel.timers import timer_key
-from ..ports.background import Background
-from ..ports.log import Record
-from ..ports.store import Put
+from coterie.errors import CoterieError, InvalidArgument, Overloaded
+from coterie._core.kernel import Runtime, read_all
+from coterie._core.kernel.clock import ClusterClock
+from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.kernel.questions import Question
+from coterie._core.kernel.timers import timer_key
+from coterie._core.ports.background import Background
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import Put
 from .events import ID, encode, read_outgoing, with_header
 from .keys import RELAY, Keys
 

@@ -10,9 +10,9 @@ from typing import Any, Literal, TypeAlias
 
 import msgspec
 
-from ..errors import InvalidArgument, InvalidConfiguration
-from ..ports import Log
-from ..ports.log import Stored
+from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie._core.ports import Log
+from coterie._core.ports.log import Stored
 from .definition import TopicDefinition
 
 __all__ = [

@@ -16,9 +16,9 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from ..kernel.executions import Again
-from ..ports.codec import record_decoder
-from ..ports.log import Segment, Stored
+from coterie._core.kernel.executions import Again
+from coterie._core.ports.codec import record_decoder
+from coterie._core.ports.log import Segment, Stored
 from .appending import size_of
 from .events import ONLY, header, journal_of, number_of
 from .positions import Mark

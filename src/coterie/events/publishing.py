@@ -13,19 +13,19 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ..errors import Conflict, CoterieError, InvalidConfiguration, LeaseLost, Outcome, Unavailable
-from ..kernel import Operations, Retention, Runtime
-from ..kernel.commits import EXECUTION_KEYS, fitting
-from ..kernel.executions import OUTAGES, PLAIN, Step, begin_step
-from ..kernel.telemetry import Meter
-from ..kernel.telemetry.logs import describe
-from ..ports import Entropy, Log, Store
-from ..ports.context import CURRENT
-from ..ports.external import ExternalTopic
-from ..ports.log import Bounds, Record, validate_records
-from ..ports.store import ABSENT, Check, Commit, Put
-from ..ports.usage import Usage
-from ..state.strong.fencing import commit_fenced, unapplied
+from coterie.errors import Conflict, CoterieError, InvalidConfiguration, LeaseLost, Outcome, Unavailable
+from coterie._core.kernel import Operations, Retention, Runtime
+from coterie._core.kernel.commits import EXECUTION_KEYS, fitting
+from coterie._core.kernel.executions import OUTAGES, PLAIN, Step, begin_step
+from coterie._core.kernel.telemetry import Meter
+from coterie._core.kernel.telemetry.logs import describe
+from coterie._core.ports import Entropy, Log, Store
+from coterie._core.ports.context import CURRENT
+from coterie._core.ports.external import ExternalTopic
+from coterie._core.ports.log import Bounds, Record, validate_records
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from coterie._core.ports.usage import Usage
+from coterie._core.state.strong.fencing import commit_fenced, unapplied
 from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
 from .definition import TopicDefinition
 from .events import PARTITION, with_header

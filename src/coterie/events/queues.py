@@ -16,16 +16,16 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn, cast
 
-from ..errors import Conflict, LeaseLost, Unsupported
-from ..kernel import Retention, Runtime, read_all
-from ..kernel.commits import fitting
-from ..kernel.executions import OUTAGES, outage_pause_s
-from ..kernel.partitions.groups import Ownership
-from ..ports import Durability, LogGuarantees, Scope
-from ..ports.external import ExternalTopic, as_text
-from ..ports.log import Record
-from ..ports.queue import Message, Queue
-from ..ports.store import ABSENT, Check, Commit, Put
+from coterie.errors import Conflict, LeaseLost, Unsupported
+from coterie._core.kernel import Retention, Runtime, read_all
+from coterie._core.kernel.commits import fitting
+from coterie._core.kernel.executions import OUTAGES, outage_pause_s
+from coterie._core.kernel.partitions.groups import Ownership
+from coterie._core.ports import Durability, LogGuarantees, Scope
+from coterie._core.ports.external import ExternalTopic, as_text
+from coterie._core.ports.log import Record
+from coterie._core.ports.queue import Message, Queue
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
 from .appending import MAX_APPEND_BYTES, chunks, size_of
 from .events import ID, encode, escaped, header
 from .keys import SENDING, Keys

@@ -16,11 +16,11 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
-from ..errors import InvalidArgument
-from ..kernel.executions import OUTAGES
-from ..ports.background import Background
-from ..ports.context import load_session
-from ..ports.log import Log, Segment, Stored
+from coterie.errors import InvalidArgument
+from coterie._core.kernel.executions import OUTAGES
+from coterie._core.ports.background import Background
+from coterie._core.ports.context import load_session
+from coterie._core.ports.log import Log, Segment, Stored
 from .appending import size_of
 from .definition import TopicDefinition
 from .events import ONLY, SEEN, Event, event_of, header, number_of

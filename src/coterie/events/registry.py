@@ -18,10 +18,10 @@ from typing import Any, TypeVar
 from urllib.parse import quote, unquote, urlsplit
 from uuid import UUID
 
-from ..errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
-from ..ports.engine import mask_url
-from ..ports.external import as_bytes
-from ..ports.tls import strict
+from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
+from coterie._core.ports.engine import mask_url
+from coterie._core.ports.external import as_bytes
+from coterie._core.ports.tls import strict
 from .formats import Headers, Pending
 
 __all__ = ["Registry", "prefix_of", "split_prefix", "versions_path"]

@@ -22,16 +22,16 @@ from typing import Any, NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from ..errors import InvalidArgument
-from ..kernel import Runtime
-from ..kernel.clock import ClusterClock
-from ..kernel.commits import fitting, in_parts
-from ..kernel.partitions.groups import Ownership
-from ..kernel.timers import Timers
-from ..ports.background import wait_at_most
-from ..ports.codec import record_decoder
-from ..ports.log import Record, Stored
-from ..ports.store import Commit, Entry, Put
+from coterie.errors import InvalidArgument
+from coterie._core.kernel import Runtime
+from coterie._core.kernel.clock import ClusterClock
+from coterie._core.kernel.commits import fitting, in_parts
+from coterie._core.kernel.partitions.groups import Ownership
+from coterie._core.kernel.timers import Timers
+from coterie._core.ports.background import wait_at_most
+from coterie._core.ports.codec import record_decoder
+from coterie._core.ports.log import Record, Stored
+from coterie._core.ports.store import Commit, Entry, Put
 from .appending import MAX_APPEND_BYTES, chunks
 from .events import NUMBER, PARTITION, TIME, encode, header, number_of, read_outgoing, time_of, with_header
 from .keys import RELAY, SENDING, Keys

@@ -9,10 +9,10 @@ from collections.abc import Collection
 
 import msgspec
 
-from ..kernel import Journal, StepRecord
-from ..kernel.commits import in_parts
-from ..kernel.partitions.groups import Ownership
-from ..ports.store import Commit, Put
+from coterie._core.kernel import Journal, StepRecord
+from coterie._core.kernel.commits import in_parts
+from coterie._core.kernel.partitions.groups import Ownership
+from coterie._core.ports.store import Commit, Put
 from .events import encode
 from .progress import Cursor
 

@@ -6,9 +6,9 @@ import logging
 import math
 from typing import Any
 
-from ..kernel import Runtime
-from ..kernel.membership import MembershipBlock
-from ..ports.log import Bounds
+from coterie._core.kernel import Runtime
+from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.ports.log import Bounds
 from .dead_letters import expendable_below
 from .keys import INBOX, RELAY
 from .log_clock import LogClock

@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
-from ..errors import Conflict, Unsupported
-from ..kernel import Runtime
-from ..ports.store import Check, Commit, Put
+from coterie.errors import Conflict, Unsupported
+from coterie._core.kernel import Runtime
+from coterie._core.ports.store import Check, Commit, Put
 from .checkpoints import fix_start
 from .events import encode, number_of
 from .keys import Keys

@@ -23,13 +23,13 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from ..errors import Conflict
-from ..kernel import Runtime
-from ..ports import Log
-from ..ports.codec import record_decoder
-from ..ports.log import Bounds, LogGuarantees, Record, Segment, no_partition
-from ..ports.store import Check, Commit, Put, version_of
-from ..state.strong.fencing import unapplied
+from coterie.errors import Conflict
+from coterie._core.kernel import Runtime
+from coterie._core.ports import Log
+from coterie._core.ports.codec import record_decoder
+from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment, no_partition
+from coterie._core.ports.store import Check, Commit, Put, version_of
+from coterie._core.state.strong.fencing import unapplied
 from .definition import TopicDefinition
 from .events import encode
 from .keys import Keys

@@ -15,8 +15,8 @@ from typing import Any, Self, TypeVar
 
 import msgspec
 
-from ..errors import InvalidArgument, InvalidConfiguration
-from ..ports.codec import Codec, decodable, encode_hook, received_hook, type_name, written_out
+from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie._core.ports.codec import Codec, decodable, encode_hook, received_hook, type_name, written_out
 from .formats import Format, Headers, when_ready
 from .registry import Registry, prefix_of, split_prefix, versions_path
 

@@ -12,15 +12,15 @@ from collections.abc import Awaitable, Callable
 from operator import attrgetter
 from typing import Any, NoReturn
 
-from ..errors import Conflict
-from ..kernel import Operation, Runtime
-from ..kernel.executions import OUTAGES, outage_pause_s
-from ..ports.background import backoff_s
-from ..ports.context import current
-from ..ports.log import Stored
-from ..state.strong import Transaction, TransactionBinding
-from ..state.strong.groups import MemberDraft, NeedsOwnCommit, TransactionGroup
-from ..state.strong.transactions import no_effects
+from coterie.errors import Conflict
+from coterie._core.kernel import Operation, Runtime
+from coterie._core.kernel.executions import OUTAGES, outage_pause_s
+from coterie._core.ports.background import backoff_s
+from coterie._core.ports.context import current
+from coterie._core.ports.log import Stored
+from coterie._core.state.strong import Transaction, TransactionBinding
+from coterie._core.state.strong.groups import MemberDraft, NeedsOwnCommit, TransactionGroup
+from coterie._core.state.strong.transactions import no_effects
 from .checkpoints import Checkpoint, EventExecution, done_step
 from .handling import Handler
 from .progress import Lane, Progress

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping
 from typing import NoReturn
 
-from ..kernel import Runtime, follow
-from ..kernel.chores import Chore
-from ..kernel.clock import ClusterClock
-from ..ports.store import Batch
+from coterie._core.kernel import Runtime, follow
+from coterie._core.kernel.chores import Chore
+from coterie._core.kernel.clock import ClusterClock
+from coterie._core.ports.store import Batch
 from .keys import Keys
 from .outbox import Outbox, staged_at
 

@@ -23,20 +23,20 @@ from typing import (
 
 from msgspec.structs import replace
 
-from ..calls.resilience import Retry
-from ..errors import InvalidArgument, InvalidConfiguration
-from ..kernel import checked_function, checked_name
-from ..kernel.executions import RetryPolicy, recording
-from ..kernel.synchronous import Synchronous, as_async, is_plain
-from ..ports.annotations import signature_of
-from ..ports.codec import UNENCODABLE
-from ..ports.context import CURRENT, bound
-from ..ports.external import TOMBSTONE, GivenHeaders, as_text
-from ..ports.log import Record
-from ..ports.ranges import Range
-from ..ports.store import Put, validate_key
-from ..state.strong import Transaction, Transactional
-from ..state.strong.transactions import Staged
+from coterie.services.resilience import Retry
+from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie._core.kernel import checked_function, checked_name
+from coterie._core.kernel.executions import RetryPolicy, recording
+from coterie._core.kernel.synchronous import Synchronous, as_async, is_plain
+from coterie._core.ports.annotations import signature_of
+from coterie._core.ports.codec import UNENCODABLE
+from coterie._core.ports.context import CURRENT, bound
+from coterie._core.ports.external import TOMBSTONE, GivenHeaders, as_text
+from coterie._core.ports.log import Record
+from coterie._core.ports.ranges import Range
+from coterie._core.ports.store import Put, validate_key
+from coterie._core.state.strong import Transaction, Transactional
+from coterie._core.state.strong.transactions import Staged
 from .definition import TopicDefinition
 from .events import ID, PROGRAMS_ID, SEEN, Event, checked_id, escaped, with_header
 from .formats import Format, MessagePack, Pending, when_ready

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..kernel.telemetry.tracing import Attributes, Span, carrier_in, child_span, is_tracing, resumed_span
-from ..ports.log import Record, Stored
+from coterie._core.kernel.telemetry.tracing import Attributes, Span, carrier_in, child_span, is_tracing, resumed_span
+from coterie._core.ports.log import Record, Stored
 from .events import header, with_header
 
 __all__ = ["processing", "producing", "with_context"]

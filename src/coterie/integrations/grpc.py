@@ -9,10 +9,10 @@ from typing import Any
 import grpc
 from grpc import StatusCode, aio
 
-from ..calls.resilience import Guard, Policy
-from ..errors import CoterieError, DeadlineExceeded, Outcome, Overloaded, Unavailable
-from ..kernel.telemetry.tracing import current_carrier
-from ..ports.context import CURRENT
+from coterie.services.resilience import Guard, Policy
+from coterie.errors import CoterieError, DeadlineExceeded, Outcome, Overloaded, Unavailable
+from coterie._core.kernel.telemetry.tracing import current_carrier
+from coterie._core.ports.context import CURRENT
 
 __all__ = ["channel"]
 

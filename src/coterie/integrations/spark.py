@@ -22,16 +22,16 @@ from msgspec import UNSET, inspect, to_builtins
 from pyspark.sql import types
 from pyspark.sql.datasource import DataSource, DataSourceReader, InputPartition
 
-from ..errors import CorruptData, InvalidConfiguration
-from ..events.reading import Gap, Position
-from ..events.topic import Topic
-from ..kernel.reading import pages
-from ..kernel.synchronous import blocking
-from ..node.target import load_app
-from ..ports.codec import encode_hook, fields_of
-from ..ports.codec.descriptions import LISTS, is_model
-from ..state.strong.binding import binding_of
-from ..state.strong.maps import StrongMap
+from coterie.errors import CorruptData, InvalidConfiguration
+from coterie.events.reading import Gap, Position
+from coterie.events.topic import Topic
+from coterie._core.kernel.reading import pages
+from coterie._core.kernel.synchronous import blocking
+from coterie._core.node.target import load_app
+from coterie._core.ports.codec import encode_hook, fields_of
+from coterie._core.ports.codec.descriptions import LISTS, is_model
+from coterie._core.state.strong.binding import binding_of
+from coterie._core.state.strong.maps import StrongMap
 
 __all__ = ["CoterieSource"]
 

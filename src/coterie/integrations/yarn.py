@@ -22,13 +22,13 @@ from typing import Any
 import httpx
 import msgspec
 
-from ..errors import InvalidArgument, Outcome, RemoteError, Unavailable
-from ..kernel.executions import patiently
-from ..node import App
-from ..ports.engine import mask_url
-from ..ports.system import SystemEntropy
-from ..work.workflows.queries import Query
-from ..work.workflows.steps import Coro, step, step_here, step_key
+from coterie.errors import InvalidArgument, Outcome, RemoteError, Unavailable
+from coterie._core.kernel.executions import patiently
+from coterie._core.node import App
+from coterie._core.ports.engine import mask_url
+from coterie._core.ports.system import SystemEntropy
+from coterie._core.work.workflows.queries import Query
+from coterie._core.work.workflows.steps import Coro, step, step_here, step_key
 
 __all__ = ["Application", "JobFailed", "Yarn"]
 

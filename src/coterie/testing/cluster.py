@@ -14,22 +14,22 @@ from typing import Any, Self, cast
 
 from msgspec.structs import asdict
 
-from ..engines.memory.network import MemoryNetwork
-from ..errors import DeadlineExceeded, InvalidConfiguration, Outcome, Unavailable
-from ..kernel import read_all
-from ..kernel.settings.config import DEFAULT_URL
-from ..kernel.synchronous import forms, on_own_loop
-from ..node import App, Node, NodeConfig, Ports
-from ..node.blocks import blocks_of
-from ..node.engines import open_engine
-from ..node.moved import serve_moved
-from ..node.moved_log import serve_moved_log
-from ..ports import Clock, Durability, Engine, Log, Store
-from ..ports.bindings import Bindings
-from ..ports.context import CURRENT, Call
-from ..ports.system import SystemClock, SystemEntropy
-from ..work.workflows import Workflow
-from ..work.workflows.records import read_head
+from coterie._core.engines.memory.network import MemoryNetwork
+from coterie.errors import DeadlineExceeded, InvalidConfiguration, Outcome, Unavailable
+from coterie._core.kernel import read_all
+from coterie._core.kernel.settings.config import DEFAULT_URL
+from coterie._core.kernel.synchronous import forms, on_own_loop
+from coterie._core.node import App, Node, NodeConfig, Ports
+from coterie._core.node.blocks import blocks_of
+from coterie._core.node.engines import open_engine
+from coterie._core.node.moved import serve_moved
+from coterie._core.node.moved_log import serve_moved_log
+from coterie._core.ports import Clock, Durability, Engine, Log, Store
+from coterie._core.ports.bindings import Bindings
+from coterie._core.ports.context import CURRENT, Call
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.work.workflows import Workflow
+from coterie._core.work.workflows.records import read_head
 from .idle import pending_outboxes, work_left
 
 __all__ = ["Cluster"]

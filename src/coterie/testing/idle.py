@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
-from ..events.keys import Keys
-from ..events.topic import Subscription
-from ..kernel import Runtime
-from ..kernel.timers import Timers
-from ..work.tables import TablesBlock
-from ..work.workflows import Runs
-from ..work.workflows.keys import path_in_index
+from coterie.events.keys import Keys
+from coterie.events.topic import Subscription
+from coterie._core.kernel import Runtime
+from coterie._core.kernel.timers import Timers
+from coterie._core.work.tables import TablesBlock
+from coterie._core.work.workflows import Runs
+from coterie._core.work.workflows.keys import path_in_index
 
 __all__ = ["pending_outboxes", "work_left"]
 

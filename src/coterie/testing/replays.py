@@ -12,14 +12,14 @@ from typing import Any
 
 import msgspec
 
-from ..errors import InvalidArgument, Outcome
-from ..kernel import StepRecord
-from ..kernel.executions import Variables
-from ..node import App
-from ..work.workflows import Head, Runs, Status
-from ..work.workflows.history import read_run
-from ..work.workflows.records import Cause, Detail, encode, read_detail
-from ..work.workflows.replay import replay
+from coterie.errors import InvalidArgument, Outcome
+from coterie._core.kernel import StepRecord
+from coterie._core.kernel.executions import Variables
+from coterie._core.node import App
+from coterie._core.work.workflows import Head, Runs, Status
+from coterie._core.work.workflows.history import read_run
+from coterie._core.work.workflows.records import Cause, Detail, encode, read_detail
+from coterie._core.work.workflows.replay import replay
 
 __all__ = ["RecordedRun", "RecordedRuns", "read_runs", "record_run", "replay_run", "replay_workflows"]
 

@@ -10,20 +10,20 @@ from typing import Any, NoReturn, TypeVar, TypeVarTuple, cast
 
 import msgspec
 
-from ..errors import Conflict, CoterieError, InvalidArgument
-from ..kernel import read_all
-from ..kernel.membership import MembershipBlock
-from ..node import App
-from ..ports import Store
-from ..ports.background import cancel_and_wait
-from ..ports.store import Commit
-from ..ports.system import SystemClock
-from ..state.strong.deadlines import without_deadline
-from ..state.strong.two_phase import prefix_of
-from ..work.workflows import Runner, Runs, Signal, Status, Workflow
-from ..work.workflows.history import Filter, find_runs
-from ..work.workflows.options import Options
-from ..work.workflows.updates import Update
+from coterie.errors import Conflict, CoterieError, InvalidArgument
+from coterie._core.kernel import read_all
+from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.node import App
+from coterie._core.ports import Store
+from coterie._core.ports.background import cancel_and_wait
+from coterie._core.ports.store import Commit
+from coterie._core.ports.system import SystemClock
+from coterie._core.state.strong.deadlines import without_deadline
+from coterie.two_phase.coordinator import prefix_of
+from coterie._core.work.workflows import Runner, Runs, Signal, Status, Workflow
+from coterie._core.work.workflows.history import Filter, find_runs
+from coterie._core.work.workflows.options import Options
+from coterie._core.work.workflows.updates import Update
 from .cluster import Cluster
 
 __all__ = ["run_workflow"]

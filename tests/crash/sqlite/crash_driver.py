@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from coterie.engines.sqlite.engine import open_engine
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.engines.sqlite.engine import open_engine
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 WORKER = Path(__file__).with_name("crash_worker.py")
 START = f"""

@@ -14,11 +14,11 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from coterie.engines.sqlite.engine import SqliteEngine, open_engine
+from coterie._core.engines.sqlite.engine import SqliteEngine, open_engine
 from coterie.errors import Conflict
-from coterie.ports.log import Record
-from coterie.ports.store import ABSENT, Check, Commit, Put
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 COUNTER = "counter"
 TOPIC = "topic"

@@ -11,9 +11,9 @@ import pytest
 from power_disk import Record, Step, after_power_loss
 from seeds import SEED
 
-from coterie.engines.sqlite.engine import open_engine
-from coterie.ports.store import Commit, Put
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.engines.sqlite.engine import open_engine
+from coterie._core.ports.store import Commit, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 pytestmark = [
     pytest.mark.slow,

@@ -7,7 +7,7 @@ import random
 from dataclasses import dataclass, replace
 
 from coterie import App, CoterieError, Transaction, idempotency_key, idempotent
-from coterie.work.schedules import SchedulePolicy
+from coterie._core.work.schedules import SchedulePolicy
 
 app = App("bank")
 

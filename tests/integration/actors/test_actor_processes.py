@@ -18,10 +18,10 @@ from real_engines import ENGINES, engine_url
 
 from coterie import CoterieError
 from coterie.errors import Outcome
-from coterie.gateway.admin.actors import actors, reminders
-from coterie.kernel import Runtime
-from coterie.testing.lab.network import CLEAR, Conditions
-from coterie.testing.lab.proxy import Link, Proxy
+from coterie.actors.admin import actors, reminders
+from coterie._core.kernel import Runtime
+from lab.servers.network import CLEAR, Conditions
+from lab.servers.proxy import Link, Proxy
 
 PROGRAM = str(Path(__file__).with_name("diary.py"))
 KEYS = [f"k{n}" for n in range(12)]

@@ -12,7 +12,7 @@ import httpx
 from cryptography.fernet import Fernet
 
 from coterie import App, Retry, step, wait_for
-from coterie.node import Node, NodeConfig
+from coterie._core.node import Node, NodeConfig
 
 
 class Encrypting:

@@ -10,12 +10,12 @@ import pytest
 from admin_sample import Api, app, serving, stock
 
 from coterie.errors import Overloaded, PermissionDenied
-from coterie.gateway.admin.registry import endpoints
-from coterie.node import Node, NodeConfig
-from coterie.ports.context import Principal
-from coterie.ports.store import Commit, Store
-from coterie.security.api_keys import ApiKeys
-from coterie.security.permissions import Permissions
+from coterie._core.gateway.admin.registry import endpoints
+from coterie._core.node import Node, NodeConfig
+from coterie._core.ports.context import Principal
+from coterie._core.ports.store import Commit, Store
+from coterie._core.security.api_keys import ApiKeys
+from coterie.access.permissions import Permissions
 
 TOKEN = "t" * 24
 WRITE = {"name": "stock", "key": "tea", "value": "987654"}

@@ -11,12 +11,12 @@ from admin_sample import app, ask, cards, orders, pay, sealed, serving, stock
 
 from coterie import App, quorum
 from coterie.errors import Conflict, LeaseLost, Unavailable
-from coterie.gateway import operators as admin
-from coterie.gateway.admin.facts import FACTS, NodeFacts
-from coterie.gateway.admin.nodes import nodes
-from coterie.gateway.admin.registry import endpoints
-from coterie.gateway.admin.services import breakers
-from coterie.ports.context import current
+from coterie._core.gateway import operators as admin
+from coterie._core.gateway.admin.facts import FACTS, NodeFacts
+from coterie._core.gateway.admin.nodes import nodes
+from coterie._core.gateway.admin.registry import endpoints
+from coterie.services.admin import breakers
+from coterie._core.ports.context import current
 from coterie.testing import Cluster
 
 

@@ -12,9 +12,9 @@ import msgspec
 import pytest
 from msgspec import inspect as types
 
-from coterie.cli.main import _cli, main
-from coterie.cli.operators import commands
-from coterie.gateway.admin.registry import endpoints
+from coterie._core.cli.main import _cli, main
+from coterie._core.cli.operators import commands
+from coterie._core.gateway.admin.registry import endpoints
 
 SAMPLES = {
     "value": '"it\'s $(x)"',

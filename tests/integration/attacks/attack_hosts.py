@@ -16,8 +16,8 @@ from typing import Any
 
 import httpx
 
-from coterie.testing.lab.linux import entered
-from coterie.testing.lab.namespaces import Namespaces
+from lab.servers.linux import entered
+from lab.servers.namespaces import Namespaces
 
 PORT, HTTP_PORT = 7400, 8443
 KEY = "cluster1_" + "5" * 64

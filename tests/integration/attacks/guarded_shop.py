@@ -12,7 +12,7 @@ import httpx
 
 from coterie import App
 from coterie.access import ANYONE, Role, allow, principal
-from coterie.node import Node, NodeConfig
+from coterie._core.node import Node, NodeConfig
 
 app = App("shop")
 CLERK = app.grant(Role("clerk", "orders:write"), to=["group:staff", "user:ada", "cert:localhost"])

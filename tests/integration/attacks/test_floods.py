@@ -11,7 +11,7 @@ import pytest
 from attack_hosts import HTTP_PORT, KEY, PORT, Hosts
 from requirements import not_tested
 
-from coterie.testing.lab.tls import make_certificates
+from lab.servers.tls import make_certificates
 
 pytestmark = pytest.mark.slow
 

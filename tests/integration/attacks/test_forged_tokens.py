@@ -24,9 +24,9 @@ from safeguards import fails_without
 
 from coterie.access import Principal
 from coterie.errors import InvalidConfiguration
-from coterie.gateway import GatewayConfig, https
-from coterie.security.api_keys import ApiKeys
-from coterie.testing.lab.tls import make_certificates
+from coterie._core.gateway import GatewayConfig, https
+from coterie._core.security.api_keys import ApiKeys
+from lab.servers.tls import make_certificates
 
 
 @asynccontextmanager

@@ -25,12 +25,12 @@ from payload_codecs import Encrypting
 from coterie import App
 from coterie.access import Principal, acting_as
 from coterie.errors import CorruptData, PermissionDenied
-from coterie.kernel import Runtime
-from coterie.node import NodeConfig
-from coterie.ports.wire import Failure
-from coterie.security.api_keys import ApiKeys
-from coterie.testing.lab.linux import entered
-from coterie.testing.lab.tls import make_certificates
+from coterie._core.kernel import Runtime
+from coterie._core.node import NodeConfig
+from coterie._core.ports.wire import Failure
+from coterie._core.security.api_keys import ApiKeys
+from lab.servers.linux import entered
+from lab.servers.tls import make_certificates
 
 pytestmark = pytest.mark.slow
 

@@ -16,11 +16,11 @@ from guarded_shop import bearer, served
 from coterie import App
 from coterie.access import ANYONE, Principal, acting_as, allow, principal
 from coterie.errors import PermissionDenied
-from coterie.kernel.secrets import read_secret
-from coterie.node import Node, NodeConfig
-from coterie.node.mount import asgi
-from coterie.security.api_keys import ApiKeys
-from coterie.security.files import write_private
+from coterie._core.kernel.secrets import read_secret
+from coterie._core.node import Node, NodeConfig
+from coterie._core.node.mount import asgi
+from coterie._core.security.api_keys import ApiKeys
+from coterie.ledger.files import write_private
 from coterie.testing import Cluster
 
 ADA = Principal("user", "ada")

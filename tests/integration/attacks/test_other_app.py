@@ -17,11 +17,11 @@ from authority import Authority, host_key
 from coterie import App, CoterieError
 from coterie.access import ANYONE, Principal, Role, acting_as, allow, principal
 from coterie.errors import InvalidConfiguration, NotFound, PermissionDenied, RemoteError
-from coterie.kernel.detection import DetectionBlock
-from coterie.node import Node, NodeConfig
-from coterie.node.compatibility import compare
-from coterie.ports.context import Caller, Metadata
-from coterie.ports.wire import Failure
+from coterie._core.kernel.detection import DetectionBlock
+from coterie._core.node import Node, NodeConfig
+from coterie.testing.review.compatibility import compare
+from coterie._core.ports.context import Caller, Metadata
+from coterie._core.ports.wire import Failure
 
 PARTNER = Role("partner")
 

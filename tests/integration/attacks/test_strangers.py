@@ -23,11 +23,11 @@ from coterie import Actor, App, Retry, step
 from coterie.access import ANYONE
 from coterie.crdt import Register
 from coterie.errors import InvalidArgument, NotHereYet, Unavailable
-from coterie.gateway import create_asgi
-from coterie.kernel.sessions.session import Dependency, Session
-from coterie.node import Node, NodeConfig
-from coterie.ports.context import current
-from coterie.state.merged.frontier import LOST_AFTER_S
+from coterie._core.gateway import create_asgi
+from coterie.replicated.merged.session import Dependency, Session
+from coterie._core.node import Node, NodeConfig
+from coterie._core.ports.context import current
+from coterie.replicated.merged.frontier import LOST_AFTER_S
 from coterie.testing import Cluster
 
 TOKEN, PRIVATE = "t" * 16, "ada@example.org"

@@ -12,9 +12,9 @@ from coterie import App
 from coterie.crdt import AddWinsSet, PNCounter, Record, Register
 from coterie.engines.cassandra.rows import CassandraRows
 from coterie.errors import InvalidConfiguration, Outcome, TooLarge, Unavailable
-from coterie.node import NodeConfig, connect
-from coterie.testing import lab
-from coterie.testing.verify import VerifyConfig, verify
+from coterie._core.node import NodeConfig, connect
+from lab import servers as lab
+from lab.verify import VerifyConfig, verify
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(1500)]
 

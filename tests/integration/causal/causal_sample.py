@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from coterie import Actor, App, Transaction, idempotent, step, wait_for
 from coterie.crdt import Register
 from coterie.errors import NotHereYet
-from coterie.node import Connection, Node, NodeConfig, Ports, connect
-from coterie.ports.context import CURRENT
-from coterie.state.merged.maps import MergedMap
+from coterie._core.node import Connection, Node, NodeConfig, Ports, connect
+from coterie._core.ports.context import CURRENT
+from coterie.replicated.merged.maps import MergedMap
 from coterie.testing import Cluster
 from coterie.types import Session
 

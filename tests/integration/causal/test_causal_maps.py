@@ -14,14 +14,14 @@ from causal_sample import app, at, caller, notes, protects, replies, write
 from coterie import deadline
 from coterie.crdt import Register
 from coterie.errors import InvalidArgument, NotHereYet, Outcome, Unavailable
-from coterie.kernel.sessions.session import Dependency
-from coterie.node import Node
-from coterie.ports.background import cancel_and_wait
-from coterie.state.crdt import Delta
-from coterie.state.merged import frontier
-from coterie.state.merged.block import ReplicationBlock
-from coterie.state.merged.changes import Change
-from coterie.state.merged.spec import CAUSAL
+from coterie.replicated.merged.session import Dependency
+from coterie._core.node import Node
+from coterie._core.ports.background import cancel_and_wait
+from coterie.replicated.crdt import Delta
+from coterie.replicated.merged import frontier
+from coterie.replicated.merged.block import ReplicationBlock
+from coterie.replicated.merged.changes import Change
+from coterie.replicated.merged.spec import CAUSAL
 from coterie.testing import Cluster
 from coterie.types import Session
 

@@ -30,10 +30,10 @@ from causal_sample import (
 
 from coterie import App, idempotency_key
 from coterie.crdt import Register
-from coterie.gateway import GatewayConfig, create_asgi
-from coterie.node import Node, NodeConfig
+from coterie._core.gateway import GatewayConfig, create_asgi
+from coterie._core.node import Node, NodeConfig
 from coterie.testing import Cluster
-from coterie.work.workflows import Runs
+from coterie._core.work.workflows import Runs
 
 
 async def failing(key: str) -> None:

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from coterie import App, CoterieError
 from coterie.errors import AlreadyExists, InvalidConfiguration, NotFound, NotRunning, Unavailable, Unsupported
-from coterie.kernel.members import members_of
-from coterie.kernel.membership import MembershipBlock, MemberState
-from coterie.node import Node, NodeConfig, connect
-from coterie.ports import Durability
+from coterie._core.kernel.members import members_of
+from coterie._core.kernel.membership import MembershipBlock, MemberState
+from coterie._core.node import Node, NodeConfig, connect
+from coterie._core.ports import Durability
 from coterie.testing import Cluster
 
 
@@ -38,7 +38,7 @@ class World:
                 world.entered.append("out")
 
             async def here(self) -> str:
-                from coterie.ports.context import current
+                from coterie._core.ports.context import current
 
                 return current().node
 

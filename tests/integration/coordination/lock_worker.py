@@ -12,7 +12,7 @@ import sys
 
 from coterie import App, CoterieError
 from coterie.errors import Fenced
-from coterie.state.coordination import Election, Lease, Lock
+from coterie._core.state.coordination import Election, Lease, Lock
 
 app = App("stopped")
 counters = app.map("counters", int)

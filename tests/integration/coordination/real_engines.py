@@ -8,7 +8,7 @@ from pathlib import Path
 
 from servers import postgres_url
 
-from coterie.testing import lab
+from lab import servers as lab
 
 __all__ = ["ENGINES", "engine_url"]
 

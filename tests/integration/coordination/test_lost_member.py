@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from workers import check_increments, worker
 
-from coterie.testing import lab
+from lab import servers as lab
 
 pytestmark = pytest.mark.servers("etcd")
 

@@ -13,10 +13,10 @@ import test_locks as locks
 from coordination_place import Place
 from real_engines import ENGINES, engine_url
 
-from coterie.node.engines import open_engine
-from coterie.ports.store import Commit, Store
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.testing.conformance.store.fixture import view
+from coterie._core.node.engines import open_engine
+from coterie._core.ports.store import Commit, Store
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from lab.conformance.store.fixture import view
 
 pytestmark = pytest.mark.servers
 

@@ -21,9 +21,9 @@ from redis.asyncio import Redis
 from requirements import not_tested
 
 from coterie import App, Transaction
-from coterie.node import Node, NodeConfig
-from coterie.ports.background import cancel_and_wait
-from coterie.testing import lab
+from coterie._core.node import Node, NodeConfig
+from coterie._core.ports.background import cancel_and_wait
+from lab import servers as lab
 
 PAGE = (Path(__file__).parents[3] / "docs/deploy.md").read_text()
 

@@ -16,13 +16,13 @@ from commands import Ran, coterie
 
 from coterie import App, idempotency_key, idempotent
 from coterie.errors import Conflict, CorruptData, Fenced, Unavailable
-from coterie.kernel.versions import check_format
-from coterie.node import Node, NodeConfig
-from coterie.node.data import Copied, copy_data
-from coterie.node.engines import open_engine
-from coterie.ports import Store
-from coterie.ports.store import Commit, Fence, Put
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.kernel.versions import check_format
+from coterie._core.node import Node, NodeConfig
+from coterie._core.node.data import Copied, copy_data
+from coterie._core.node.engines import open_engine
+from coterie._core.ports import Store
+from coterie._core.ports.store import Commit, Fence, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 PROGRAM = """
 from coterie import App, sleep, step, wait_for

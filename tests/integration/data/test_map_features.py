@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 from coterie import App
-from coterie.node import NodeConfig
-from coterie.node.data import copy_data
-from coterie.testing import Cluster, lab
+from coterie._core.node import NodeConfig
+from coterie._core.node.data import copy_data
+from coterie.testing import Cluster
+from lab import servers as lab
 
 pytestmark = pytest.mark.servers
 

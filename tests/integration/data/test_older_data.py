@@ -16,13 +16,13 @@ from virtual import until
 
 from coterie import Actor, App
 from coterie.errors import CoterieError, Fenced, LeaseLost, Unavailable
-from coterie.kernel.membership import MembershipBlock
-from coterie.node import Node, NodeConfig, open_engine
-from coterie.ports import Engine, Store
-from coterie.ports.store import Check, Commit, Fence, Put
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.testing import lab
-from coterie.testing.conformance.store.fixture import Replay, contents
+from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.node import Node, NodeConfig, open_engine
+from coterie._core.ports import Engine, Store
+from coterie._core.ports.store import Check, Commit, Fence, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from lab import servers as lab
+from lab.conformance.store.fixture import Replay, contents
 
 patience_s = 300.0
 Fault = Callable[[lab.Cluster, Path], Awaitable[None]]

@@ -8,7 +8,7 @@ import pytest
 import pytest_asyncio
 from money import Accounts, accounts, at, bank, vault
 
-from coterie.testing import lab
+from lab import servers as lab
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

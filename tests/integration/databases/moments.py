@@ -10,12 +10,12 @@ from money import ALL, Accounts, app, bank, purse, save, vault
 
 from coterie import CoterieError
 from coterie.errors import Outcome, Unavailable
-from coterie.kernel.membership import MembershipBlock
-from coterie.kernel.table import Table
-from coterie.node import Node
-from coterie.ports import Store
-from coterie.ports.store import Commit
-from coterie.state.strong.two_phase import GlobalTransaction, prefix_of
+from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.kernel.table import Table
+from coterie._core.node import Node
+from coterie._core.ports import Store
+from coterie._core.ports.store import Commit
+from coterie.two_phase.coordinator import GlobalTransaction, prefix_of
 from coterie.testing import Cluster
 
 Fault = Literal["dies", "stands still", "gets no answer", "is cut off"]

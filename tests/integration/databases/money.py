@@ -10,9 +10,9 @@ from typing import Any
 import asyncpg
 
 from coterie import App, Transaction, step
-from coterie.kernel import read_all
-from coterie.ports import Store
-from coterie.state.strong.two_phase import prefix_of
+from coterie._core.kernel import read_all
+from coterie._core.ports import Store
+from coterie.two_phase.coordinator import prefix_of
 
 app = App("money")
 purse = app.map("purse", int)

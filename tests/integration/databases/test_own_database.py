@@ -16,13 +16,14 @@ from money import at
 
 from coterie import App, Transaction, step
 from coterie.errors import Fenced, InvalidConfiguration, Outcome, Unavailable
-from coterie.kernel.executions import within_scope
-from coterie.node.moved import Move, write_move
-from coterie.ports.background import cancel_and_wait
-from coterie.ports.store import Fence
-from coterie.testing import Cluster, lab
-from coterie.testing.lab.network import Address
-from coterie.testing.lab.pooler import Pooler
+from coterie._core.kernel.executions import within_scope
+from coterie._core.node.moved import Move, write_move
+from coterie._core.ports.background import cancel_and_wait
+from coterie._core.ports.store import Fence
+from coterie.testing import Cluster
+from lab import servers as lab
+from lab.servers.network import Address
+from lab.servers.pooler import Pooler
 from coterie.types import SqlConnection
 
 pytestmark = [

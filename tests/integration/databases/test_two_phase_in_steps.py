@@ -13,7 +13,7 @@ import pytest
 from money import Accounts
 
 from coterie import App, Retry, Transaction, step
-from coterie.engines.postgres.participant import PostgresParticipant
+from coterie._core.engines.postgres.participant import PostgresParticipant
 from coterie.errors import Parked
 from coterie.testing import Cluster
 

@@ -12,7 +12,7 @@ import pytest
 from money import ALL, Accounts, accounts, app, at, bank, purse, save, saving, vault
 
 from coterie import App, Transaction
-from coterie.engines.postgres.participant import PostgresParticipant
+from coterie._core.engines.postgres.participant import PostgresParticipant
 from coterie.errors import (
     HeuristicOutcome,
     InvalidArgument,
@@ -21,11 +21,12 @@ from coterie.errors import (
     Parked,
     Unavailable,
 )
-from coterie.kernel import GlobalTransactions
-from coterie.kernel.executions import within_scope
-from coterie.testing import Cluster, lab
-from coterie.testing.lab.network import Address
-from coterie.testing.lab.pooler import Pooler
+from coterie._core.kernel import GlobalTransactions
+from coterie._core.kernel.executions import within_scope
+from coterie.testing import Cluster
+from lab import servers as lab
+from lab.servers.network import Address
+from lab.servers.pooler import Pooler
 from coterie.types import SqlConnection
 
 pytestmark = [

@@ -16,7 +16,7 @@ from money import ALL, Accounts, Robbed, app, purse, save, saving
 from test_two_phase_misuse import ended_by_hand
 
 from coterie.errors import HeuristicOutcome
-from coterie.gateway.admin.doctor import doctor
+from coterie._core.gateway.admin.doctor import doctor
 from coterie.testing import Cluster
 
 pytestmark = [

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from detection_place import Place, eventually, open_place
 
-from coterie.calls.services import ServiceBinding
-from coterie.kernel import Runtime
-from coterie.kernel.detection import DetectionBlock
-from coterie.kernel.membership import MemberDirectory, MembershipBlock
+from coterie.services import ServiceBinding
+from coterie._core.kernel import Runtime
+from coterie._core.kernel.detection import DetectionBlock
+from coterie._core.kernel.membership import MemberDirectory, MembershipBlock
 
 
 def wires() -> pytest.MarkDecorator:

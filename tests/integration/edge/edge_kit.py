@@ -10,11 +10,11 @@ from payload_codecs import Encrypting
 from coterie import Actor, App, Policy, idempotent
 from coterie.access import Principal, Role, allow
 from coterie.crdt import AddWinsSet, PNCounter
-from coterie.node import Node, NodeConfig
-from coterie.ports.context import current
-from coterie.security.api_keys import ApiKeys
-from coterie.state.merged.block import ReplicationBlock
-from coterie.state.merged.logged import Logged
+from coterie._core.node import Node, NodeConfig
+from coterie._core.ports.context import current
+from coterie._core.security.api_keys import ApiKeys
+from coterie.replicated.merged.block import ReplicationBlock
+from coterie.replicated.merged.logged import Logged
 from coterie.testing import Cluster
 
 T = TypeVar("T")

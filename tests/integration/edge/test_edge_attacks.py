@@ -17,40 +17,26 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from coterie import CoterieError
-from coterie.edge import centre_block, checks, quotas, relay, session
-from coterie.edge.centre_block import CentreBlock
-from coterie.edge.connection import CentreConnection
-from coterie.edge.connection import connect as connect_as_edge
-from coterie.edge.protocol import (
-    FIRST_WRITER,
-    MAX_CALLS,
-    SYNC,
-    Changes,
-    Exchange,
-    Fetch,
-    Hello,
-    Read,
-    Scan,
-    Subscribed,
-    Traffic,
-    Welcome,
-    Write,
-)
-from coterie.edge.session import EdgeSession
-from coterie.edge.websocket import dial
-from coterie.engines.common.calls import Datagram, Request
-from coterie.engines.tcp.links import TcpLinks
+from coterie.replicated.edge import centre_block, checks, quotas, relay, session
+from coterie.replicated.edge.centre_block import CentreBlock
+from coterie.replicated.edge.connection import CentreConnection
+from coterie.replicated.edge.connection import connect as connect_as_edge
+from coterie.replicated.edge.protocol import FIRST_WRITER, MAX_CALLS, SYNC, Changes, Exchange, Fetch, Hello, Read, Scan, Subscribed, Traffic, Welcome, Write
+from coterie.replicated.edge.session import EdgeSession
+from coterie.replicated.edge.websocket import dial
+from coterie._core.engines.common.calls import Datagram, Request
+from coterie._core.engines.tcp.links import TcpLinks
 from coterie.errors import Overloaded, PermissionDenied, TooLarge, Unavailable
-from coterie.gateway.admin.doctor import doctor
-from coterie.node import NodeConfig
-from coterie.ports.background import cancel_and_wait
-from coterie.ports.context import Metadata, Principal
-from coterie.ports.store import Page
-from coterie.ports.system import SystemEntropy
-from coterie.ports.wire import Failure
-from coterie.security.api_keys import ApiKeys
-from coterie.security.permissions import Permissions
-from coterie.state.merged.patches import Patch
+from coterie._core.gateway.admin.doctor import doctor
+from coterie._core.node import NodeConfig
+from coterie._core.ports.background import cancel_and_wait
+from coterie._core.ports.context import Metadata, Principal
+from coterie._core.ports.store import Page
+from coterie._core.ports.system import SystemEntropy
+from coterie._core.ports.wire import Failure
+from coterie._core.security.api_keys import ApiKeys
+from coterie.access.permissions import Permissions
+from coterie.replicated.merged.patches import Patch
 
 MINE, VICTIM = FIRST_WRITER + 1, FIRST_WRITER + 2
 

@@ -7,7 +7,7 @@ from edge_kit import GATES, Halls, SoldOut, Tally, Vault, app, counts, inbox, of
 
 from coterie import deadline, idempotency_key
 from coterie.access import Principal, acting_as
-from coterie.edge.centre_block import CentreBlock
+from coterie.replicated.edge.centre_block import CentreBlock
 from coterie.errors import (
     Conflict,
     DeadlineExceeded,
@@ -18,7 +18,7 @@ from coterie.errors import (
     Unavailable,
     Unsupported,
 )
-from coterie.node import connect
+from coterie._core.node import connect
 
 
 async def test_calls_run_in_the_centre_under_its_rules() -> None:

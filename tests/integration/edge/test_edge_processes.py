@@ -13,7 +13,7 @@ import psutil
 import pytest
 from free_ports import free_ports
 
-from coterie.testing.lab.tls import make_certificates
+from lab.servers.tls import make_certificates
 
 PROGRAM = """
 from coterie import App

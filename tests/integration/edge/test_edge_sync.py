@@ -15,9 +15,9 @@ from edge_kit import Halls, add, counts, on, resync, stock, tags, totals, until
 
 from coterie import App, Transaction, deadline
 from coterie.crdt import PNCounter, Record, Register
-from coterie.edge import client, copy, feeds, this_edge
-from coterie.edge.connection import CentreConnection
-from coterie.edge.protocol import FIRST_WRITER, MAX_UPDATE_ENTRIES
+from coterie.replicated.edge import client, copy, feeds, this_edge
+from coterie.replicated.edge.connection import CentreConnection
+from coterie.replicated.edge.protocol import FIRST_WRITER, MAX_UPDATE_ENTRIES
 from coterie.errors import (
     Conflict,
     InvalidArgument,
@@ -27,12 +27,12 @@ from coterie.errors import (
     Unavailable,
     Unsupported,
 )
-from coterie.gateway.admin.edges import edges
-from coterie.node import Node, NodeConfig
-from coterie.state.merged import keeper
-from coterie.state.merged.journal import Journal
+from coterie.replicated.edge.admin import edges
+from coterie._core.node import Node, NodeConfig
+from coterie.replicated.merged import keeper
+from coterie.replicated.merged.journal import Journal
 from coterie.testing import Cluster
-from coterie.work.schedules import Tick
+from coterie._core.work.schedules import Tick
 
 
 async def test_only_subscribed_keys_travel_and_changes_are_pushed() -> None:

@@ -15,8 +15,8 @@ import sys
 
 from coterie.engines.etcd.engine import open_engine
 from coterie.errors import Fenced
-from coterie.ports.store import ABSENT, Check, Commit, Fence, Put, Store
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.ports.store import ABSENT, Check, Commit, Fence, Put, Store
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 LEASE_S = 2
 

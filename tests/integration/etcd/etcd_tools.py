@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from coterie.engines.etcd.engine import EtcdEngine, open_engine
-from coterie.ports.store import ABSENT, Check, Commit, Put
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 
 @asynccontextmanager

@@ -8,10 +8,10 @@ import pytest
 from etcd_tools import create, engine_at
 
 from coterie.errors import Conflict, Fenced, Outcome, Unavailable
-from coterie.ports import Durability
-from coterie.ports.store import Commit, Entry, Fence, Put, Store
-from coterie.testing import lab
-from coterie.testing.conformance.store.fixture import Replay
+from coterie._core.ports import Durability
+from coterie._core.ports.store import Commit, Entry, Fence, Put, Store
+from lab import servers as lab
+from lab.conformance.store.fixture import Replay
 
 pytestmark = pytest.mark.servers("etcd")
 

@@ -16,7 +16,7 @@ from etcd_holder import acquire, write
 from etcd_tools import engine_at
 
 from coterie.errors import Conflict
-from coterie.testing import lab
+from lab import servers as lab
 from coterie.testing.history import Recorder, check
 
 pytestmark = pytest.mark.servers("etcd")

@@ -12,8 +12,8 @@ from coterie.engines.etcd.engine import EtcdEngine
 from coterie.engines.etcd.messages import compact_request, first_number
 from coterie.engines.etcd.proto import fields, number
 from coterie.errors import Outcome, Unavailable
-from coterie.ports.store import Commit, Put
-from coterie.testing import lab
+from coterie._core.ports.store import Commit, Put
+from lab import servers as lab
 
 pytestmark = pytest.mark.servers("etcd")
 

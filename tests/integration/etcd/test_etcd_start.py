@@ -10,9 +10,9 @@ from etcd_tools import create, engine_at
 
 from coterie.engines.etcd.proto import number
 from coterie.errors import Fenced, InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
-from coterie.ports import Durability
-from coterie.ports.store import Commit, Fence, Put
-from coterie.testing import lab
+from coterie._core.ports import Durability
+from coterie._core.ports.store import Commit, Fence, Put
+from lab import servers as lab
 
 pytestmark = pytest.mark.servers("etcd")
 

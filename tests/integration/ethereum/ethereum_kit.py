@@ -14,8 +14,8 @@ from free_ports import free_ports
 from requirements import program
 
 from coterie import App
-from coterie.integrations.ethereum import Ethereum
-from coterie.integrations.ethereum.sending import _accounts
+from coterie.ledger.ethereum import Ethereum
+from coterie.ledger.ethereum.sending import _accounts
 
 T = TypeVar("T")
 

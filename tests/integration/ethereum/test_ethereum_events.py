@@ -9,8 +9,8 @@ import pytest
 from ethereum_kit import EMITTER, FINAL, STRANGER, Anvil, until
 
 from coterie import App, Topic
-from coterie.integrations.ethereum import ChainLog
-from coterie.integrations.ethereum.logs import Follower
+from coterie.ledger.ethereum import ChainLog
+from coterie.ledger.ethereum.logs import Follower
 from coterie.testing import Cluster
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(120)]

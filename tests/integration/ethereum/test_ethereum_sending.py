@@ -29,8 +29,8 @@ from virtual import deploy
 
 from coterie import App, step
 from coterie.errors import Conflict, Parked
-from coterie.integrations.ethereum import Call, Mined, Rejected
-from coterie.security.ledger import Checkpoint
+from coterie.ledger.ethereum import Call, Mined, Rejected
+from coterie.ledger import Checkpoint
 from coterie.testing import Cluster
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(120)]

@@ -15,7 +15,7 @@ from virtual import deploy
 
 from coterie import App
 from coterie.errors import InvalidConfiguration
-from coterie.integrations.ethereum import Call, Rejected
+from coterie.ledger.ethereum import Call, Rejected
 from coterie.testing import Cluster
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(120)]

@@ -10,7 +10,7 @@ import httpx
 import pytest
 from gateway_sample import Raw, SampleBackend, Serve, SystemClock
 
-from coterie.gateway import GatewayConfig, HttpServer
+from coterie._core.gateway import GatewayConfig, HttpServer
 
 
 def pytest_asyncio_loop_factories(item: pytest.Item) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:

@@ -16,8 +16,8 @@ from typing import Annotated, Any
 import msgspec
 import pydantic
 
-from coterie.calls.services.registry import ErrorRegistry
-from coterie.calls.services.spec import MethodSpec, ServiceSpec, describe
+from coterie._core.kernel.error_registry import ErrorRegistry
+from coterie.services.spec import MethodSpec, ServiceSpec, describe
 from coterie.errors import (
     AlreadyExists,
     Conflict,
@@ -29,10 +29,10 @@ from coterie.errors import (
     RemoteError,
     Unavailable,
 )
-from coterie.gateway import HttpServer
-from coterie.kernel.telemetry import Family, gauge
-from coterie.ports.context import Metadata
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.gateway import HttpServer
+from coterie._core.kernel.telemetry import Family, gauge
+from coterie._core.ports.context import Metadata
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 __all__ = ["Raw", "SampleBackend", "Serve", "SystemClock", "eventually"]
 

@@ -7,7 +7,7 @@ import pytest
 from gateway_sample import SampleBackend, Serve, SystemClock
 
 from coterie.errors import InvalidConfiguration
-from coterie.gateway import GatewayConfig, HttpServer
+from coterie._core.gateway import GatewayConfig, HttpServer
 
 TOKEN = "correct-horse-battery"
 

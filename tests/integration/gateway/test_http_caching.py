@@ -22,12 +22,12 @@ from coterie import Actor, App, cacheable, idempotent, once
 from coterie.access import ANYONE, Principal, Role, allow, principal
 from coterie.crdt import Register
 from coterie.errors import InvalidConfiguration
-from coterie.gateway import create_asgi
-from coterie.kernel import NodeConfig
-from coterie.node import Node
-from coterie.security.api_keys import ApiKeys
+from coterie._core.gateway import create_asgi
+from coterie._core.kernel import NodeConfig
+from coterie._core.node import Node
+from coterie._core.security.api_keys import ApiKeys
 from coterie.testing import Cluster
-from coterie.testing.lab.tls import make_certificates
+from lab.servers.tls import make_certificates
 
 app = App("shop")
 CUSTOMER = app.grant(Role("customer", "orders:read"), to=["user:*"])

@@ -12,7 +12,7 @@ from fastapi.responses import JSONResponse, StreamingResponse
 
 from coterie import App, CoterieError
 from coterie.errors import InvalidConfiguration, Overloaded
-from coterie.ports import Durability
+from coterie._core.ports import Durability
 from coterie.testing import Cluster
 
 app = App("tickets")

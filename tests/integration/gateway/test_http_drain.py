@@ -9,7 +9,7 @@ import socket
 import pytest
 from gateway_sample import Raw, SampleBackend, Serve, eventually
 
-from coterie.gateway import HttpServer
+from coterie._core.gateway import HttpServer
 
 
 async def test_drain_finishes_what_was_accepted(server: HttpServer, backend: SampleBackend) -> None:

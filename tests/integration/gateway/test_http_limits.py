@@ -10,7 +10,7 @@ import httpx
 import pytest
 from gateway_sample import Raw, SampleBackend, Serve, eventually
 
-from coterie.gateway import HttpServer
+from coterie._core.gateway import HttpServer
 
 pytestmark = pytest.mark.usefixtures("each_parser")
 

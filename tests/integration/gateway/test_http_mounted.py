@@ -13,7 +13,7 @@ from openapi_spec_validator import OpenAPIV31SpecValidator
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from coterie.gateway import GatewayConfig, create_asgi
+from coterie._core.gateway import GatewayConfig, create_asgi
 
 
 def _fastapi(backend: SampleBackend) -> Any:

@@ -10,7 +10,7 @@ from gateway_sample import SampleBackend
 from openapi_spec_validator import OpenAPIV31SpecValidator
 from prometheus_client.parser import text_string_to_metric_families
 
-from coterie.gateway import GatewayConfig, create_asgi
+from coterie._core.gateway import GatewayConfig, create_asgi
 
 
 async def test_health_and_readiness(client: httpx.AsyncClient, backend: SampleBackend) -> None:

@@ -8,7 +8,7 @@ import httpx
 import pytest
 from gateway_sample import Raw, SampleBackend, eventually
 
-from coterie.gateway import HttpServer
+from coterie._core.gateway import HttpServer
 
 
 async def test_a_stream_is_one_item_a_line(client: httpx.AsyncClient) -> None:

@@ -17,9 +17,9 @@ from virtual import on_cluster
 from coterie import App, step, wait_for
 from coterie.access import ANYONE, MEMBERS, Principal, Role, allow, principal
 from coterie.errors import InvalidConfiguration
-from coterie.gateway import GatewayConfig, create_asgi
-from coterie.node import Node, NodeConfig
-from coterie.security.api_keys import ApiKeys
+from coterie._core.gateway import GatewayConfig, create_asgi
+from coterie._core.node import Node, NodeConfig
+from coterie._core.security.api_keys import ApiKeys
 from coterie.testing import Cluster
 
 app = App("shop")

@@ -13,10 +13,10 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSe
 from grpc_tools import protoc
 
 from coterie import App
-from coterie.gateway.grpc.schema import ProtoSchema
-from coterie.gateway.grpc.text import proto_text
-from coterie.gateway.workflows import describe_workflows
-from coterie.node import Node, NodeConfig
+from coterie.services.grpc.schema import ProtoSchema
+from coterie.services.grpc.text import proto_text
+from coterie.services.http.workflows import describe_workflows
+from coterie._core.node import Node, NodeConfig
 
 TOKEN = "0123456789abcdef"
 BEARER = ("authorization", f"Bearer {TOKEN}")

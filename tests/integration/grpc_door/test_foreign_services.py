@@ -11,7 +11,7 @@ import pytest
 from opentelemetry.trace import get_current_span
 
 from coterie import App
-from coterie.calls.resilience import BreakerConfig, Policy, Retry, deadline
+from coterie.services.resilience import BreakerConfig, Policy, Retry, deadline
 from coterie.errors import DeadlineExceeded, Outcome, Unavailable
 from coterie.integrations.grpc import channel
 from coterie.testing import Cluster

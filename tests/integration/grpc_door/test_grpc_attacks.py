@@ -16,7 +16,7 @@ from h2.connection import H2Connection
 from h2.settings import SettingCodes
 
 from coterie import App
-from coterie.gateway.grpc import connection
+from coterie.services.grpc import connection
 
 app = App("shop")
 EMPTY = bytes(5)

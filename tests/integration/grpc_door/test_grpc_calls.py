@@ -16,9 +16,9 @@ from grpc_site import BEARER, TOKEN, Client, refusal, serving
 
 from coterie import App, idempotent, wait_for
 from coterie.access import ANYONE
-from coterie.calls.resilience import remaining_s
+from coterie.services.resilience import remaining_s
 from coterie.errors import InvalidConfiguration, Outcome, Unavailable
-from coterie.node import Node, NodeConfig
+from coterie._core.node import Node, NodeConfig
 
 app = App("shop")
 paid = app.map("paid", int)

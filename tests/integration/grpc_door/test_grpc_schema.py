@@ -19,10 +19,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie import App
-from coterie.calls.services.spec import describe
+from coterie.services.spec import describe
 from coterie.errors import InvalidConfiguration
-from coterie.gateway.grpc.schema import ProtoSchema, field_number
-from coterie.gateway.grpc.text import proto_text
+from coterie.services.grpc.schema import ProtoSchema, field_number
+from coterie.services.grpc.text import proto_text
 
 
 class Size(enum.Enum):

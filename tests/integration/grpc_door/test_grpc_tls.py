@@ -12,7 +12,7 @@ from grpc_site import refusal, serving
 
 from coterie import App
 from coterie.access import Role, principal
-from coterie.testing.lab.tls import make_certificates
+from lab.servers.tls import make_certificates
 
 app = App("shop")
 CLERK = app.grant(Role("clerk", "orders:read"), to=["cert:localhost"])

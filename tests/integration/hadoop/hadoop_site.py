@@ -20,8 +20,8 @@ from xml.sax.saxutils import escape
 import httpx
 from isolation import is_isolated
 
-from coterie.testing import lab
-from coterie.testing.lab.process import KeeperHandle, tail
+from lab import servers as lab
+from lab.servers.process import KeeperHandle, tail
 
 START_S = 300
 RESOURCE_MANAGER = "http://127.0.0.1:8088"

@@ -28,7 +28,7 @@ from warehouse import (
 )
 
 from coterie.errors import CorruptData, InvalidConfiguration
-from coterie.node import Node, NodeConfig
+from coterie._core.node import Node, NodeConfig
 
 pytestmark = [
     pytest.mark.exhaustive,

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest_asyncio
 
-from coterie.testing import lab
+from lab import servers as lab
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -20,7 +20,8 @@ from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 from coterie import App, Transaction
 from coterie.errors import NotFound, Unsupported
 from coterie.events import CloudEvents, Event, Topic
-from coterie.testing import Cluster, lab
+from coterie.testing import Cluster
+from lab import servers as lab
 
 pytestmark = [
     pytest.mark.servers("kafka"),

@@ -18,11 +18,11 @@ from coterie.engines.kafka.config import KafkaConfig
 from coterie.engines.kafka.engine import KafkaEngine, open_engine
 from coterie.engines.kafka.external import open_topic
 from coterie.errors import InvalidConfiguration, NotFound, Outcome, PermissionDenied, TooLarge, Unavailable
-from coterie.ports import Durability
-from coterie.ports.log import Record
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.testing import lab
-from coterie.testing.conformance.log.fixture import append, everything, values
+from coterie._core.ports import Durability
+from coterie._core.ports.log import Record
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from lab import servers as lab
+from lab.conformance.log.fixture import append, everything, values
 
 pytestmark = pytest.mark.servers("kafka")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from requirements import require_network_namespaces
 
-from coterie.testing.lab import NetworkKind
+from lab.servers import NetworkKind
 
 
 @pytest.fixture(params=["proxy", "namespaces"])

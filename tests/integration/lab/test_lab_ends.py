@@ -17,8 +17,8 @@ from typing import Any
 import psutil
 import pytest
 
-from coterie.testing import lab
-from coterie.testing.lab import LabError
+from lab import servers as lab
+from lab.servers import LabError
 
 pytestmark = pytest.mark.servers("valkey", "postgres")
 

@@ -8,8 +8,8 @@ import httpx
 import pytest
 from lab_clients import Etcd, eventually
 
-from coterie.testing import lab
-from coterie.testing.lab import NetworkKind
+from lab import servers as lab
+from lab.servers import NetworkKind
 
 pytestmark = pytest.mark.servers("etcd")
 

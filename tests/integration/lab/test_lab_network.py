@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from coterie.testing import lab
-from coterie.testing.lab import Cluster, LabError, NetworkKind
-from coterie.testing.lab.admin import redis_command
-from coterie.testing.lab.registry import PROGRAMS, find
+from lab import servers as lab
+from lab.servers import Cluster, LabError, NetworkKind
+from lab.servers.admin import redis_command
+from lab.servers.registry import PROGRAMS, find
 
 pytestmark = pytest.mark.servers("valkey", "etcd")
 

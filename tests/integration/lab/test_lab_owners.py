@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from coterie.testing.lab.process_tree import owner_of
+from lab.servers.process_tree import owner_of
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells who has a socket")

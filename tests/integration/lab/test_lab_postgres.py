@@ -10,8 +10,8 @@ import asyncpg
 import pytest
 from lab_clients import eventually
 
-from coterie.testing import lab
-from coterie.testing.lab import Cluster, LabError
+from lab import servers as lab
+from lab.servers import Cluster, LabError
 
 pytestmark = pytest.mark.servers("postgres")
 

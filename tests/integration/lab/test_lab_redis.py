@@ -9,8 +9,8 @@ from lab_clients import eventually
 from redis.asyncio import Redis
 from redis.exceptions import ReadOnlyError, RedisError
 
-from coterie.testing import lab
-from coterie.testing.lab import Cluster, LabError, NetworkKind
+from lab import servers as lab
+from lab.servers import Cluster, LabError, NetworkKind
 
 pytestmark = pytest.mark.servers("redis")
 

@@ -18,8 +18,8 @@ from requirements import program
 from virtual import until
 
 from coterie import App
-from coterie.node import Node, NodeConfig
-from coterie.ports.context import CURRENT
+from coterie._core.node import Node, NodeConfig
+from coterie._core.ports.context import CURRENT
 
 
 class Answer(msgspec.Struct):

@@ -25,7 +25,7 @@ from virtual import until
 
 from coterie import CoterieError
 from coterie.errors import CorruptData
-from coterie.security.ledger.notes import Signer
+from coterie.ledger.notes import Signer
 
 pytestmark = pytest.mark.exhaustive
 

@@ -18,9 +18,9 @@ from virtual import until
 
 from coterie.access import Receipt, verify_receipt
 from coterie.errors import CorruptData
-from coterie.security.ledger.notes import Signer
-from coterie.security.ledger.receipts import EVENT, Proof, entry_of
-from coterie.security.merkle import Edge, Span, consistency, inclusion, leaf_of, root_of
+from coterie.ledger.notes import Signer
+from coterie.ledger.receipts import EVENT, Proof, entry_of
+from coterie.ledger.merkle import Edge, Span, consistency, inclusion, leaf_of, root_of
 
 pytestmark = pytest.mark.exhaustive
 

@@ -15,7 +15,7 @@ import httpx
 import pytest
 
 from coterie.errors import InvalidConfiguration
-from coterie.node import Node, NodeConfig
+from coterie._core.node import Node, NodeConfig
 
 pytestmark = pytest.mark.slow
 

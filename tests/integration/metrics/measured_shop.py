@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from coterie import Actor, App, CoterieError, Retry, Transaction
-from coterie.calls.resilience import QueueConfig
-from coterie.node import Node, NodeConfig
+from coterie.services.resilience import QueueConfig
+from coterie._core.node import Node, NodeConfig
 
 app = App("shop")
 stock = app.map("stock", int)

@@ -14,7 +14,7 @@ from measured_shop import Shop, SoldOut, app, orders, running, shop, until, valu
 from virtual import simulate
 
 from coterie import App, CoterieError
-from coterie.gateway.admin.metrics import history, top
+from coterie._core.gateway.admin.metrics import history, top
 from coterie.testing import Cluster
 
 
@@ -69,7 +69,7 @@ async def test_a_blocked_loop_shows_as_lag_and_as_lost_leases() -> None:
 
 
 async def test_top_adds_up_the_nodes_and_says_who_calls_whom(monkeypatch: Any) -> None:
-    monkeypatch.setattr("coterie.node.metrics.FRAME_S", 0.1)
+    monkeypatch.setattr("coterie._core.node.metrics.FRAME_S", 0.1)
     front = App("shop")
     client = front.client(Shop)
     async with Cluster(front, nodes=1, lease_s=60) as cluster:

@@ -19,21 +19,21 @@ import msgspec
 import pytest
 
 from coterie import App, CoterieError, Policy, Retry, SchedulePolicy
-from coterie.calls.resilience import BreakerConfig, QueueConfig, RetryBudgetConfig
-from coterie.cli.main import _cli
+from coterie.services.resilience import BreakerConfig, QueueConfig, RetryBudgetConfig
+from coterie._core.cli.main import _cli
 from coterie.errors import Outcome, Unavailable
-from coterie.gateway.admin.checks import CHECKS
-from coterie.gateway.admin.diagnosis import Facts, Finding, diagnose, finding
-from coterie.gateway.admin.doctor import doctor, gather
-from coterie.kernel import Runtime
-from coterie.kernel.detection import DetectionBlock, health
-from coterie.kernel.members import members_of
-from coterie.kernel.membership import MembershipBlock
-from coterie.kernel.questions import TIMEOUT_S
-from coterie.kernel.secrets import read_secret
-from coterie.node import Node, NodeConfig, connect
-from coterie.ports.background import cancel_and_wait
-from coterie.ports.system import SystemClock
+from coterie._core.gateway.admin.checks import CHECKS
+from coterie._core.gateway.admin.diagnosis import Facts, Finding, diagnose, finding
+from coterie._core.gateway.admin.doctor import doctor, gather
+from coterie._core.kernel import Runtime
+from coterie._core.kernel.detection import DetectionBlock, health
+from coterie._core.kernel.members import members_of
+from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.kernel.questions import TIMEOUT_S
+from coterie._core.kernel.secrets import read_secret
+from coterie._core.node import Node, NodeConfig, connect
+from coterie._core.ports.background import cancel_and_wait
+from coterie._core.ports.system import SystemClock
 from coterie.testing import Cluster
 
 

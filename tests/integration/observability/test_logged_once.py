@@ -13,10 +13,10 @@ import pytest
 
 from coterie import App, Retry, idempotent, step
 from coterie.errors import InvalidArgument, NotFound, RemoteError
-from coterie.gateway.admin.logs import errors, log_levels, set_log_level
-from coterie.kernel.telemetry.tracing import trace_ids
-from coterie.node import NodeConfig, connect
-from coterie.ports.context import CURRENT, current
+from coterie._core.gateway.admin.logs import errors, log_levels, set_log_level
+from coterie._core.kernel.telemetry.tracing import trace_ids
+from coterie._core.node import NodeConfig, connect
+from coterie._core.ports.context import CURRENT, current
 from coterie.testing import Cluster
 
 app = App("bugs")

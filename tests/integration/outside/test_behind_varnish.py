@@ -12,9 +12,9 @@ from outside_site import Site
 
 from coterie import App, cacheable
 from coterie.access import ANYONE, Principal, principal
-from coterie.kernel import NodeConfig
-from coterie.node import Node
-from coterie.security.api_keys import ApiKeys
+from coterie._core.kernel import NodeConfig
+from coterie._core.node import Node
+from coterie._core.security.api_keys import ApiKeys
 
 pytestmark = pytest.mark.exhaustive
 

@@ -15,9 +15,9 @@ from outside_site import TILL, Site, wait_listed
 from process_harness import command, eventually
 from till import app
 
-from coterie.kernel.membership import MembershipBlock
-from coterie.node import Node, NodeConfig
-from coterie.testing import lab
+from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.node import Node, NodeConfig
+from lab import servers as lab
 
 pytestmark = pytest.mark.slow
 

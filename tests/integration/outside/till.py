@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from coterie import App, idempotent
-from coterie.ports.context import current
+from coterie._core.ports.context import current
 
 app = App("shop")
 paid = app.map("paid", int)

@@ -29,8 +29,8 @@ from coterie import (
 )
 from coterie.crdt import AddWinsSet, Register
 from coterie.errors import CorruptData, InvalidConfiguration, Unavailable, Unsupported
-from coterie.gateway.admin.topics import replay_dead_letters
-from coterie.node.compatibility import compare
+from coterie.events.admin import replay_dead_letters
+from coterie.testing.review.compatibility import compare
 from coterie.testing import Cluster, run_workflow
 from coterie.types import PayloadCodec
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 from postgres_tools import engine_at
 
 from coterie.errors import Conflict
-from coterie.ports.store import Check, Commit, Put, Range, Store
+from coterie._core.ports.store import Check, Commit, Put, Range, Store
 
 KEYS = [f"test/map/{name}/{number}" for name in ("a", "b") for number in range(5)]
 

@@ -9,10 +9,10 @@ from typing import Any
 
 import asyncpg
 
-from coterie.engines.postgres.engine import PostgresEngine, open_engine
-from coterie.ports.store import ABSENT, Check, Commit, Put
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.testing.lab import Cluster
+from coterie._core.engines.postgres.engine import PostgresEngine, open_engine
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from lab.servers import Cluster
 
 QUICK = {"recovery_init_sync_method": "syncfs"}
 """Settings with which a server that was killed is back in a quarter of the time."""

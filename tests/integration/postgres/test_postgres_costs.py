@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from postgres_tools import QUICK, back_door, create, engine_at, eventually
 
-from coterie.ports.log import Record
-from coterie.ports.store import Check, Commit, Put, Range
-from coterie.testing import lab
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import Check, Commit, Put, Range
+from lab import servers as lab
 
 pytestmark = pytest.mark.servers("postgres")
 

@@ -8,10 +8,10 @@ import pytest
 from postgres_tools import QUICK, back_door, create, engine_at, eventually
 
 from coterie.errors import Outcome, Unavailable
-from coterie.ports import Durability
-from coterie.ports.log import Record
-from coterie.ports.store import Commit, Put
-from coterie.testing import lab
+from coterie._core.ports import Durability
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import Commit, Put
+from lab import servers as lab
 
 pytestmark = pytest.mark.servers("postgres")
 

@@ -11,8 +11,8 @@ import pytest
 from postgres_tools import QUICK, back_door, create, engine_at, eventually
 
 from coterie.errors import Unavailable
-from coterie.testing import lab
-from coterie.testing.lab.pooler import Pooler
+from lab import servers as lab
+from lab.servers.pooler import Pooler
 
 pytestmark = pytest.mark.servers("postgres")
 

@@ -9,8 +9,9 @@ import pytest
 from postgres_tools import QUICK, back_door, engine_at, eventually
 
 from coterie import App
-from coterie.ports.store import Commit, Put
-from coterie.testing import Cluster, lab
+from coterie._core.ports.store import Commit, Put
+from coterie.testing import Cluster
+from lab import servers as lab
 
 pytestmark = pytest.mark.servers("postgres")
 

@@ -13,7 +13,7 @@ import asyncpg
 import pytest
 from postgres_tools import QUICK
 
-from coterie.testing import lab
+from lab import servers as lab
 
 pytestmark = pytest.mark.servers("postgres")
 

@@ -10,10 +10,10 @@ import pytest
 from postgres_tools import QUICK, create, engine_at
 
 from coterie.errors import Conflict, CorruptData, InvalidConfiguration, Outcome, PermissionDenied, Unavailable
-from coterie.ports import Durability, Store
-from coterie.ports.log import Record
-from coterie.ports.store import ABSENT, Check, Commit, Put
-from coterie.testing import lab
+from coterie._core.ports import Durability, Store
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from lab import servers as lab
 
 pytestmark = pytest.mark.servers("postgres")
 

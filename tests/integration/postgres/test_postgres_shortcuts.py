@@ -10,11 +10,11 @@ import asyncpg
 import pytest
 from postgres_tools import QUICK, engine_at
 
-from coterie.engines.postgres.log import _APPEND, _APPEND_HERE, Append, pack_appends, pack_here
-from coterie.engines.postgres.operations import commit_operation, pack, pack_put
-from coterie.engines.postgres.store import _APPLY, _PUT
-from coterie.ports.store import Check, Commit, Fence, Put
-from coterie.testing import lab
+from coterie._core.engines.postgres.log import _APPEND, _APPEND_HERE, Append, pack_appends, pack_here
+from coterie._core.engines.postgres.operations import commit_operation, pack, pack_put
+from coterie._core.engines.postgres.store import _APPLY, _PUT
+from coterie._core.ports.store import Check, Commit, Fence, Put
+from lab import servers as lab
 
 pytestmark = pytest.mark.servers("postgres")
 

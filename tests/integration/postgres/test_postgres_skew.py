@@ -12,8 +12,8 @@ import pytest
 from postgres_tools import engine_at
 
 from coterie.errors import Conflict
-from coterie.ports.store import ABSENT, Check, Commit, Put, Store
-from coterie.testing import lab
+from coterie._core.ports.store import ABSENT, Check, Commit, Put, Store
+from lab import servers as lab
 from coterie.testing.history import Recorder, Verdict, check
 
 pytestmark = pytest.mark.servers("postgres")

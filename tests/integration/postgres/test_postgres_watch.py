@@ -7,8 +7,8 @@ import asyncio
 import pytest
 from postgres_tools import create, engine_at
 
-from coterie.ports.store import Commit, Put
-from coterie.testing import lab
+from coterie._core.ports.store import Commit, Put
+from lab import servers as lab
 
 pytestmark = pytest.mark.servers("postgres")
 

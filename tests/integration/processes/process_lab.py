@@ -7,8 +7,8 @@ from pathlib import Path
 from process_harness import Coterie
 from requirements import require_network_namespaces
 
-from coterie.testing.lab import find, linux
-from coterie.testing.lab.namespaces import Namespaces
+from lab.servers import find, linux
+from lab.servers.namespaces import Namespaces
 
 SECRET = "the-secret-of-this-cluster"
 NODES = "abc"

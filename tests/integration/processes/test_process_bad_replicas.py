@@ -17,9 +17,9 @@ PROGRAM = """
 import os, time
 from coterie import App
 from coterie.crdt import PNCounter, Record, Register, RemoveWinsSet
-from coterie.ports.context import bound
-from coterie.state.merged import keeper, replica
-from coterie.state.merged.access import Access
+from coterie._core.ports.context import bound
+from coterie.replicated.merged import keeper, replica
+from coterie.replicated.merged.access import Access
 
 if "NO_HORIZON" in os.environ:
     keeper.MARK_S, keeper.TIDY_S = 0, 0.05

@@ -22,9 +22,9 @@ import yaml
 from process_harness import PATIENCE_S, Coterie
 from requirements import program, require_network_namespaces
 
-from coterie.node import NodeConfig
-from coterie.testing.lab import linux
-from coterie.testing.lab.namespaces import Namespaces
+from coterie._core.node import NodeConfig
+from lab.servers import linux
+from lab.servers.namespaces import Namespaces
 
 pytestmark = pytest.mark.slow
 

@@ -16,12 +16,13 @@ from process_harness import command
 
 from coterie import App, CoterieError
 from coterie.errors import Unavailable
-from coterie.gateway.admin.doctor import doctor
-from coterie.kernel.members import members_of
-from coterie.kernel.questions import TIMEOUT_S
-from coterie.node import Node, NodeConfig
-from coterie.node.connection import connect_without_engine
-from coterie.testing import Cluster, lab
+from coterie._core.gateway.admin.doctor import doctor
+from coterie._core.kernel.members import members_of
+from coterie._core.kernel.questions import TIMEOUT_S
+from coterie._core.node import Node, NodeConfig
+from coterie._core.node.connection import connect_without_engine
+from coterie.testing import Cluster
+from lab import servers as lab
 
 KEY = "only-members-know-this"
 

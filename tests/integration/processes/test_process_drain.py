@@ -17,9 +17,9 @@ from process_buyer import hammer_until_gone
 from process_harness import COTERIE, PATIENCE_S, SAMPLE, Coterie, clean_environment, eventually, traces
 
 from coterie import App
-from coterie.calls.services import make_client
+from coterie.services import make_client
 from coterie.errors import Unavailable
-from coterie.node import NodeConfig, connect, load_app
+from coterie._core.node import NodeConfig, connect, load_app
 
 pytestmark = pytest.mark.slow
 

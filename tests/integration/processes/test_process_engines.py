@@ -14,7 +14,7 @@ import httpx
 import pytest
 from process_harness import SAMPLE, Coterie, alive, command, eventually
 
-from coterie.testing import lab
+from lab import servers as lab
 
 Start = Callable[..., Coterie]
 UP = ("up", str(SAMPLE), "--http", "127.0.0.1:0", "--json")
@@ -128,7 +128,7 @@ def test_names_and_numbers_that_make_no_sense_are_told_at_once(tmp_path: Path) -
 def test_an_app_that_asks_for_more_than_the_engine_keeps_is_refused_once(tmp_path: Path) -> None:
     program = tmp_path / "bank.py"
     program.write_text(
-        "from coterie import App\nfrom coterie.ports import Durability\napp = App('bank')\n"
+        "from coterie import App\nfrom coterie._core.ports import Durability\napp = App('bank')\n"
         "app.map('ledger', int, durability=Durability.MACHINE_LOSS)\n"
     )
     told = command("up", str(program), "--engine", "redis", folder=tmp_path)

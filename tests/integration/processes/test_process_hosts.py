@@ -13,8 +13,8 @@ import pytest
 from process_harness import SAMPLE, Coterie, command, eventually
 from requirements import require_network_namespaces
 
-from coterie.testing.lab import linux
-from coterie.testing.lab.namespaces import Namespaces
+from lab.servers import linux
+from lab.servers.namespaces import Namespaces
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,7 @@ from process_harness import PATIENCE_S, SAMPLE, clean_environment
 
 from coterie import App
 from coterie.errors import NotRunning, Unavailable
-from coterie.node import NodeConfig, connect
+from coterie._core.node import NodeConfig, connect
 
 pytestmark = pytest.mark.usefixtures("here")
 
@@ -202,7 +202,7 @@ def test_an_asgi_server_runs_it_by_itself(tmp_path: Path) -> None:
     script = f"""
 import asyncio, signal, os, sys
 import httpx, uvicorn
-from coterie.node import load_app
+from coterie._core.node import load_app
 
 async def main():
     server = uvicorn.Server(uvicorn.Config(load_app({str(SAMPLE)!r}).asgi(), port=0, log_level="error"))

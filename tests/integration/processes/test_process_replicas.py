@@ -12,7 +12,7 @@ import httpx
 import pytest
 from process_harness import PATIENCE_S, Coterie, command, eventually
 
-from coterie.testing import lab
+from lab import servers as lab
 
 PROGRAM = """
 from coterie import App

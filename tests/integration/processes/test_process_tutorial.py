@@ -19,7 +19,7 @@ import pytest
 from process_harness import PATIENCE_S, clean_environment
 from test_process_docs import ROOT, commands, plain
 
-from coterie.testing import lab
+from lab import servers as lab
 
 *PAGES, PRODUCTION = (page.read_text() for page in sorted((ROOT / "docs/tutorial").glob("*.md")))
 DEVELOPMENT = "".join(PAGES)

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import pytest
 import pytest_asyncio
 
-from coterie.testing import lab
+from lab import servers as lab
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

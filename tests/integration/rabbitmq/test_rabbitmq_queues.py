@@ -17,8 +17,9 @@ from coterie import App, Retry, Transaction
 from coterie.engines.rabbitmq.queue import open_topic
 from coterie.errors import InvalidConfiguration, Overloaded, Unavailable
 from coterie.events import CloudEvents, Event, queues
-from coterie.ports.system import SystemEntropy
-from coterie.testing import Cluster, lab
+from coterie._core.ports.system import SystemEntropy
+from coterie.testing import Cluster
+from lab import servers as lab
 
 pytestmark = [
     pytest.mark.servers("rabbitmq"),

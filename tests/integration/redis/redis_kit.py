@@ -13,10 +13,10 @@ from redis.asyncio import Redis
 from coterie.engines.redis.config import RedisConfig
 from coterie.engines.redis.engine import RedisEngine
 from coterie.errors import CoterieError, Outcome
-from coterie.ports.store import Batch, Commit, Put, Store, Watch
-from coterie.ports.system import SystemEntropy
-from coterie.testing import lab
-from coterie.testing.conformance.store.fixture import view
+from coterie._core.ports.store import Batch, Commit, Put, Store, Watch
+from coterie._core.ports.system import SystemEntropy
+from lab import servers as lab
+from lab.conformance.store.fixture import view
 
 __all__ = ["Writers", "eventually", "follow", "open_redis", "raw"]
 

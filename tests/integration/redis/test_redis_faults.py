@@ -9,10 +9,10 @@ import pytest
 from redis_kit import Writers, eventually, follow, open_redis, raw
 
 from coterie.errors import InvalidConfiguration, NotFound, Outcome, Unavailable
-from coterie.ports.guarantees import Durability
-from coterie.ports.log import Record
-from coterie.ports.store import Commit, Put, Store
-from coterie.testing import lab
+from coterie._core.ports.guarantees import Durability
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import Commit, Put, Store
+from lab import servers as lab
 
 pytestmark = pytest.mark.servers("redis")
 

@@ -21,12 +21,12 @@ from coterie.errors import (
     Unavailable,
     Unsupported,
 )
-from coterie.node import Node, NodeConfig
-from coterie.ports.guarantees import Durability
-from coterie.ports.store import Commit, Put
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.testing import lab
-from coterie.testing.lab.network import reserve_port
+from coterie._core.node import Node, NodeConfig
+from coterie._core.ports.guarantees import Durability
+from coterie._core.ports.store import Commit, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from lab import servers as lab
+from lab.servers.network import reserve_port
 
 pytestmark = pytest.mark.servers("redis")
 

@@ -13,14 +13,14 @@ import pytest
 
 from coterie import App
 from coterie.crdt import AddWinsSet, Register
-from coterie.gateway.admin import diagnosis
-from coterie.gateway.admin.doctor import doctor
-from coterie.gateway.admin.replicas import MapHealth, Replication, replication
-from coterie.kernel.questions import TIMEOUT_S
-from coterie.node import Node, connect
-from coterie.ports.context import CURRENT
-from coterie.state.merged import inspection
-from coterie.state.merged.block import ReplicationBlock
+from coterie._core.gateway.admin import diagnosis
+from coterie._core.gateway.admin.doctor import doctor
+from coterie.replicated.admin import MapHealth, Replication, replication
+from coterie._core.kernel.questions import TIMEOUT_S
+from coterie._core.node import Node, connect
+from coterie._core.ports.context import CURRENT
+from coterie.replicated.merged import inspection
+from coterie.replicated.merged.block import ReplicationBlock
 from coterie.testing import Cluster
 
 app = App("shop")

@@ -11,7 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from coterie import App
-from coterie.node import Connection, Node, NodeConfig, connect
+from coterie._core.node import Connection, Node, NodeConfig, connect
 from coterie.testing import Cluster
 
 __all__ = ["calling", "counted", "eventually", "samples", "waiting"]

@@ -9,7 +9,7 @@ from resilience_place import calling, eventually, samples, waiting
 from virtual import virtual
 
 from coterie import App, Policy, limit
-from coterie.calls.resilience import QueueConfig
+from coterie.services.resilience import QueueConfig
 from coterie.errors import DeadlineExceeded, Outcome, Overloaded
 from coterie.testing import Cluster
 

@@ -12,15 +12,7 @@ from resilience_place import calling, counted, eventually
 from virtual import virtual
 
 from coterie import App, Policy, Retry, deadline, idempotent
-from coterie.calls.resilience import (
-    BreakerConfig,
-    ConsistentHash,
-    PolicyEvent,
-    QueueConfig,
-    Rate,
-    RetryBudgetConfig,
-    RoundRobin,
-)
+from coterie.services.resilience import BreakerConfig, ConsistentHash, PolicyEvent, QueueConfig, Rate, RetryBudgetConfig, RoundRobin
 from coterie.errors import (
     DeadlineExceeded,
     Outcome,
@@ -29,7 +21,7 @@ from coterie.errors import (
     RemoteError,
     Unavailable,
 )
-from coterie.ports.context import current
+from coterie._core.ports.context import current
 from coterie.testing import Cluster
 
 QUICK = Retry(base_s=0.001, longest_s=0.002)

@@ -12,7 +12,7 @@ from resilience_place import calling, eventually
 from virtual import virtual
 
 from coterie import App, Policy, Retry, deadline, idempotency_key, idempotent
-from coterie.calls.resilience import RetryBudgetConfig
+from coterie.services.resilience import RetryBudgetConfig
 from coterie.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -22,7 +22,7 @@ from coterie.errors import (
     TooLarge,
     Unavailable,
 )
-from coterie.ports.context import current
+from coterie._core.ports.context import current
 from coterie.testing import Cluster
 
 POLICY = Policy(retry=Retry(attempts=20, base_s=0.001, longest_s=0.01, budget=RetryBudgetConfig(burst=1000)))

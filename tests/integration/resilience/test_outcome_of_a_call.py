@@ -11,7 +11,7 @@ from resilience_place import calling
 from virtual import virtual
 
 from coterie import App, Policy, Transaction, deadline, idempotency_key
-from coterie.calls.resilience import Guard
+from coterie.services.resilience import Guard
 from coterie.errors import Conflict, Outcome, RateLimited
 from coterie.testing import Cluster
 

@@ -11,7 +11,7 @@ import httpx
 
 from coterie import App, idempotent
 from coterie.errors import Unavailable
-from coterie.node import Node, NodeConfig
+from coterie._core.node import Node, NodeConfig
 
 
 @asynccontextmanager

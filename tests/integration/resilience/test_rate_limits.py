@@ -13,11 +13,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie import App
-from coterie.calls.resilience import Rate, RateLimit
-from coterie.calls.resilience.rate import grant
-from coterie.calls.resilience.shared_rate import RateBinding
-from coterie.calls.services import ErrorRegistry
-from coterie.engines.memory.engine import open_engine
+from coterie.services.resilience import Rate, RateLimit
+from coterie._core.kernel.rate import grant
+from coterie.services.resilience.shared_rate import RateBinding
+from coterie.services import ErrorRegistry
+from coterie._core.engines.memory.engine import open_engine
 from coterie.errors import (
     InvalidArgument,
     InvalidConfiguration,
@@ -26,10 +26,10 @@ from coterie.errors import (
     RateLimited,
     Unavailable,
 )
-from coterie.gateway.problems import problem_of
-from coterie.ports.context import CURRENT
-from coterie.ports.store import Store
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.gateway.problems import problem_of
+from coterie._core.ports.context import CURRENT
+from coterie._core.ports.store import Store
+from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.testing import Cluster
 
 RATE = Rate(rate=10, per=1.0, burst=8)

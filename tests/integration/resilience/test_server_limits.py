@@ -10,9 +10,9 @@ from resilience_place import calling, eventually, waiting
 from virtual import virtual
 
 from coterie import App, Policy, Retry, priority
-from coterie.calls.resilience import AdaptiveLimitConfig, QueueConfig, RetryBudgetConfig
+from coterie.services.resilience import AdaptiveLimitConfig, QueueConfig, RetryBudgetConfig
 from coterie.errors import InvalidConfiguration, Outcome, Overloaded
-from coterie.ports.context import current
+from coterie._core.ports.context import current
 from coterie.testing import Cluster
 
 PATIENT = Policy(retry=Retry(attempts=50, base_s=0.01, longest_s=0.05, budget=RetryBudgetConfig(burst=1000)))

@@ -11,10 +11,10 @@ from resilience_place import calling, eventually
 from virtual import virtual
 
 from coterie import App
-from coterie.calls.resilience import Balancer, LeastRequests, Local, Policy, RoundRobin, Weighted
+from coterie.services.resilience import Balancer, LeastRequests, Local, Policy, RoundRobin, Weighted
 from coterie.errors import InvalidConfiguration
-from coterie.node import NodeConfig
-from coterie.ports.context import current
+from coterie._core.node import NodeConfig
+from coterie._core.ports.context import current
 from coterie.testing import Cluster
 
 

@@ -11,8 +11,8 @@ import httpx
 import pytest
 
 from coterie import App, CoterieError
-from coterie.node import Node, NodeConfig
-from coterie.node.settings import resolve
+from coterie._core.node import Node, NodeConfig
+from coterie._core.node.settings import resolve
 
 pytestmark = pytest.mark.slow
 

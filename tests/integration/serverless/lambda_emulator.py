@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from coterie.testing import lab
-from coterie.testing.lab.network import reserve_port
-from coterie.testing.lab.process import KeeperHandle
+from lab import servers as lab
+from lab.servers.network import reserve_port
+from lab.servers.process import KeeperHandle
 
 ENVIRONMENT = {"PYTHONPATH": str(Path(__file__).parent), "PATH": os.environ["PATH"]}
 

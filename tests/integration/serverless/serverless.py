@@ -9,7 +9,7 @@ from typing import Any
 
 from coterie import Actor, App, idempotent
 from coterie.access import ANYONE, Role, allow
-from coterie.ports.context import current
+from coterie._core.ports.context import current
 
 app = App("serverless")
 paid = app.map("paid", int)

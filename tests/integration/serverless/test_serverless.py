@@ -16,9 +16,9 @@ from lambda_emulator import Emulator, until
 from serverless import app, opened, paid
 
 from coterie.errors import InvalidConfiguration
-from coterie.kernel.membership import MembershipBlock
-from coterie.node import Node, NodeConfig
-from coterie.testing import lab
+from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.node import Node, NodeConfig
+from lab import servers as lab
 
 TOKEN = "a-token-of-some-length"
 HEADERS = {"host": "shop.example", "content-type": "application/json", "authorization": f"Bearer {TOKEN}"}

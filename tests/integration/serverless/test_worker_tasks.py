@@ -18,7 +18,7 @@ from lambda_emulator import Emulator, until
 from worker_tasks import Refused, app, behave, linger, order, square
 
 from coterie.errors import Cancelled, CoterieError, RemoteError
-from coterie.node import Node, NodeConfig
+from coterie._core.node import Node, NodeConfig
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 

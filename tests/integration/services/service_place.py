@@ -11,15 +11,15 @@ from msgspec.structs import replace
 from safeguards.wrapping import Altered
 
 from coterie import App, Policy
-from coterie.engines.memory.engine import MemoryEngine
-from coterie.engines.memory.network import MemoryNetwork
-from coterie.engines.tcp import TcpWire
-from coterie.node import Node, NodeConfig, Ports, connect
-from coterie.ports.background import cancel_and_wait
-from coterie.ports.bindings import Bindings
-from coterie.ports.context import CURRENT, Call, Metadata
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.ports.wire import Handlers, Listener, Wire
+from coterie._core.engines.memory.engine import MemoryEngine
+from coterie._core.engines.memory.network import MemoryNetwork
+from coterie._core.engines.tcp import TcpWire
+from coterie._core.node import Node, NodeConfig, Ports, connect
+from coterie._core.ports.background import cancel_and_wait
+from coterie._core.ports.bindings import Bindings
+from coterie._core.ports.context import CURRENT, Call, Metadata
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.ports.wire import Handlers, Listener, Wire
 
 __all__ = ["PLACES", "Place", "eventually", "open_place"]
 

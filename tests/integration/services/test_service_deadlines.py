@@ -10,7 +10,7 @@ import pytest
 from service_place import PLACES, Place, eventually, open_place
 
 from coterie.errors import DeadlineExceeded, Outcome, RemoteError, Unavailable
-from coterie.ports.context import Metadata, current
+from coterie._core.ports.context import Metadata, current
 
 
 class Worker:

@@ -24,8 +24,8 @@ from coterie.errors import (
     RemoteError,
     Unavailable,
 )
-from coterie.kernel import Channels
-from coterie.ports.wire import Channel, Failure
+from coterie._core.kernel import Channels
+from coterie._core.ports.wire import Channel, Failure
 
 
 class SoldOut(Exception):

@@ -13,7 +13,7 @@ from service_place import PLACES, Place, eventually, open_place
 from virtual import virtual
 
 from coterie.errors import DeadlineExceeded, NotFound, Outcome, Overloaded, Unavailable
-from coterie.ports.wire import Failure, Handlers, Request
+from coterie._core.ports.wire import Failure, Handlers, Request
 
 
 class Where:

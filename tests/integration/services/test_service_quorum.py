@@ -11,7 +11,7 @@ from service_place import PLACES, Place, eventually, open_place
 from virtual import virtual
 
 from coterie import Replicated, quorum
-from coterie.calls.services import idempotent
+from coterie.services import idempotent
 from coterie.errors import (
     Conflict,
     DeadlineExceeded,

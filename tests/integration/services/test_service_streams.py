@@ -10,11 +10,11 @@ from typing import Any, cast
 import pytest
 from service_place import PLACES, Place, eventually, open_place
 
-from coterie.calls.resilience import Breaker, BreakerState, idempotency_key
-from coterie.calls.services import ServiceBinding
+from coterie.services.resilience import Breaker, BreakerState, idempotency_key
+from coterie.services import ServiceBinding
 from coterie.errors import DeadlineExceeded, InvalidArgument, Outcome, Unavailable
-from coterie.kernel.membership import MemberDirectory
-from coterie.ports.context import current
+from coterie._core.kernel.membership import MemberDirectory
+from coterie._core.ports.context import current
 
 
 class Broken(Exception):

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from service_place import Place
 
-from coterie.calls.services import describe, quorum
+from coterie.services import describe, quorum
 from coterie.errors import InvalidArgument, NotFound, Outcome
 
 

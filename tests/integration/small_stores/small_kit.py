@@ -10,10 +10,10 @@ import aiohttp
 
 from coterie.engines.zookeeper.client import Client, ZooKeeperConfig
 from coterie.engines.zookeeper.messages import Failed, Op, Step, multi, results
-from coterie.node import open_engine
-from coterie.ports import Store
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.testing import lab
+from coterie._core.node import open_engine
+from coterie._core.ports import Store
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from lab import servers as lab
 
 SERVERS = ("zookeeper", "consul")
 SECRET = "right-secret"

@@ -29,11 +29,11 @@ from coterie.errors import (
     TooLarge,
     Unavailable,
 )
-from coterie.ports import Store
-from coterie.ports.store import Check, Commit, Put
-from coterie.testing import lab
-from coterie.testing.lab.network import reserve_port
-from coterie.testing.lab.tls import make_certificates
+from coterie._core.ports import Store
+from coterie._core.ports.store import Check, Commit, Put
+from lab import servers as lab
+from lab.servers.network import reserve_port
+from lab.servers.tls import make_certificates
 
 WRONG = "wrong-secret"
 SET_ACL, READ, ADMIN = 7, 1, 16

@@ -11,8 +11,8 @@ import pytest
 from small_kit import SERVERS
 
 from coterie import App
-from coterie.node import NodeConfig
-from coterie.testing import lab
+from coterie._core.node import NodeConfig
+from lab import servers as lab
 
 pytestmark = pytest.mark.servers
 

@@ -10,10 +10,10 @@ import pytest
 from small_kit import SERVERS, client
 
 from coterie import App
-from coterie.kernel.membership import MembershipBlock
-from coterie.node import Node, NodeConfig
-from coterie.ports.store import Commit, Put
-from coterie.testing import lab
+from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.node import Node, NodeConfig
+from coterie._core.ports.store import Commit, Put
+from lab import servers as lab
 
 pytestmark = [pytest.mark.servers, pytest.mark.exhaustive]
 

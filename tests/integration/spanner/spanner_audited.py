@@ -10,7 +10,7 @@ from typing import Any
 import psutil
 from spanner_tools import store_at
 
-from coterie.ports.store import Commit, Put
+from coterie._core.ports.store import Commit, Put
 
 tried: set[str] = set()
 

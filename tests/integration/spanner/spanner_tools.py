@@ -11,9 +11,9 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from coterie.node import open_engine
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.testing import lab
+from coterie._core.node import open_engine
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from lab import servers as lab
 
 
 @asynccontextmanager

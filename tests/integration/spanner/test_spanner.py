@@ -21,10 +21,10 @@ from coterie.engines.spanner.config import SpannerConfig
 from coterie.engines.spanner.engine import describe
 from coterie.engines.spanner.schema import ADMIN
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
-from coterie.ports import Durability
-from coterie.ports.store import ABSENT, Check, Commit, Put
-from coterie.ports.system import SystemEntropy
-from coterie.testing import lab
+from coterie._core.ports import Durability
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from coterie._core.ports.system import SystemEntropy
+from lab import servers as lab
 
 pytestmark = pytest.mark.servers("spanner")
 

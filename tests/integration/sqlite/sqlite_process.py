@@ -16,12 +16,12 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from coterie.engines.sqlite.config import SqliteConfig
-from coterie.engines.sqlite.engine import SqliteEngine
+from coterie._core.engines.sqlite.config import SqliteConfig
+from coterie._core.engines.sqlite.engine import SqliteEngine
 from coterie.errors import CoterieError
-from coterie.ports.log import Record
-from coterie.ports.store import Check, Commit, Put
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import Check, Commit, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 __all__ = ["Failure", "Process", "processes"]
 

@@ -13,15 +13,15 @@ import msgspec
 import pytest
 from sqlite_process import Process, processes
 
-from coterie.engines.sqlite.connection import Join, Notification, Submit, Subscribed
-from coterie.engines.sqlite.engine import SqliteEngine, open_engine
-from coterie.engines.sqlite.follower import Follower
-from coterie.engines.sqlite.notifier import Notifier
-from coterie.engines.sqlite.operations import DoCommit, Expire
+from coterie._core.engines.sqlite.connection import Join, Notification, Submit, Subscribed
+from coterie._core.engines.sqlite.engine import SqliteEngine, open_engine
+from coterie._core.engines.sqlite.follower import Follower
+from coterie._core.engines.sqlite.notifier import Notifier
+from coterie._core.engines.sqlite.operations import DoCommit, Expire
 from coterie.errors import InvalidArgument, LeaseLost, NotFound, TooLarge, Unavailable
-from coterie.ports.log import Record
-from coterie.ports.store import Check, Commit, Fence, Put
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import Check, Commit, Fence, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 Open = Callable[[Path], Awaitable[SqliteEngine]]
 

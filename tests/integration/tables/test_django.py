@@ -144,7 +144,7 @@ def test_the_commands_know_their_target(project: Project) -> None:
     for words in (["workflows"], ["workflows", "list"], ["workflows", "show", "note/first"]):
         assert "first" in json.dumps(json.loads(project.run(MANAGE, "coterie", *words, "--json")))
     assert "--universes" in project.run(MANAGE, "coterie", "sim", "--help")
-    pasted = "import os, coterie.cli; del os.environ['DJANGO_SETTINGS_MODULE']; coterie.cli.main()"
+    pasted = "import os, coterie.cli; del os.environ['DJANGO_SETTINGS_MODULE']; coterie._core.cli.main()"
     assert "manage.py coterie" in project.run("-c", pasted, "status", "coterie.django.setup", status=2)
 
 

@@ -16,11 +16,11 @@ from sqlalchemy.orm import Session
 from coterie import wait_for
 from coterie.access import Principal, Role, acting_as
 from coterie.errors import InvalidArgument, NotFound, Outcome, PermissionDenied, TooLarge, Unavailable
-from coterie.gateway.admin.diagnosis import Finding
-from coterie.gateway.admin.doctor import doctor
-from coterie.kernel.questions import TIMEOUT_S
-from coterie.ports.background import cancel_and_wait
-from coterie.work.tables import TablesBlock, relay
+from coterie._core.gateway.admin.diagnosis import Finding
+from coterie._core.gateway.admin.doctor import doctor
+from coterie._core.kernel.questions import TIMEOUT_S
+from coterie._core.ports.background import cancel_and_wait
+from coterie._core.work.tables import TablesBlock, relay
 
 Urls = tuple[sa.URL, sa.URL]
 

@@ -19,8 +19,8 @@ from sqlalchemy.orm import Session
 from sqlalchemy.util import await_
 
 from coterie import CoterieError, Retry
-from coterie.testing import lab
-from coterie.work.tables import relay
+from lab import servers as lab
+from coterie._core.work.tables import relay
 
 Urls = tuple[sa.URL, sa.URL]
 ONCE = Retry(attempts=1)

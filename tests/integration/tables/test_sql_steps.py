@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 
 from coterie import CoterieError, Retry, step
 from coterie.errors import InvalidConfiguration, RemoteError
-from coterie.work.tables import TablesBlock, sqlalchemy
+from coterie._core.work.tables import TablesBlock, sqlalchemy
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session as OnlyForTypeCheckers

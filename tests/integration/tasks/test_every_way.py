@@ -21,8 +21,8 @@ from sqlalchemy.orm import Session
 
 from coterie.access import Principal, acting_as
 from coterie.errors import NotFound, PermissionDenied, RemoteError, TooLarge
-from coterie.gateway import GatewayConfig, create_asgi
-from coterie.security.api_keys import ApiKeys
+from coterie._core.gateway import GatewayConfig, create_asgi
+from coterie._core.security.api_keys import ApiKeys
 from coterie.testing import Cluster
 from coterie.types import RunInfo
 

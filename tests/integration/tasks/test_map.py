@@ -10,7 +10,7 @@ from crunching import app, filler, misbehave, noted, square
 
 from coterie.errors import InvalidArgument, TooLarge
 from coterie.testing import Cluster
-from coterie.work.workflows import Progress, chunks
+from coterie._core.work.workflows import Progress, chunks
 
 pytestmark = pytest.mark.slow
 

@@ -25,8 +25,8 @@ from coterie import (
     step_key,
 )
 from coterie.errors import Cancelled, InvalidArgument, InvalidConfiguration, Parked, RemoteError, TimedOut
-from coterie.kernel.executions import execution
-from coterie.ports.context import current
+from coterie._core.kernel.executions import execution
+from coterie._core.ports.context import current
 from coterie.testing import Cluster
 
 QUICK = Retry(attempts=3, base_s=0.001, longest_s=0.002)

@@ -9,7 +9,7 @@ import pytest
 from virtual import FaultyCluster, until, virtual
 
 from coterie import App
-from coterie.ports.context import current
+from coterie._core.ports.context import current
 
 pytestmark = pytest.mark.slow
 

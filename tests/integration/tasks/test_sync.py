@@ -24,7 +24,7 @@ from coterie import Actor, App, Retry, Transaction, current_run, deadline, wait_
 from coterie.access import Principal, acting_as, principal
 from coterie.crdt import PNCounter
 from coterie.errors import InvalidArgument, NotRunning, RateLimited
-from coterie.kernel.synchronous.forms import BlockingCluster, BlockingHandle
+from coterie._core.kernel.synchronous.forms import BlockingCluster, BlockingHandle
 from coterie.testing import Cluster, cluster_fixture
 
 app = App("shop")

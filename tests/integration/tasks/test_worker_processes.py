@@ -16,7 +16,7 @@ from test_plain_functions import until
 from coterie import CoterieError
 from coterie.errors import Cancelled, TimedOut
 from coterie.testing import Cluster
-from coterie.work.processes import pool
+from coterie._core.work.processes import pool
 
 
 def is_alive(process: int) -> bool:

@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from coterie import App
 from coterie.errors import InvalidConfiguration
-from coterie.gateway.admin.doctor import doctor
-from coterie.node import Node, NodeConfig
-from coterie.ports.system import SystemClock
-from coterie.security.pki.certificates import Root, parse_pem
-from coterie.security.pki.credentials import FileCredentials
+from coterie._core.gateway.admin.doctor import doctor
+from coterie._core.node import Node, NodeConfig
+from coterie._core.ports.system import SystemClock
+from coterie._core.security.pki.certificates import Root, parse_pem
+from coterie._core.security.pki.credentials import FileCredentials
 
 DAY, CLOCK = 86400, SystemClock()
 app = App("shop")

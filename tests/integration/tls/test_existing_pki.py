@@ -11,8 +11,8 @@ import pytest
 from requirements import program
 
 from coterie import App, CoterieError
-from coterie.node import Node, NodeConfig
-from coterie.security.pki.certificates import parse_pem
+from coterie._core.node import Node, NodeConfig
+from coterie._core.security.pki.certificates import parse_pem
 
 pytestmark = pytest.mark.slow
 

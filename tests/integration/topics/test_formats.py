@@ -31,13 +31,13 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from coterie import App
-from coterie.calls.resilience import Retry
-from coterie.engines import find_engine
+from coterie.services.resilience import Retry
+from coterie._core.engines import find_engine
 from coterie.errors import InvalidArgument, InvalidConfiguration, Unavailable
 from coterie.events import Avro, CloudEvents, Format, Protobuf, Raw, Topic
 from coterie.events.formats import when_ready
-from coterie.ports.external import as_bytes, as_text
-from coterie.ports.log import Record
+from coterie._core.ports.external import as_bytes, as_text
+from coterie._core.ports.log import Record
 from coterie.testing import Cluster
 
 

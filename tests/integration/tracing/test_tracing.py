@@ -20,7 +20,7 @@ from opentelemetry.sdk.trace import ReadableSpan
 from sqlalchemy.orm import Session
 
 from coterie import App, Event, Retry
-from coterie.node import connect
+from coterie._core.node import connect
 from coterie.testing import Cluster
 
 TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from coterie.testing.verify.systems.node import app
+from lab.verify.systems.node import app
 
 sys.path.append(str(Path(__file__).parents[2]))
 

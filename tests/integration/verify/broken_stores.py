@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from coterie.engines.memory.engine import open_engine
-from coterie.ports import Engine, Log, Store
-from coterie.ports.store import Commit
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.testing.verify import System
+from coterie._core.engines.memory.engine import open_engine
+from coterie._core.ports import Engine, Log, Store
+from coterie._core.ports.store import Commit
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from lab.verify import System
 
 __all__ = ["BROKEN", "BrokenSystem"]
 

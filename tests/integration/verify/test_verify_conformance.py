@@ -10,11 +10,11 @@ import sys
 import pytest
 
 from coterie.errors import InvalidArgument
-from coterie.node import open_engine
-from coterie.testing import lab
-from coterie.testing.conformance import store_fixture
-from coterie.testing.conformance.store.fixture import contents, put
-from coterie.testing.verify.suites import Places
+from coterie._core.node import open_engine
+from lab import servers as lab
+from lab.conformance import store_fixture
+from lab.conformance.store.fixture import contents, put
+from lab.verify.suites import Places
 
 pytestmark = pytest.mark.servers("postgres")
 

@@ -8,8 +8,8 @@ import pytest
 from seeds import exhaustive
 
 from coterie.testing.history import check, read_history
-from coterie.testing.verify import Report, Standing, VerifyConfig, verify
-from coterie.testing.verify.judge import PROGRESS
+from lab.verify import Report, Standing, VerifyConfig, verify
+from lab.verify.judge import PROGRESS
 
 pytestmark = pytest.mark.servers
 
@@ -64,8 +64,8 @@ async def test_an_engine_keeps_its_promises(
 @pytest.mark.servers("redis")
 async def test_a_running_engine_is_left_as_it_was(tmp_path: Path) -> None:
     from coterie.engines.redis.engine import open_engine
-    from coterie.ports.system import SystemClock, SystemEntropy
-    from coterie.testing import lab
+    from coterie._core.ports.system import SystemClock, SystemEntropy
+    from lab import servers as lab
 
     async with lab.start("redis") as cluster:
         report = await run(cluster.url, tmp_path, "kill", workloads=("set", "log"), time_s=1)

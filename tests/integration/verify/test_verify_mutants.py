@@ -6,7 +6,7 @@ import pytest
 from broken_stores import BrokenSystem
 from virtual import virtual
 
-from coterie.testing.verify import WORKLOADS, Report, Standing, VerifyConfig, verify
+from lab.verify import WORKLOADS, Report, Standing, VerifyConfig, verify
 
 pytestmark = pytest.mark.slow
 

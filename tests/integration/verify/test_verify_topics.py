@@ -6,7 +6,7 @@ import pytest
 from seeds import exhaustive
 
 from coterie.errors import InvalidArgument
-from coterie.testing.verify import Fault, Standing, VerifyConfig, verify
+from lab.verify import Fault, Standing, VerifyConfig, verify
 
 
 def config(engine: str, time_s: float = 12) -> VerifyConfig:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.testing.verify import Fault, Standing, VerifyConfig, verify
+from lab.verify import Fault, Standing, VerifyConfig, verify
 
 
 @pytest.mark.servers("redis")

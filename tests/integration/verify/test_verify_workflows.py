@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from seeds import exhaustive
 
-from coterie.testing.verify import Fault, Standing, System, VerifyConfig, verify
-from coterie.testing.verify.judge import PROGRESS
-from coterie.testing.verify.systems.nodes import NodeSystem
-from coterie.testing.verify.systems.processes import ProcessSystem
+from lab.verify import Fault, Standing, System, VerifyConfig, verify
+from lab.verify.judge import PROGRESS
+from lab.verify.systems.nodes import NodeSystem
+from lab.verify.systems.processes import ProcessSystem
 
 NODES = Path(__file__).with_name("broken_nodes.py")
 

@@ -8,9 +8,9 @@ import sys
 import pytest
 from wire_tools import Wires, call, eventually
 
-from coterie.engines.tcp import WireConfig
-from coterie.engines.tcp._handshake import CallerHandshake
-from coterie.engines.tcp.messages import Ping, Pong, Reject, Welcome
+from coterie._core.engines.tcp import WireConfig
+from coterie._core.engines.tcp._handshake import CallerHandshake
+from coterie._core.engines.tcp.messages import Ping, Pong, Reject, Welcome
 from coterie.errors import InvalidConfiguration, Outcome, Unavailable
 
 HELLO = CallerHandshake("", b"n" * 16).hello()

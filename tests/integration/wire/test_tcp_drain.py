@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from wire_tools import Wires, call, eventually, framed, packed
 
-from coterie.engines.common.calls import Goodbye, Refused, Reply, Request
-from coterie.engines.tcp.messages import Ping, Pong, Reject, Welcome
+from coterie._core.engines.common.calls import Goodbye, Refused, Reply, Request
+from coterie._core.engines.tcp.messages import Ping, Pong, Reject, Welcome
 from coterie.errors import Outcome, Unavailable
 
 ONE = b"\x01"

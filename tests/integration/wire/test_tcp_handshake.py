@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from wire_tools import Raw, Wires, call, eventually, from_key, packed
 
-from coterie.engines.common.calls import Reply, Request
-from coterie.engines.tcp._handshake import CallerHandshake, ListenerHandshake
-from coterie.engines.tcp.config import WireConfig
-from coterie.engines.tcp.messages import MAGIC, VERSION, Hello, Message, Proof, Reject, Welcome
+from coterie._core.engines.common.calls import Reply, Request
+from coterie._core.engines.tcp._handshake import CallerHandshake, ListenerHandshake
+from coterie._core.engines.tcp.config import WireConfig
+from coterie._core.engines.tcp.messages import MAGIC, VERSION, Hello, Message, Proof, Reject, Welcome
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, Unavailable
 
 KEY = "a key of some length"

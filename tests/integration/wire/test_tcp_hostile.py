@@ -9,33 +9,11 @@ from typing import Any
 import pytest
 from wire_tools import Raw, Wires, call, eventually, framed, packed
 
-from coterie.engines.common.calls import (
-    Cancel,
-    Credit,
-    Datagram,
-    End,
-    Failed,
-    Goodbye,
-    Item,
-    Refused,
-    Reply,
-    Request,
-)
-from coterie.engines.tcp.config import WireConfig
-from coterie.engines.tcp.messages import (
-    MAGIC,
-    MAX_MESSAGES,
-    VERSION,
-    Hello,
-    Ping,
-    Pong,
-    Proof,
-    Reject,
-    Welcome,
-    encode,
-)
+from coterie._core.engines.common.calls import Cancel, Credit, Datagram, End, Failed, Goodbye, Item, Refused, Reply, Request
+from coterie._core.engines.tcp.config import WireConfig
+from coterie._core.engines.tcp.messages import MAGIC, MAX_MESSAGES, VERSION, Hello, Ping, Pong, Proof, Reject, Welcome, encode
 from coterie.errors import TooLarge, Unavailable
-from coterie.ports.codec.frames import PREFIX
+from coterie._core.ports.codec.frames import PREFIX
 
 ONE = b"\x01"
 

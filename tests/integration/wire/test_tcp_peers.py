@@ -12,8 +12,8 @@ from typing import Any, cast
 import pytest
 from wire_tools import Raw, Wires, call, eventually, framed, packed
 
-from coterie.engines.common.calls import Failed, Item, Reply, Request
-from coterie.engines.tcp.messages import Ping, Pong, Reject
+from coterie._core.engines.common.calls import Failed, Item, Reply, Request
+from coterie._core.engines.tcp.messages import Ping, Pong, Reject
 from coterie.errors import DeadlineExceeded, InvalidConfiguration, Outcome, Unavailable
 
 ONE = b"\x01"

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from wire_tools import Pki, Wires, call
 
-from coterie.engines.tcp.channel import CallingConnection
-from coterie.security.pki import credentials
+from coterie._core.engines.tcp.channel import CallingConnection
+from coterie._core.security.pki import credentials
 
 pytestmark = pytest.mark.skipif(
     credentials._with_x25519() is None, reason="this Python cannot choose X25519, so Coterie does not try"
@@ -72,8 +72,8 @@ def test_the_configuration_of_openssl_decides(tmp_path: Path, groups: str, quick
     file = tmp_path / "openssl.cnf"
     file.write_text(f"openssl_conf=a\n[a]\nssl_conf=b\n[b]\nsystem_default=c\n[c]\nGroups={groups}\n")
     program = """
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.security.pki.credentials import KeyCredentials
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.security.pki.credentials import KeyCredentials
 made = KeyCredentials("cluster1_" + "1" * 64, "shop", "a", clock=SystemClock(), entropy=SystemEntropy())
 print(made.contexts().resuming is not None)
 """

@@ -14,13 +14,13 @@ from typing import Any
 import pytest
 from wire_tools import Pki, Wires, call, eventually, foreign_pki, from_key, packed
 
-from coterie.engines.common.calls import ReceivedRequest, Reply
-from coterie.engines.tcp import tls
-from coterie.engines.tcp.messages import MAGIC, VERSION, Extend, Hello, Reject
+from coterie._core.engines.common.calls import ReceivedRequest, Reply
+from coterie._core.engines.tcp import tls
+from coterie._core.engines.tcp.messages import MAGIC, VERSION, Extend, Hello, Reject
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, Unavailable
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.ports.wire import Channel
-from coterie.security.pki.credentials import FileCredentials
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.ports.wire import Channel
+from coterie._core.security.pki.credentials import FileCredentials
 
 HOUR, DAY = 3600, 86400
 KEY = "cluster1_" + "1" * 64

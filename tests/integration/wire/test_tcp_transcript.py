@@ -15,10 +15,10 @@ import msgspec
 import pytest
 from wire_tools import Wires, packed
 
-from coterie.engines.tcp import messages
-from coterie.engines.tcp.config import WireConfig
-from coterie.ports.codec.frames import PREFIX
-from coterie.ports.system import SystemEntropy
+from coterie._core.engines.tcp import messages
+from coterie._core.engines.tcp.config import WireConfig
+from coterie._core.ports.codec.frames import PREFIX
+from coterie._core.ports.system import SystemEntropy
 
 PAGE = Path(__file__).parents[3] / "docs" / "wire-format.md"
 

@@ -15,13 +15,13 @@ import msgspec
 from authority import Authority
 from requirements import program
 
-from coterie.engines.tcp import TcpWire, WireConfig
-from coterie.engines.tcp._handshake import CallerHandshake
-from coterie.engines.tcp.messages import Message, Welcome, decode, encode
-from coterie.ports.codec.frames import PREFIX, FrameSplitter
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.ports.wire import Channel, Handlers, Request
-from coterie.security.pki.credentials import FileCredentials, KeyCredentials
+from coterie._core.engines.tcp import TcpWire, WireConfig
+from coterie._core.engines.tcp._handshake import CallerHandshake
+from coterie._core.engines.tcp.messages import Message, Welcome, decode, encode
+from coterie._core.ports.codec.frames import PREFIX, FrameSplitter
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.ports.wire import Channel, Handlers, Request
+from coterie._core.security.pki.credentials import FileCredentials, KeyCredentials
 
 __all__ = ["Answers", "Pki", "Raw", "Wires", "call", "eventually", "framed", "open_wires"]
 

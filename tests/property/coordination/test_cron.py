@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coterie.errors import InvalidConfiguration
-from coterie.work.schedules.cron import Cron, Every, due
+from coterie._core.work.schedules.cron import Cron, Every, due
 
 BERLIN, NEW_YORK, LORD_HOWE, BEIRUT = (
     "Europe/Berlin",

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 from state_join import meet, merge
 
-from coterie.state import crdt
-from coterie.state.crdt import EMPTY, Delta, Entries, VersionVector
+from coterie.replicated import crdt
+from coterie.replicated.crdt import EMPTY, Delta, Entries, VersionVector
 
 
 class Inner(crdt.Record):

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from state_join import merge
 
 from coterie.errors import CorruptData
-from coterie.state import crdt
-from coterie.state.crdt import Delta, Entries, VersionVector, tree
+from coterie.replicated import crdt
+from coterie.replicated.crdt import Delta, Entries, VersionVector, tree
 
 STEPS = st.lists(
     st.sampled_from(list(itertools.product(ACTIONS, range(3), range(100)))), min_size=10, max_size=50
@@ -27,7 +27,7 @@ State = tuple[Entries, VersionVector]
 def small_limits() -> Any:
     """Make short histories split tree nodes, and clear sets by a version vector."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("coterie.state.crdt.entries._MAX_LISTED", 1)
+        patch.setattr("coterie.replicated.crdt.entries._MAX_LISTED", 1)
         patch.setattr(tree, "WIDTH", 4)
         yield
 

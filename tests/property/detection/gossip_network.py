@@ -8,10 +8,10 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import count
 
-from coterie.kernel.detection.config import DetectionConfig
-from coterie.kernel.detection.gossip import Gossip, Send
-from coterie.kernel.detection.messages import State
-from coterie.kernel.detection.table import Known
+from coterie._core.kernel.detection.config import DetectionConfig
+from coterie._core.kernel.detection.gossip import Gossip, Send
+from coterie._core.kernel.detection.messages import State
+from coterie._core.kernel.detection.table import Known
 
 __all__ = ["Network", "name"]
 

@@ -6,10 +6,10 @@ from itertools import islice, permutations
 
 from gossip_network import Network, name
 
-from coterie.kernel.detection.config import DetectionConfig
-from coterie.kernel.detection.gossip import Gossip
-from coterie.kernel.detection.messages import Heartbeat, Rumor, State
-from coterie.kernel.detection.table import Known
+from coterie._core.kernel.detection.config import DetectionConfig
+from coterie._core.kernel.detection.gossip import Gossip
+from coterie._core.kernel.detection.messages import Heartbeat, Rumor, State
+from coterie._core.kernel.detection.table import Known
 
 __all__ = [
     "a_cut_link_is_no_death",

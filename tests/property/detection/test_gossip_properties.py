@@ -19,9 +19,9 @@ from gossip_scenarios import (
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.kernel.detection.config import DetectionConfig
-from coterie.kernel.detection.messages import Rumor, State
-from coterie.kernel.detection.table import Known
+from coterie._core.kernel.detection.config import DetectionConfig
+from coterie._core.kernel.detection.messages import Rumor, State
+from coterie._core.kernel.detection.table import Known
 
 CONFIG = DetectionConfig()
 rumors = st.builds(

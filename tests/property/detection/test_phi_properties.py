@@ -10,7 +10,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from coterie.errors import InvalidConfiguration
-from coterie.kernel.detection.phi import PhiAccrual, PhiConfig
+from coterie._core.kernel.detection.phi import PhiAccrual, PhiConfig
 
 CONFIG = PhiConfig(expected_s=0.5, window=8)
 gaps = st.lists(st.floats(0, 3.9), max_size=40)

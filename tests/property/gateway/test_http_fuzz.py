@@ -22,11 +22,11 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
-from coterie.calls.services.spec import describe
+from coterie.services.spec import describe
 from coterie.errors import InvalidArgument
-from coterie.gateway import GatewayConfig, HttpServer, create_asgi
-from coterie.gateway.problems import HttpError
-from coterie.gateway.request import arguments
+from coterie._core.gateway import GatewayConfig, HttpServer, create_asgi
+from coterie._core.gateway.problems import HttpError
+from coterie._core.gateway.request import arguments
 
 SKIPPED = "^/Shop/(hold|trickle|quiet|fail)$"
 """They wait for a test, or fail on purpose."""

@@ -25,8 +25,8 @@ from seeds import SEED, few_or_all
 from websockets.frames import Frame, Opcode
 from websockets.protocol import Protocol, Side
 
-from coterie.gateway import GatewayConfig, create_asgi
-from coterie.gateway.connection import Connections, HttpConnection
+from coterie._core.gateway import GatewayConfig, create_asgi
+from coterie._core.gateway.connection import Connections, HttpConnection
 
 INPUTS = int(os.environ.get("COTERIE_FUZZ_INPUTS", "150000"))
 CONFIG = GatewayConfig(max_head_bytes=1024)

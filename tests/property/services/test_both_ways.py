@@ -20,7 +20,7 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from coterie.calls.services import describe
+from coterie.services import describe
 from coterie.errors import CoterieError, InvalidConfiguration, RemoteError
 
 sys.path.append(str(Path(__file__).parents[2] / "integration" / "services"))

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.errors import ProtocolError
-from coterie.ports.codec.frames import PREFIX, FrameSplitter
+from coterie._core.ports.codec.frames import PREFIX, FrameSplitter
 
 LIMIT = 40_000
 frames = st.lists(

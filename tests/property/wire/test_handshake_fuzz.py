@@ -17,17 +17,17 @@ import msgspec
 import pytest
 from seeds import SEED
 
-from coterie.engines.common.steps import Steps
-from coterie.engines.tcp import WireConfig
-from coterie.engines.tcp._handshake import CallerHandshake, ListenerHandshake
-from coterie.engines.tcp.channel import CallingConnection, TcpChannel
-from coterie.engines.tcp.listener import AcceptedConnection, TcpListener
-from coterie.engines.tcp.messages import decode, encode
+from coterie._core.engines.common.steps import Steps
+from coterie._core.engines.tcp import WireConfig
+from coterie._core.engines.tcp._handshake import CallerHandshake, ListenerHandshake
+from coterie._core.engines.tcp.channel import CallingConnection, TcpChannel
+from coterie._core.engines.tcp.listener import AcceptedConnection, TcpListener
+from coterie._core.engines.tcp.messages import decode, encode
 from coterie.errors import CoterieError
-from coterie.ports.codec.frames import PREFIX, FrameSplitter
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.ports.wire import Handlers
-from coterie.security.pki.credentials import KeyCredentials
+from coterie._core.ports.codec.frames import PREFIX, FrameSplitter
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.ports.wire import Handlers
+from coterie._core.security.pki.credentials import KeyCredentials
 
 INPUTS = int(os.environ.get("COTERIE_FUZZ_INPUTS", "100000"))
 KEY, OTHER = "cluster1_" + "1" * 64, "cluster1_" + "2" * 64

@@ -11,13 +11,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from coterie.engines.common import calls
-from coterie.engines.tcp import TcpWire
-from coterie.engines.tcp import messages as m
-from coterie.ports.codec.frames import PREFIX
-from coterie.ports.context import Metadata
-from coterie.ports.system import SystemEntropy
-from coterie.ports.wire import Handlers, Request
+from coterie._core.engines.common import calls
+from coterie._core.engines.tcp import TcpWire
+from coterie._core.engines.tcp import messages as m
+from coterie._core.ports.codec.frames import PREFIX
+from coterie._core.ports.context import Metadata
+from coterie._core.ports.system import SystemEntropy
+from coterie._core.ports.wire import Handlers, Request
 
 ids = st.one_of(st.integers(0, 3), st.integers(0, 2**64 - 1))
 numbers = st.one_of(st.integers(-2, 100), st.integers(-(2**63), 2**64 - 1))

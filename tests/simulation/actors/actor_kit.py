@@ -8,9 +8,9 @@ from typing import Any
 from virtual import FaultyCluster, simulate, until
 
 from coterie import Actor, App, reentrant
-from coterie.gateway.admin import actors as admin
-from coterie.node import Node
-from coterie.ports.store import Entry
+from coterie.actors import admin as admin
+from coterie._core.node import Node
+from coterie._core.ports.store import Entry
 
 
 class Refused(Exception):

@@ -12,8 +12,8 @@ from virtual import Fault
 
 from coterie import Actor, App, CoterieError, deadline, step
 from coterie.errors import Outcome, Unavailable
-from coterie.node import connect
-from coterie.ports.wire import Channel, Wire
+from coterie._core.node import connect
+from coterie._core.ports.wire import Channel, Wire
 
 
 @virtual
@@ -150,7 +150,7 @@ def test_a_node_without_its_lease_answers_no_read_even_if_it_has_just_seen_itsel
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     a_node_without_its_lease_answers_no_read()
-    monkeypatch.setattr("coterie.work.actors.stored.OwnedPartition.is_certain", lambda _: True)
+    monkeypatch.setattr("coterie.actors.stored.OwnedPartition.is_certain", lambda _: True)
     a_node_without_its_lease_answers_no_read()
     with fails_without("lease expiry"):
         a_node_without_its_lease_answers_no_read()

@@ -23,11 +23,11 @@ from coterie.errors import (
     RemoteError,
     TooLarge,
 )
-from coterie.gateway.admin import actors as admin
-from coterie.gateway.admin.doctor import doctor
-from coterie.gateway.admin.maps import delete_entry, put_entry
+from coterie.actors import admin as admin
+from coterie._core.gateway.admin.doctor import doctor
+from coterie._core.gateway.admin.maps import delete_entry, put_entry
 from coterie.testing import Cluster
-from coterie.work.actors.records import partition_of
+from coterie.actors.records import partition_of
 
 
 @virtual
@@ -246,7 +246,7 @@ async def test_a_failing_reminder_is_reported_and_retried() -> None:
 
 @virtual
 async def test_more_reminders_than_fit_in_memory_all_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.work.actors.agenda.MAX_EXPECTED", 8)
+    monkeypatch.setattr("coterie.actors.agenda.MAX_EXPECTED", 8)
     async with Pads() as c:
         await outcomes(*(c.pad("a").later(str(n), 1 + n % 3, name=str(n)) for n in range(60)))
         await asyncio.sleep(30)

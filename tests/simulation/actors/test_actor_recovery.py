@@ -11,9 +11,9 @@ from virtual import Fault
 from coterie import Actor, App, CoterieError, deadline, idempotency_key, idempotent, step
 from coterie.access import Principal, acting_as
 from coterie.errors import Outcome, Unavailable
-from coterie.gateway.admin import actors as admin
-from coterie.kernel.executions import execution
-from coterie.ports.context import current
+from coterie.actors import admin as admin
+from coterie._core.kernel.executions import execution
+from coterie._core.ports.context import current
 
 ROUTES = ["actor", "map", "topic", "service", "workflow"]
 

@@ -9,7 +9,7 @@ from actor_kit import ActorCluster, outcomes, virtual
 
 from coterie import Actor, App
 from coterie.errors import NotFound, Outcome
-from coterie.gateway.admin.actors import reminders
+from coterie.actors.admin import reminders
 
 
 @dataclass

@@ -10,10 +10,10 @@ from virtual import Fault, deploy, until
 
 from coterie import Actor, App, Retry, idempotency_key
 from coterie.errors import Cancelled, Conflict, Outcome, Parked, Unavailable
-from coterie.gateway.admin import actors as admin
-from coterie.gateway.admin.doctor import doctor
-from coterie.gateway.admin.topics import replay_dead_letters
-from coterie.ports.context import current
+from coterie.actors import admin as admin
+from coterie._core.gateway.admin.doctor import doctor
+from coterie.events.admin import replay_dead_letters
+from coterie._core.ports.context import current
 
 MONTH_S = 30 * 86400
 UNFINISHED = "unfinished-message"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import httpx
 
-from coterie.gateway import create_asgi
-from coterie.node import Node
+from coterie._core.gateway import create_asgi
+from coterie._core.node import Node
 
 
 def http(node: Node) -> httpx.AsyncClient:

@@ -13,11 +13,11 @@ from stores import WrappedStore
 from virtual import Fault, FaultyCluster, simulate, virtual
 
 from coterie import App, CoterieError, Policy, Transaction, deadline, idempotency_key, idempotent
-from coterie.calls.resilience import Guard
-from coterie.calls.services.block import ServiceBlock
-from coterie.calls.services.spec import describe_method
+from coterie.services.resilience import Guard
+from coterie.services.block import ServiceBlock
+from coterie.services.spec import describe_method
 from coterie.errors import DeadlineExceeded, Diverged, LeaseLost, Outcome, Unavailable
-from coterie.ports.store import Commit, Store
+from coterie._core.ports.store import Commit, Store
 
 NEVER_S = 1e6
 CRASHES: dict[str, Fault] = {

@@ -11,8 +11,8 @@ from virtual import FaultyCluster, until, virtual
 
 from coterie import Actor, App, Policy, fallback, idempotent, last_good, reentrant
 from coterie.access import Principal, acting_as
-from coterie.calls.resilience import PolicyEvent
-from coterie.calls.services import fallbacks
+from coterie.services.resilience import PolicyEvent
+from coterie.services import fallbacks
 from coterie.errors import DeadlineExceeded, InvalidConfiguration, NotFound, Outcome, Overloaded, Unavailable
 
 DOWN = Unavailable("down", outcome=Outcome.NOT_APPLIED)

@@ -10,7 +10,7 @@ from virtual import FaultyCluster, until, virtual
 
 from coterie import App, SchedulePolicy, quorum
 from coterie.errors import RateLimited, RemoteError
-from coterie.work.schedules import Run
+from coterie._core.work.schedules import Run
 
 
 class Office(FaultyCluster):

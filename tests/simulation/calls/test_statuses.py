@@ -14,10 +14,11 @@ import pytest
 from over_http import http
 from virtual import FaultyCluster, virtual
 
-from coterie import App, CoterieError, errors
+from coterie import App, CoterieError
+from coterie._core import errors
 from coterie.access import ANYONE, MEMBERS, allow
 from coterie.errors import Outcome, Overloaded, RateLimited
-from coterie.gateway.problems import problem_of
+from coterie._core.gateway.problems import problem_of
 from coterie.testing import Cluster
 
 Fail = Callable[[str, Outcome, bool], Awaitable[None]]

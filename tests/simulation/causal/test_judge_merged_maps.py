@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from seeds import exhaustive
 
-from coterie.state.crdt import EMPTY, Entries
+from coterie.replicated.crdt import EMPTY, Entries
 from coterie.testing.simulation import Request, Verdict, explore_pinned
 from coterie.testing.simulation.program import Campaign, Trial
 from coterie.testing.simulation.program.evidence import Noted

@@ -16,8 +16,8 @@ from typing import Any
 
 from coterie import App, CoterieError, MergedMap, deadline
 from coterie.crdt import AddWinsSet, PNCounter, Record, Register, RemoveWinsSet
-from coterie.state.merged import changes, follower, frontier, journal, keeper, replica
-from coterie.state.merged.follower import Follower
+from coterie.replicated.merged import changes, follower, frontier, journal, keeper, replica
+from coterie.replicated.merged.follower import Follower
 
 app = App("wanderers")
 SMALL_LIMITS: tuple[tuple[Any, dict[str, float]], ...] = (

@@ -10,11 +10,11 @@ from virtual import FaultyCluster, entries, until, virtual
 
 from coterie import App, SchedulePolicy, Tick
 from coterie.errors import NotFound
-from coterie.gateway.admin.diagnosis import Facts, diagnose
-from coterie.gateway.admin.schedules import schedules, unpark_tick
-from coterie.state.coordination import Coordination
-from coterie.work.schedules import Run, machine
-from coterie.work.schedules.inspection import schedule_states
+from coterie._core.gateway.admin.diagnosis import Facts, diagnose
+from coterie._core.gateway.admin.schedules import schedules, unpark_tick
+from coterie._core.state.coordination import Coordination
+from coterie._core.work.schedules import Run, machine
+from coterie._core.work.schedules.inspection import schedule_states
 
 
 class Closing(FaultyCluster):

@@ -14,8 +14,8 @@ from virtual import FaultyCluster, entries, until, virtual
 from coterie import App, SchedulePolicy, step
 from coterie.access import ANYONE, Principal, acting_as, principal
 from coterie.errors import AlreadyExists, InvalidArgument, InvalidConfiguration, NotFound, TooLarge
-from coterie.gateway.admin.doctor import doctor
-from coterie.gateway.admin.schedules import pause_schedule, schedules
+from coterie._core.gateway.admin.doctor import doctor
+from coterie._core.gateway.admin.schedules import pause_schedule, schedules
 
 EVERY_TICK = SchedulePolicy(missed="all", overlap="queue")
 

@@ -12,7 +12,7 @@ from virtual import Fault, FaultyCluster, simulate, until, virtual
 
 from coterie import App, SchedulePolicy, Tick
 from coterie.errors import Fenced, InvalidConfiguration
-from coterie.gateway.admin.schedules import ScheduleSummary, schedules
+from coterie._core.gateway.admin.schedules import ScheduleSummary, schedules
 
 PERIOD_S = 10
 EVERY_TICK = SchedulePolicy(missed="all", overlap="queue", crashed="again")

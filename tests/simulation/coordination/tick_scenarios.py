@@ -14,16 +14,16 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from coterie.engines.memory.store import MemoryStore
-from coterie.kernel.executions import Supervisor
-from coterie.ports.bindings import Bindings
-from coterie.ports.context import CURRENT, Call
-from coterie.ports.store import Commit
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.state.coordination import Coordination
+from coterie._core.engines.memory.store import MemoryStore
+from coterie._core.kernel.executions import Supervisor
+from coterie._core.ports.bindings import Bindings
+from coterie._core.ports.context import CURRENT, Call
+from coterie._core.ports.store import Commit
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.state.coordination import Coordination
 from coterie.testing.simulation import Violation, World
-from coterie.work.schedules import Cron, Schedule, SchedulePolicy, Tick
-from coterie.work.schedules.runner import ScheduleRunner
+from coterie._core.work.schedules import Cron, Schedule, SchedulePolicy, Tick
+from coterie._core.work.schedules.runner import ScheduleRunner
 
 DAY_S = 86400.0
 

@@ -9,11 +9,11 @@ import msgspec
 
 from coterie import App
 from coterie.crdt import PNCounter, Record, Register, RemoveWinsSet
-from coterie.kernel import NodeConfig
-from coterie.node import Node, connect
-from coterie.ports.context import CURRENT
-from coterie.ports.system import SystemClock
-from coterie.state.merged.block import ReplicationBlock
+from coterie._core.kernel import NodeConfig
+from coterie._core.node import Node, connect
+from coterie._core.ports.context import CURRENT
+from coterie._core.ports.system import SystemClock
+from coterie.replicated.merged.block import ReplicationBlock
 from coterie.testing import Cluster
 
 

@@ -17,10 +17,10 @@ from virtual import simulate, until
 
 from coterie.crdt import AddWinsSet, PNCounter, Register, RemoveWinsSet
 from coterie.errors import InvalidConfiguration
-from coterie.node.compatibility import Verdict, compare
-from coterie.state import crdt
-from coterie.state.merged import keeper
-from coterie.state.merged.block import ReplicationBlock
+from coterie.testing.review.compatibility import Verdict, compare
+from coterie.replicated import crdt
+from coterie.replicated.merged import keeper
+from coterie.replicated.merged.block import ReplicationBlock
 
 YEAR_S = 365 * 86_400
 
@@ -172,7 +172,7 @@ async def a_write_from_the_future_is_replaced_by_the_next() -> None:
         nodes.ahead_s = YEAR_S
         await nodes.add()
         with pytest.MonkeyPatch.context() as patch:  # This write is stamped with the wrong clock.
-            patch.setattr("coterie.state.merged.skew.CheckedClock.now", lambda clock: clock._clock.time())
+            patch.setattr("coterie.replicated.merged.skew.CheckedClock.now", lambda clock: clock._clock.time())
             await nodes.on(1).put("k", "future")
         assert await nodes.values() == ["future"] * 2
         await nodes.on(0).put("k", "now")

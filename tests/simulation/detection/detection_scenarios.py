@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 from functools import partial
 
 from coterie import App, CoterieError, deadline
-from coterie.node import Connection, NodeConfig, NodeStatus, connect
-from coterie.ports.context import current
+from coterie._core.node import Connection, NodeConfig, NodeStatus, connect
+from coterie._core.ports.context import current
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import open_ports, run_node
 from coterie.testing.simulation.standin import StandIn

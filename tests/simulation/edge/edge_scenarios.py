@@ -10,10 +10,10 @@ from functools import partial
 
 from coterie import App, CoterieError
 from coterie.crdt import AddWinsSet, PNCounter, Record
-from coterie.edge import Edge, client, copy, feeds
-from coterie.kernel import Block
-from coterie.ports.background import cancel_and_wait
-from coterie.ports.context import CURRENT, Call
+from coterie.replicated.edge import Edge, client, copy, feeds
+from coterie._core.kernel import Block
+from coterie._core.ports.background import cancel_and_wait
+from coterie._core.ports.context import CURRENT, Call
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import Watch, run_edge, run_node
 from coterie.testing.simulation.standin import StandIn

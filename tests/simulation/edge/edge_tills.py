@@ -7,7 +7,7 @@ import pytest
 
 from coterie import App, CoterieError, idempotent
 from coterie.crdt import PNCounter
-from coterie.edge import this_edge
+from coterie.replicated.edge import this_edge
 from coterie.testing.simulation.program import Trial
 from coterie.testing.simulation.program.scenario import scenario
 from coterie.testing.simulation.universes.universe import Scenario
@@ -44,5 +44,5 @@ async def no_order_counts_twice() -> bool:
 
 def never_uploads(trial: Trial) -> Scenario:
     """A mutant: an edge reports its updates as sent, but leaves out their entries."""
-    pytest.MonkeyPatch().setattr("coterie.edge.copy._with_removals", lambda _pending, _added: ([], False))
+    pytest.MonkeyPatch().setattr("coterie.replicated.edge.copy._with_removals", lambda _pending, _added: ([], False))
     return scenario(trial)

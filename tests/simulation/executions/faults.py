@@ -17,11 +17,11 @@ from random import Random
 from typing import Any, NamedTuple, TypeVar
 
 from coterie import App, CoterieError
-from coterie.engines.memory.network import MemoryNetwork
+from coterie._core.engines.memory.network import MemoryNetwork
 from coterie.errors import Outcome, Unavailable
-from coterie.node import Node
-from coterie.ports.store import Commit, Store
-from coterie.ports.wire import Failure
+from coterie._core.node import Node
+from coterie._core.ports.store import Commit, Store
+from coterie._core.ports.wire import Failure
 from coterie.testing import Cluster
 
 T = TypeVar("T")

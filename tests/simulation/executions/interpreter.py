@@ -22,7 +22,7 @@ from coterie import (
     step,
     step_key,
 )
-from coterie.ports.context import current
+from coterie._core.ports.context import current
 
 from .faults import CLUSTER, TRIAL, OutsideError, OutsideOutage, Trial
 from .programs import Block, Call, Do, ForEach, Gather, If, Locked, Program, Repeat, Statement, Try, walk

@@ -15,8 +15,8 @@ from msgspec import Struct
 
 from coterie import Actor, CoterieError, Event, Topic, idempotency_key, idempotent, step
 from coterie.errors import DeadlineExceeded, Overloaded, Unavailable
-from coterie.gateway.admin.actors import reminders
-from coterie.kernel import Runtime
+from coterie.actors.admin import reminders
+from coterie._core.kernel import Runtime
 
 from .faults import TRIAL, Trial
 from .interpreter import Declined, Stage

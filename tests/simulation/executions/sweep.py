@@ -26,8 +26,8 @@ from msgspec.structs import replace
 from virtual import simulate
 
 from coterie import Transaction
-from coterie.kernel import Runtime
-from coterie.node import connect
+from coterie._core.kernel import Runtime
+from coterie._core.node import connect
 
 from .faults import FAULTS, Fault, Trial, TrialCluster
 from .interpreter import Stage, store

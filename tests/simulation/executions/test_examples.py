@@ -7,7 +7,7 @@ from safeguards import without
 from virtual import FaultyCluster, virtual
 
 from coterie import App, idempotent
-from coterie.kernel.clock import ClusterClock
+from coterie._core.kernel.clock import ClusterClock
 
 from .interpreter import Declined
 from .kinds import persist

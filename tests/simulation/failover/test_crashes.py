@@ -12,8 +12,8 @@ import pytest
 from virtual import FaultyCluster, simulate, until, virtual
 
 from coterie import Actor, App, CoterieError, idempotent, reentrant, step
-from coterie.kernel.membership import MembershipBlock
-from coterie.ports.context import current
+from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.ports.context import current
 from coterie.testing.simulation import Members, World, run
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn

@@ -13,10 +13,10 @@ import pytest
 from msgspec.structs import replace
 
 from coterie import Actor, App, CoterieError, idempotency_key, idempotent, sleep, step
-from coterie.gateway.admin.diagnosis import Finding
-from coterie.gateway.admin.doctor import doctor
-from coterie.kernel.questions import TIMEOUT_S
-from coterie.node import NodeConfig, Ports, connect
+from coterie._core.gateway.admin.diagnosis import Finding
+from coterie._core.gateway.admin.doctor import doctor
+from coterie._core.kernel.questions import TIMEOUT_S
+from coterie._core.node import NodeConfig, Ports, connect
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import Watch, open_ports, run_node
 from coterie.testing.simulation.standin import StandIn

@@ -23,8 +23,8 @@ from virtual import FaultyCluster, entries, simulate, virtual
 
 from coterie import App, Transaction, first, gather, once, sleep, step, step_key
 from coterie.errors import Cancelled, Parked
-from coterie.work.workflows.history import restart
-from coterie.work.workflows.runs import Runs
+from coterie._core.work.workflows.history import restart
+from coterie._core.work.workflows.runs import Runs
 
 pytestmark = pytest.mark.exhaustive
 

@@ -42,8 +42,8 @@ from coterie.errors import (
     TimedOut,
     Unavailable,
 )
-from coterie.kernel import read_all
-from coterie.ports.store import Commit, Put
+from coterie._core.kernel import read_all
+from coterie._core.ports.store import Commit, Put
 from coterie.testing import Cluster
 
 Code = Callable[[], Awaitable[None]]

@@ -22,10 +22,10 @@ from virtual import FaultyCluster, entries, increment, virtual
 from coterie import Actor, App, Retry, Transaction, idempotent, once, step
 from coterie.crdt import PNCounter
 from coterie.errors import DeadlineExceeded, InvalidArgument, Parked, RemoteError, Unavailable
-from coterie.kernel.executions import execution
-from coterie.state.strong import Transactional
+from coterie._core.kernel.executions import execution
+from coterie._core.state.strong import Transactional
 from coterie.testing import Cluster
-from coterie.work.workflows.history import restart
+from coterie._core.work.workflows.history import restart
 
 
 class Twice:

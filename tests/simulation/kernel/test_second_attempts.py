@@ -36,10 +36,10 @@ from coterie.access import Principal, acting_as
 from coterie.crdt import AddWinsSet, PNCounter
 from coterie.errors import Conflict, DeadlineExceeded, InvalidArgument, Parked, TimedOut, Unavailable
 from coterie.events.dead_letters import DeadLetters
-from coterie.kernel import NodeConfig
-from coterie.kernel.commits import erase
-from coterie.node import Node
-from coterie.node.moved import Move, write_move
+from coterie._core.kernel import NodeConfig
+from coterie._core.kernel.commits import erase
+from coterie._core.node import Node
+from coterie._core.node.moved import Move, write_move
 from coterie.testing import Cluster
 
 
@@ -83,7 +83,7 @@ class Forgetful(Cluster):
 async def test_a_scan_does_not_find_what_the_code_has_written_behind_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("coterie.kernel.executions.steps._SCAN_ITEMS", 4)
+    monkeypatch.setattr("coterie._core.kernel.executions.steps._SCAN_ITEMS", 4)
     app, fail, seen = App("scans"), failing_once(), list[str]()
     merged = app.map("merged", PNCounter, consistency="eventual")
 

@@ -18,8 +18,8 @@ from virtual import FaultyCluster
 
 from coterie import App, Topic
 from coterie.access import Ledger
-from coterie.ports import Durability
-from coterie.security.ledger.notes import Signer
+from coterie._core.ports import Durability
+from coterie.ledger.notes import Signer
 
 ORIGIN = "shop.example/sales"
 

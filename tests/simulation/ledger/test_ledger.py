@@ -32,11 +32,11 @@ from coterie.errors import (
 )
 from coterie.events.facts import facts_of
 from coterie.events.formats import CloudEvents, Json
-from coterie.gateway.admin.doctor import doctor
-from coterie.ports.log import Record as LogRecord
-from coterie.ports.store import Commit, Put
-from coterie.security.ledger.receipts import Proof
-from coterie.security.ledger.records import id_key
+from coterie._core.gateway.admin.doctor import doctor
+from coterie._core.ports.log import Record as LogRecord
+from coterie._core.ports.store import Commit, Put
+from coterie.ledger.receipts import Proof
+from coterie.ledger.records import id_key
 
 by_id = attrgetter("id")
 

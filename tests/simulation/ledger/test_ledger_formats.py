@@ -12,10 +12,10 @@ from ledger_kit import ORIGIN, Witness, continues, root_of
 
 from coterie.access import Receipt, verify_receipt
 from coterie.errors import CorruptData, InvalidConfiguration
-from coterie.security import merkle
-from coterie.security.ledger.notes import Signer
-from coterie.security.ledger.policy import Policy
-from coterie.security.ledger.receipts import Proof, entry_of
+from coterie.ledger import merkle
+from coterie.ledger.notes import Signer
+from coterie.ledger.policy import Policy
+from coterie.ledger.receipts import Proof, entry_of
 
 ENTRIES = [b"%d" % number for number in range(66_000)]
 SIGNER, WITNESSES = Signer(ORIGIN, bytes(32)), [Witness(number) for number in range(3)]

@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 
 from coterie import App, Transaction
-from coterie.engines.memory.store import MemoryStore
+from coterie._core.engines.memory.store import MemoryStore
 from coterie.errors import Conflict, Fenced, Outcome, Unavailable
-from coterie.kernel import Operations
-from coterie.kernel.executions import within_scope
-from coterie.ports.bindings import Bindings
-from coterie.ports.context import CURRENT, Call
-from coterie.ports.store import Batch, Check, Commit, Entry, Fence, Put
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.state.strong import MapBinding, Transactional, TransactionBinding
+from coterie._core.kernel import Operations
+from coterie._core.kernel.executions import within_scope
+from coterie._core.ports.bindings import Bindings
+from coterie._core.ports.context import CURRENT, Call
+from coterie._core.ports.store import Batch, Check, Commit, Entry, Fence, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.state.strong import MapBinding, Transactional, TransactionBinding
 from coterie.testing.simulation.program.judge import Broken, judge
 from coterie.testing.simulation.program.notebook import Notebook
 from coterie.testing.simulation.program.recording import RecordedStore

@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from coterie.ports.store import Fence
+from coterie._core.ports.store import Fence
 from coterie.testing.simulation.program.evidence import Acquired, FencedWrite, Noted, Ran
 from coterie.testing.simulation.program.judge import judge
 from coterie.testing.simulation.program.notebook import Notebook

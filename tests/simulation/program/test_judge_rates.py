@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from coterie.calls.resilience import Rate
+from coterie.services.resilience import Rate
 from coterie.testing.simulation.host.environment import Stretch
 from coterie.testing.simulation.program.evidence import Passed
 from coterie.testing.simulation.program.judge import judge

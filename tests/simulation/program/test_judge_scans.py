@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 from coterie.errors import Outcome, Unavailable
-from coterie.ports.store import Commit, Put
+from coterie._core.ports.store import Commit, Put
 from coterie.testing.simulation.program.evidence import Committed, Noted, Scanned
 from coterie.testing.simulation.program.judge import judge
 from coterie.testing.simulation.program.notebook import Notebook

@@ -18,7 +18,7 @@ import psutil
 import pytest
 from seeds import exhaustive
 
-from coterie.cli.sim_report import TextReport
+from coterie.testing.cli.sim_report import TextReport
 from coterie.testing.simulation.program import Campaign, Trial
 
 ROOT = Path(__file__).parents[3]

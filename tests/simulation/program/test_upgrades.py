@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from seeds import exhaustive, few_or_all
 
-from coterie.cli.check import old_program
+from coterie.testing.cli.check import old_program
 from coterie.testing.simulation import Edits, Verdict
 from coterie.testing.simulation.program import Campaign, Trial
 

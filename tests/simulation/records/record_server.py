@@ -9,10 +9,10 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from coterie.engines.common.records import END, KEY, Plan, Record, RecordConfig, RecordStore, Refused
+from coterie.engines.records import END, KEY, Plan, Record, RecordConfig, RecordStore, Refused
 from coterie.errors import Outcome, Unavailable
-from coterie.ports import Consistency, Durability, Scope, StoreGuarantees
-from coterie.ports.system import SystemEntropy
+from coterie._core.ports import Consistency, Durability, Scope, StoreGuarantees
+from coterie._core.ports.system import SystemEntropy
 
 T = TypeVar("T")
 

@@ -12,11 +12,11 @@ import pytest
 from record_server import Site, running
 from virtual import simulate, virtual
 
-from coterie.engines.common.records import Record
+from coterie.engines.records import Record
 from coterie.errors import CorruptData, CoterieError, LeaseLost, Outcome, Unavailable
-from coterie.ports.store import Check as Expect
-from coterie.ports.store import Commit, Fence, Put, Range, Store
-from coterie.testing.conformance import Check, StoreFixture, StoreSuite, run_check
+from coterie._core.ports.store import Check as Expect
+from coterie._core.ports.store import Commit, Fence, Put, Range, Store
+from lab.conformance import Check, StoreFixture, StoreSuite, run_check
 
 
 def now() -> float:

@@ -13,11 +13,11 @@ from typing import Any, TypeVar
 
 from coterie import App, CoterieError, MergedMap
 from coterie.crdt import AddWinsSet, PNCounter
-from coterie.node import Node, NodeConfig
-from coterie.ports.store import Commit, Put
-from coterie.state.merged.block import ReplicationBlock
-from coterie.state.merged.replica import Replica
-from coterie.state.merged.storage import Storage
+from coterie._core.node import Node, NodeConfig
+from coterie._core.ports.store import Commit, Put
+from coterie.replicated.merged.block import ReplicationBlock
+from coterie.replicated.merged.replica import Replica
+from coterie.replicated.merged.storage import Storage
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import DATA, connected, open_ports
 from coterie.testing.simulation.standin import StandIn

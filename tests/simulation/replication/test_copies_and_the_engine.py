@@ -10,10 +10,10 @@ from replica_site import Site, add, like, likes, simulated, spread, until
 
 from coterie import App, MergedMap
 from coterie.crdt import PNCounter
-from coterie.edge.client import PATIENCE_S
-from coterie.edge.protocol import SILENCE_S
+from coterie.replicated.edge.client import PATIENCE_S
+from coterie.replicated.edge.protocol import SILENCE_S
 from coterie.errors import CorruptData, InvalidConfiguration
-from coterie.state.merged import follower, keeper
+from coterie.replicated.merged import follower, keeper
 
 YEAR_S = 365 * 86_400
 RESTORED = "the engine was restored or replaced"
@@ -95,7 +95,7 @@ async def test_keys_expire_on_all_nodes(site: Site, consistency: str) -> None:
 async def test_a_key_that_is_written_during_an_outage_does_not_expire(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coterie.state.merged.changes._BATCH_BYTES", 1)  # The tail takes many records.
+    monkeypatch.setattr("coterie.replicated.merged.changes._BATCH_BYTES", 1)  # The tail takes many records.
     program, visits = expiring(ttl_s=8)
     await site.start("a", program)
     await site.on("a", visits.put("k", 100, durable=True))

@@ -22,8 +22,8 @@ from seeds import exhaustive
 
 from coterie import App, CoterieError, step
 from coterie.crdt import AddWinsSet, MultiValue, PNCounter, Record
-from coterie.state.crdt.counters import spent_resets, totals
-from coterie.state.merged import journal, keeper
+from coterie.replicated.crdt.counters import spent_resets, totals
+from coterie.replicated.merged import journal, keeper
 
 HOSTS, KEYS, TICKS, TICK_S = "abc", "xy", 140, 0.25
 FAULTS = ("kill", "crash", "disk", "clone", "cut", "cut", "outage", "answers", "late", "restore", "restore")

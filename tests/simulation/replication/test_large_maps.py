@@ -17,8 +17,8 @@ from virtual import FaultyCluster, virtual
 from coterie import App, CoterieError, Transaction, deadline, idempotency_key, idempotent
 from coterie.crdt import AddWinsSet, PNCounter, Record, Register, RemoveWinsSet
 from coterie.errors import InvalidArgument, InvalidConfiguration, TooLarge, Unsupported
-from coterie.node import NodeConfig, connect
-from coterie.state.large import on_rows
+from coterie._core.node import NodeConfig, connect
+from coterie.replicated.large import on_rows
 from coterie.testing import Cluster
 from coterie.testing.simulation.standin.client import StandInRows
 

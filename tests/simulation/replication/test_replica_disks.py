@@ -16,17 +16,17 @@ from replica_site import Site, add, carts, simulated, until
 from coterie import App, CoterieError
 from coterie.crdt import Register
 from coterie.errors import AlreadyExists, CorruptData, Outcome, ProtocolError, Unavailable
-from coterie.ports.codec import PLAIN_PAYLOADS
-from coterie.ports.log import Record, Stored
-from coterie.ports.system import SystemEntropy
-from coterie.state.crdt import EMPTY, delete
-from coterie.state.merged.changes import Change, Layer, Mutator
-from coterie.state.merged.gossip import News
-from coterie.state.merged.keeper import TIDY_S
-from coterie.state.merged.logged import Delivered, Logged
-from coterie.state.merged.messenger import Contact
-from coterie.state.merged.replica import Replica
-from coterie.state.merged.storage import Storage
+from coterie._core.ports.codec import PLAIN_PAYLOADS
+from coterie._core.ports.log import Record, Stored
+from coterie._core.ports.system import SystemEntropy
+from coterie.replicated.crdt import EMPTY, delete
+from coterie.replicated.merged.changes import Change, Layer, Mutator
+from coterie.replicated.merged.gossip import News
+from coterie.replicated.merged.keeper import TIDY_S
+from coterie.replicated.merged.logged import Delivered, Logged
+from coterie.replicated.merged.messenger import Contact
+from coterie.replicated.merged.replica import Replica
+from coterie.replicated.merged.storage import Storage
 
 
 def adding(element: str) -> Mutator:

@@ -18,9 +18,9 @@ from virtual import Fault, FaultyCluster, virtual
 from coterie import Actor, App, CoterieError, MergedMap, Transaction, idempotency_key, idempotent, step
 from coterie.crdt import AddWinsSet, PNCounter
 from coterie.errors import InvalidArgument, Outcome, Unavailable
-from coterie.node import Node
-from coterie.ports.context import current
-from coterie.state.merged.outbox import Outbox
+from coterie._core.node import Node
+from coterie._core.ports.context import current
+from coterie.replicated.merged.outbox import Outbox
 from coterie.testing import Cluster
 
 

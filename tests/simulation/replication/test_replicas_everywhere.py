@@ -21,7 +21,7 @@ from coterie.errors import (
     PermissionDenied,
     Unavailable,
 )
-from coterie.state.merged import journal, keeper, local, replica
+from coterie.replicated.merged import journal, keeper, local, replica
 
 
 @simulated

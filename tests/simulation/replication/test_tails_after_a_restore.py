@@ -12,9 +12,9 @@ from replica_site import Site, like, likes, simulated, spread, until
 from coterie import App
 from coterie.crdt import PNCounter
 from coterie.errors import Overloaded, Unavailable
-from coterie.state.merged import changes, journal
-from coterie.state.merged.follower import Follower
-from coterie.state.merged.logged import Redone
+from coterie.replicated.merged import changes, journal
+from coterie.replicated.merged.follower import Follower
+from coterie.replicated.merged.logged import Redone
 
 with_steps = App("shop")
 visits = with_steps.map("visits", PNCounter, consistency="eventual")

@@ -12,7 +12,7 @@ from test_replica_disks import fail_from
 
 from coterie import App
 from coterie.crdt import PNCounter, Record, RemoveWinsSet
-from coterie.state.merged import keeper
+from coterie.replicated.merged import keeper
 
 
 class Post(Record):

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from coterie import App, deadline
-from coterie.calls.resilience import remaining_s
+from coterie.services.resilience import remaining_s
 from coterie.errors import DeadlineExceeded
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import connected, run_node

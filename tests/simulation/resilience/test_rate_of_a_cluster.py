@@ -11,7 +11,7 @@ import pytest
 from simulated_cluster import start_cluster
 
 from coterie import App, CoterieError, Policy
-from coterie.ports.context import current
+from coterie._core.ports.context import current
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn

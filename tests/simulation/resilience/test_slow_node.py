@@ -10,9 +10,9 @@ import pytest
 from simulated_cluster import run_callers
 
 from coterie import App, idempotent
-from coterie.calls.resilience import Balancer, LeastRequests, PowerOfTwo, RoundRobin
+from coterie.services.resilience import Balancer, LeastRequests, PowerOfTwo, RoundRobin
 from coterie.errors import Overloaded
-from coterie.ports.context import current
+from coterie._core.ports.context import current
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn
 

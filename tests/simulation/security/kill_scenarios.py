@@ -12,11 +12,11 @@ from typing import Any
 
 from coterie import App, CoterieError, Transaction, idempotency_key, idempotent
 from coterie.access import Role, principal
-from coterie.engines.memory.watches import MemoryWatch
+from coterie._core.engines.memory.watches import MemoryWatch
 from coterie.errors import Unavailable
-from coterie.kernel import Runtime
-from coterie.node import NodeConfig, connect
-from coterie.ports.store import Batch
+from coterie._core.kernel import Runtime
+from coterie._core.node import NodeConfig, connect
+from coterie._core.ports.store import Batch
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import open_ports, run_node
 from coterie.testing.simulation.standin import StandIn

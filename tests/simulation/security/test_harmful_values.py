@@ -15,7 +15,7 @@ from virtual import virtual
 from coterie import App
 from coterie.errors import InvalidArgument
 from coterie.events import Json
-from coterie.ports.codec import codec_for
+from coterie._core.ports.codec import codec_for
 from coterie.testing import Cluster
 
 T = TypeVar("T")

@@ -11,11 +11,11 @@ from functools import partial
 from typing import Any
 
 from coterie import App, CoterieError, Transaction, idempotency_key, idempotent
-from coterie.engines.memory.watches import MemoryWatch
+from coterie._core.engines.memory.watches import MemoryWatch
 from coterie.errors import Unavailable
-from coterie.kernel.reading import read_all
-from coterie.ports.context import current
-from coterie.state.strong.catalog import Catalog
+from coterie._core.kernel.reading import read_all
+from coterie._core.ports.context import current
+from coterie._core.state.strong.catalog import Catalog
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn

@@ -17,9 +17,9 @@ from virtual import FaultyCluster, simulate, until, virtual
 
 from coterie import App, CoterieError, Transaction, step
 from coterie.errors import DeadlineExceeded, Fenced, Outcome, Overloaded, TooLarge
-from coterie.ports.background import cancel_and_wait
-from coterie.ports.context import enter, leave
-from coterie.ports.store import Fence
+from coterie._core.ports.background import cancel_and_wait
+from coterie._core.ports.context import enter, leave
+from coterie._core.ports.store import Fence
 
 app = App("hot")
 numbers = app.map("numbers", int)

@@ -21,8 +21,8 @@ from coterie.errors import (
     PermissionDenied,
     TooLarge,
 )
-from coterie.kernel.reading import read_all
-from coterie.state.strong import MapBinding, StateBlock
+from coterie._core.kernel.reading import read_all
+from coterie._core.state.strong import MapBinding, StateBlock
 from coterie.testing import Cluster
 from coterie.testing.simulation.world import run
 from coterie.types import Item

@@ -24,14 +24,14 @@ from tls_scenarios import FAULTS, LIFETIME_S, NODES, Cluster, app
 
 from coterie import CoterieError
 from coterie.access import Principal, Role, allow
-from coterie.engines.tcp import TcpWire, WireConfig
+from coterie._core.engines.tcp import TcpWire, WireConfig
 from coterie.errors import Outcome
-from coterie.kernel.reading import read_all
-from coterie.node import connect
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.ports.wire import Failure
-from coterie.security.api_keys import ApiKeys
-from coterie.security.pki.credentials import FileCredentials
+from coterie._core.kernel.reading import read_all
+from coterie._core.node import connect
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.ports.wire import Failure
+from coterie._core.security.api_keys import ApiKeys
+from coterie._core.security.pki.credentials import FileCredentials
 from coterie.testing.simulation import Violation, World
 
 SECRET = "gold bars"

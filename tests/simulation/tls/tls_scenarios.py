@@ -17,11 +17,11 @@ from payload_codecs import Encrypting
 
 from coterie import App, CoterieError
 from coterie.crdt import PNCounter
-from coterie.node import Node, NodeConfig, Ports, connect
-from coterie.node.engines import open_credentials, open_wire
-from coterie.ports.context import CURRENT
-from coterie.security.pki.certificates import roots_of
-from coterie.security.pki.credentials import NodeCredentials
+from coterie._core.node import Node, NodeConfig, Ports, connect
+from coterie._core.node.engines import open_credentials, open_wire
+from coterie._core.ports.context import CURRENT
+from coterie._core.security.pki.certificates import roots_of
+from coterie._core.security.pki.credentials import NodeCredentials
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import open_ports
 from coterie.testing.simulation.standin import StandIn

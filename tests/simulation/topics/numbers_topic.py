@@ -10,7 +10,7 @@ from typing import Any
 from virtual import Fault
 
 from coterie import App, Event, Topic
-from coterie.ports.system import SystemClock
+from coterie._core.ports.system import SystemClock
 
 DAY_S = 86400
 

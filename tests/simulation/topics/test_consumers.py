@@ -16,9 +16,9 @@ from virtual import FaultyCluster, entries, until, virtual
 
 from coterie import App, Event, Retry, Transaction
 from coterie.errors import Fenced, InvalidArgument, InvalidConfiguration, Overloaded, Unavailable
-from coterie.ports.context import current
-from coterie.ports.log import Record
-from coterie.ports.store import Page, Store
+from coterie._core.ports.context import current
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import Page, Store
 
 TWICE = Retry(attempts=2)
 

@@ -21,8 +21,8 @@ from virtual import (
 )
 
 from coterie import App, Retry, Transaction
-from coterie.kernel.executions import supervisor
-from coterie.ports.log import Record
+from coterie._core.kernel.executions import supervisor
+from coterie._core.ports.log import Record
 
 KINDS = ("transaction", "blind", "plain", "batch", "plain batch", "unordered")
 POISON = 4

@@ -9,10 +9,10 @@ import pytest
 from virtual import FaultyCluster, simulate, until
 
 from coterie import App, Event, Transaction
-from coterie.gateway.admin.topics import topics
-from coterie.kernel.detection import DetectionBlock
-from coterie.kernel.questions import PING
-from coterie.ports.context import current
+from coterie.events.admin import topics
+from coterie._core.kernel.detection import DetectionBlock
+from coterie._core.kernel.questions import PING
+from coterie._core.ports.context import current
 
 Fault = Callable[[FaultyCluster], Awaitable[object]]
 LEASE_S = 12.0

@@ -17,7 +17,7 @@ from virtual import FaultyCluster, deploy, simulate, until, virtual
 from coterie import App, Event, Retry, Topic, Transaction
 from coterie.errors import InvalidArgument, Unavailable
 from coterie.events.dead_letters import DeadLetters
-from coterie.ports.log import Record
+from coterie._core.ports.log import Record
 
 KEYS = 12
 WAYS = ("plain", "many", "id", "transaction")

@@ -19,11 +19,11 @@ from unit.topics.test_moved_topics import move, node
 from virtual import FaultyCluster, entries, simulate, until, virtual
 
 from coterie import CoterieError, Event, Retry, Transaction, Tumbling
-from coterie.engines.memory.engine import MemoryEngine
+from coterie._core.engines.memory.engine import MemoryEngine
 from coterie.events.rewinding import plan_rewind, rewind
-from coterie.gateway.admin.topics import dead_letters, replay_dead_letters
-from coterie.ports.store import Commit
-from coterie.ports.system import SystemClock
+from coterie.events.admin import dead_letters, replay_dead_letters
+from coterie._core.ports.store import Commit
+from coterie._core.ports.system import SystemClock
 
 EVENTS = 30
 KINDS = ("transaction", "plain", "batch")

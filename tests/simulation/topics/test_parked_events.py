@@ -14,13 +14,13 @@ from unit.topics.test_moved_topics import move, node
 from virtual import Fault, FaultyCluster, entries, simulate, until, virtual
 
 from coterie import Actor, Retry, Transaction
-from coterie.engines.memory.engine import MemoryEngine
+from coterie._core.engines.memory.engine import MemoryEngine
 from coterie.errors import Unavailable
-from coterie.gateway.admin.doctor import doctor
-from coterie.gateway.admin.topics import dead_letters, drop_dead_letters, replay_dead_letters
-from coterie.ports.codec import UndecodablePayload
-from coterie.ports.context import current
-from coterie.ports.system import SystemClock
+from coterie._core.gateway.admin.doctor import doctor
+from coterie.events.admin import dead_letters, drop_dead_letters, replay_dead_letters
+from coterie._core.ports.codec import UndecodablePayload
+from coterie._core.ports.context import current
+from coterie._core.ports.system import SystemClock
 
 
 class Tally(FaultyCluster):

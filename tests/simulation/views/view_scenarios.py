@@ -18,8 +18,8 @@ from typing import Any, NamedTuple, TypeVar
 from zlib import crc32
 
 from coterie import App, CoterieError, Sliding, Transaction, Tumbling
-from coterie.engines.memory.watches import MemoryWatch
-from coterie.ports.store import Batch
+from coterie._core.engines.memory.watches import MemoryWatch
+from coterie._core.ports.store import Batch
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn

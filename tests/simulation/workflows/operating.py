@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from coterie import App
-from coterie.node import Connection, NodeConfig, connect
+from coterie._core.node import Connection, NodeConfig, connect
 from coterie.testing.simulation import Violation
 from coterie.testing.simulation.nodes import open_ports
 from coterie.testing.simulation.standin import StandIn

@@ -22,9 +22,9 @@ from stores import WrappedStore
 
 from coterie import App, Handle, Retry, gather, sleep, step, wait_for
 from coterie.errors import Cancelled, Conflict, Parked
-from coterie.gateway.admin.workflows import RunDetail, show_run
-from coterie.kernel import Ports
-from coterie.ports.store import Commit
+from coterie._core.gateway.admin.workflows import RunDetail, show_run
+from coterie._core.kernel import Ports
+from coterie._core.ports.store import Commit
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import Watch, run_node
 from coterie.testing.simulation.standin import StandIn
@@ -191,7 +191,7 @@ async def a_replaced_owner_does_not_retry(world: World, program: Program, show: 
 @on_nodes(2)
 async def a_replaced_owner_starts_no_other_step(world: World, program: Program, show: Show) -> None:
     # The interruption of a lost run may come too late, so the fence must do it alone.
-    pytest.MonkeyPatch().setattr("coterie.work.workflows.Runner._stop_if_replaced", await_nothing)
+    pytest.MonkeyPatch().setattr("coterie._core.work.workflows.Runner._stop_if_replaced", await_nothing)
     assert await replace_the_owner(world, program, show, "naps") == []
 
 
@@ -257,7 +257,7 @@ async def parents_that_fill_a_node_make_room_for_their_children(
     world: World, program: Program, show: Show
 ) -> None:
     for module in ("workload", "runner"):
-        pytest.MonkeyPatch().setattr(f"coterie.work.workflows.{module}.MAX_RUNS", 5)
+        pytest.MonkeyPatch().setattr(f"coterie._core.work.workflows.{module}.MAX_RUNS", 5)
     await asyncio.gather(*(program.run("parent") for _ in range(12)))
     assert program.effects == ["mail"] * 12, program.effects
 

@@ -23,8 +23,8 @@ from coterie.errors import (
     RemoteError,
     TimedOut,
 )
-from coterie.ports.context import current
-from coterie.work.workflows import Progress
+from coterie._core.ports.context import current
+from coterie._core.work.workflows import Progress
 
 app = App("batches")
 booked = app.map("booked", int)

@@ -21,7 +21,7 @@ from operating import check_nothing_is_left, operating
 
 from coterie import App, CoterieError, Transaction, gather, sleep, step, step_key, wait_for
 from coterie.errors import Cancelled, Conflict
-from coterie.gateway.admin.workflows import show_run
+from coterie._core.gateway.admin.workflows import show_run
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from coterie import Actor, App, Event, Handle, Lease, Retry, Tick, Transaction, step
 from coterie.crdt import PNCounter
-from coterie.kernel.synchronous.forms import BlockingCluster, BlockingHandle, BlockingStoredSchedule
+from coterie._core.kernel.synchronous.forms import BlockingCluster, BlockingHandle, BlockingStoredSchedule
 from coterie.testing import Cluster
 from coterie.types import Item
 

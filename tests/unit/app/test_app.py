@@ -11,8 +11,8 @@ import pytest
 
 from coterie import App, Transaction
 from coterie.errors import InvalidConfiguration
-from coterie.node import load_app
-from coterie.work.schedules import Schedule
+from coterie._core.node import load_app
+from coterie._core.work.schedules import Schedule
 
 
 class Greeter:

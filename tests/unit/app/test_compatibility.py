@@ -15,12 +15,12 @@ import pydantic
 import pytest
 
 from coterie import App
-from coterie.cli import main
+from coterie._core.cli import main
 from coterie.errors import InvalidArgument
 from coterie.events import Json
-from coterie.node.compatibility import compare
-from coterie.ports.codec import codec_for
-from coterie.work.schedules import SchedulePolicy
+from coterie.testing.review.compatibility import compare
+from coterie._core.ports.codec import codec_for
+from coterie._core.work.schedules import SchedulePolicy
 
 
 def app_of(tp: Any = int, name: str = "shop") -> App:

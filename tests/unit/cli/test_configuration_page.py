@@ -9,11 +9,11 @@ from pathlib import Path
 import click
 import pytest
 
-from coterie.cli.main import _cli
-from coterie.gateway.config import GatewayConfig
-from coterie.kernel.settings.config import OPTIONS
-from coterie.node import NodeConfig
-from coterie.node.settings import resolve
+from coterie._core.cli.main import _cli
+from coterie._core.gateway.config import GatewayConfig
+from coterie._core.kernel.settings.config import OPTIONS
+from coterie._core.node import NodeConfig
+from coterie._core.node.settings import resolve
 
 PAGE = (Path(__file__).parents[3] / "docs/configuration.md").read_text()
 CLUSTER = {"engine", "store", "events", "rows", "data", "cluster_key", "certificates", "tls"}

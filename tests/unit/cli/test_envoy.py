@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from coterie.cli.envoy import assignment, parse_shares
+from coterie.services.cli.envoy import assignment, parse_shares
 from coterie.errors import InvalidArgument
-from coterie.kernel.members import Member
+from coterie._core.kernel.members import Member
 
 CANARY = {"old": 90.0, "new": 10.0}
 

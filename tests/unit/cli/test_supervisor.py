@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from coterie.cli.supervisor import Child, Restarts, Supervisor, _event, _lines, _reason
+from coterie._core.cli.supervisor import Child, Restarts, Supervisor, _event, _lines, _reason
 
 
 def test_the_wait_doubles_up_to_a_bound() -> None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import click
 import pytest
 
-from coterie.cli.workflow_timeline import lines
+from coterie._core.cli.workflow_timeline import lines
 from coterie.errors import Outcome
-from coterie.gateway.admin.timeline import steps_of
-from coterie.kernel import StepRecord
-from coterie.work.workflows import Head, Status
-from coterie.work.workflows.records import Cause, Detail, encode
-from coterie.work.workflows.replay import Replayed
+from coterie._core.gateway.admin.timeline import steps_of
+from coterie._core.kernel import StepRecord
+from coterie._core.work.workflows import Head, Status
+from coterie._core.work.workflows.records import Cause, Detail, encode
+from coterie._core.work.workflows.replay import Replayed
 
 BEGAN = 1_000_000_000.0
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.errors import ProtocolError
-from coterie.ports.codec.frames import PREFIX, FrameSplitter
+from coterie._core.ports.codec.frames import PREFIX, FrameSplitter
 
 
 def framed(*frames: bytes) -> bytes:

@@ -6,8 +6,8 @@ import pytest
 
 from coterie import App
 from coterie.errors import CorruptData
-from coterie.ports.codec import record_decoder
-from coterie.ports.store import Commit, Put
+from coterie._core.ports.codec import record_decoder
+from coterie._core.ports.store import Commit, Put
 from coterie.testing import Cluster
 
 

@@ -10,7 +10,7 @@ import pydantic
 import pytest
 
 from coterie.errors import InvalidArgument
-from coterie.ports.codec import Codec, field_finder
+from coterie._core.ports.codec import Codec, field_finder
 
 T = TypeVar("T")
 

@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie.ports.codec import codec_for, is_immutable
+from coterie._core.ports.codec import codec_for, is_immutable
 
 
 class Model(pydantic.BaseModel):

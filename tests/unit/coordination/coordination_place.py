@@ -12,12 +12,12 @@ from typing import Any
 from virtual import virtual
 
 from coterie import App
-from coterie.engines.memory.network import MemoryNetwork
+from coterie._core.engines.memory.network import MemoryNetwork
 from coterie.errors import Outcome, Unavailable
-from coterie.gateway.admin.locks import Locks, locks
-from coterie.node import Node, NodeConfig, Ports, open_engine
-from coterie.ports.store import Entry, Store
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.gateway.admin.locks import Locks, locks
+from coterie._core.node import Node, NodeConfig, Ports, open_engine
+from coterie._core.ports.store import Entry, Store
+from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.testing import Cluster
 
 app = App("app")

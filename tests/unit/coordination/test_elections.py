@@ -10,7 +10,7 @@ from virtual import virtual
 
 from coterie import App, Lease
 from coterie.errors import InvalidConfiguration
-from coterie.ports.context import current
+from coterie._core.ports.context import current
 from coterie.testing import Cluster
 
 election = app.election("boss")

@@ -8,9 +8,9 @@ import pytest
 from coordination_place import Place, app, in_memory, on, start, until
 
 from coterie.errors import InvalidArgument, NotFound
-from coterie.gateway.admin.locks import release_lock
-from coterie.state.coordination.inspection import Queue, deadlocks
-from coterie.state.coordination.lock_machine import Mode, Queued, Request
+from coterie._core.gateway.admin.locks import release_lock
+from coterie._core.state.coordination.inspection import Queue, deadlocks
+from coterie._core.state.coordination.lock_machine import Mode, Queued, Request
 
 
 def queue(name: str, *owners: str, places: int = 1, shared: str = "") -> Queue:

@@ -9,7 +9,7 @@ from coordination_place import until
 from virtual import virtual
 
 from coterie import App
-from coterie.calls.services import Instance
+from coterie.services import Instance
 from coterie.testing import Cluster
 
 

@@ -6,8 +6,8 @@ import itertools
 
 import pytest
 
-from coterie.work.schedules import Cron, Every
-from coterie.work.schedules.words import in_words
+from coterie._core.work.schedules import Cron, Every
+from coterie._core.work.schedules.words import in_words
 
 
 @pytest.mark.parametrize(

@@ -8,17 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.errors import CorruptData
-from coterie.state.coordination.lock_machine import (
-    Granted,
-    Mode,
-    Queued,
-    Removed,
-    Request,
-    Waiting,
-    decide,
-    holders,
-    read_request,
-)
+from coterie._core.state.coordination.lock_machine import Granted, Mode, Queued, Removed, Request, Waiting, decide, holders, read_request
 
 
 def queue(*modes: str, places: int = 1) -> list[Queued]:

@@ -23,9 +23,9 @@ from coterie.errors import (
     Unavailable,
     Unsupported,
 )
-from coterie.gateway.admin.locks import release_lock
-from coterie.ports.guarantees import Consistency
-from coterie.ports.store import Commit, Fence
+from coterie._core.gateway.admin.locks import release_lock
+from coterie._core.ports.guarantees import Consistency
+from coterie._core.ports.store import Commit, Fence
 
 lock = app.lock("x")
 
@@ -230,7 +230,7 @@ async def test_waits_are_bounded_and_leave_nothing_behind(place: Place) -> None:
 
 @pytest.fixture
 def room_for_two(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.state.coordination.queueing.MAX_WAITING", 2)
+    monkeypatch.setattr("coterie._core.state.coordination.queueing.MAX_WAITING", 2)
 
 
 @pytest.mark.usefixtures("room_for_two")

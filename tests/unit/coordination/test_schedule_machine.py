@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from coterie.ports.store import Batch, Change
-from coterie.work.schedules import Every, Run, SchedulePolicy, TickStatus
-from coterie.work.schedules.machine import Decided, ScheduleRecord, ScheduleView, Wait, decide, replaced
+from coterie._core.ports.store import Batch, Change
+from coterie._core.work.schedules import Every, Run, SchedulePolicy, TickStatus
+from coterie._core.work.schedules.machine import Decided, ScheduleRecord, ScheduleView, Wait, decide, replaced
 
 TENS = Every(10)
 

@@ -16,11 +16,11 @@ from state_join import merge
 
 from coterie.crdt import AddWinsSet, Flag, MultiValue, PNCounter, Record, Register, RemoveWinsSet
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
-from coterie.ports.codec import codec_for
-from coterie.ports.codec.schemas import Schemas
-from coterie.state import crdt
-from coterie.state.crdt import EMPTY, Delta, Entries, VersionVector, kind_of
-from coterie.state.crdt.shapes import mismatch, shape_of
+from coterie._core.ports.codec import codec_for
+from coterie._core.ports.codec.schemas import Schemas
+from coterie.replicated import crdt
+from coterie.replicated.crdt import EMPTY, Delta, Entries, VersionVector, kind_of
+from coterie.replicated.crdt.shapes import mismatch, shape_of
 
 
 @dataclass

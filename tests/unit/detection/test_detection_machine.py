@@ -6,21 +6,10 @@ import msgspec
 import pytest
 
 from coterie.errors import InvalidConfiguration
-from coterie.kernel.detection.config import DetectionConfig
-from coterie.kernel.detection.gossip import Change, Gossip, Send
-from coterie.kernel.detection.messages import (
-    Ack,
-    Heartbeat,
-    LoadReport,
-    Nack,
-    Ping,
-    PingRequest,
-    Rumor,
-    State,
-    decode,
-    encode,
-)
-from coterie.kernel.detection.table import Known
+from coterie._core.kernel.detection.config import DetectionConfig
+from coterie._core.kernel.detection.gossip import Change, Gossip, Send
+from coterie._core.kernel.detection.messages import Ack, Heartbeat, LoadReport, Nack, Ping, PingRequest, Rumor, State, decode, encode
+from coterie._core.kernel.detection.table import Known
 
 CONFIG = DetectionConfig()
 

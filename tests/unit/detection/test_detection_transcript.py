@@ -10,10 +10,10 @@ import heapq
 from itertools import count
 from pathlib import Path
 
-from coterie.kernel.detection.config import DetectionConfig
-from coterie.kernel.detection.gossip import Gossip, Send
-from coterie.kernel.detection.messages import Ack, Message, Nack, Ping, PingRequest, Rumor
-from coterie.kernel.detection.table import Known
+from coterie._core.kernel.detection.config import DetectionConfig
+from coterie._core.kernel.detection.gossip import Gossip, Send
+from coterie._core.kernel.detection.messages import Ack, Message, Nack, Ping, PingRequest, Rumor
+from coterie._core.kernel.detection.table import Known
 
 GOLDEN = Path(__file__).with_name("transcript.txt")
 

@@ -11,32 +11,32 @@ from typing import Any
 
 import pytest
 
-from coterie.engines import all_engines, find_engine, load
+from coterie._core.engines import all_engines, find_engine, load
 from coterie.errors import InvalidConfiguration
-from coterie.node import open_engine
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.node import open_engine
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 DESCRIPTOR = """
-from coterie.ports import EngineDescriptor
+from coterie._core.ports import EngineDescriptor
 
 ENGINE = EngineDescriptor(
     name="toy",
     aliases=("toys",),
     open="toy_engine.engine:open_engine",
-    guarantees="coterie.engines.memory.guarantees:CONFIGURATIONS",
+    guarantees="coterie._core.engines.memory.guarantees:CONFIGURATIONS",
     requirement="toy-engine[client]",
     servers={"toy": "toy_engine.lab:Toy"},
 )
 """
 ENGINE = """
 import toy_client
-from coterie.engines.memory.engine import MemoryEngine
+from coterie._core.engines.memory.engine import MemoryEngine
 
 async def open_engine(url, *, clock, entropy):
     return MemoryEngine(clock=clock)
 """
 DRIVER = """
-from coterie.testing.lab import Driver, Recipe
+from lab.servers import Driver, Recipe
 
 class Toy(Driver):
     name = "toy"
@@ -100,8 +100,8 @@ import sys
 # As if they were not installed.
 clients = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "google", "grpc", "redis"]
 sys.modules.update(dict.fromkeys(clients))
-from coterie.engines import all_engines, engines_that_outlive, load
-from coterie.ports import Durability
+from coterie._core.engines import all_engines, engines_that_outlive, load
+from coterie._core.ports import Durability
 
 assert len(engines_that_outlive(Durability.PROCESS_CRASH)) == 7
 for engine in all_engines():

@@ -12,7 +12,7 @@ import pytest
 
 from coterie import App
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie.integrations.ethereum import Call, Ethereum
+from coterie.ledger.ethereum import Call, Ethereum
 from coterie.testing import Cluster
 
 BOB = "0x" + "b0" * 20
@@ -107,6 +107,6 @@ async def test_a_node_does_not_start_with_a_bad_secret(tmp_path: Path, url: str,
 @pytest.mark.slow
 def test_loading_a_key_leaves_the_recursion_limit() -> None:
     """With the limit that py_ecc sets, deeply nested input overflows the stack of Python 3.11."""
-    load = "from coterie.integrations.ethereum.sending import _accounts; _accounts(('1' * 64,))"
+    load = "from coterie.ledger.ethereum.sending import _accounts; _accounts(('1' * 64,))"
     program = f"{load}; import sys; print(sys.getrecursionlimit())"
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "1000\n"

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from coterie.errors import InvalidConfiguration
-from coterie.gateway import GatewayConfig
+from coterie._core.gateway import GatewayConfig
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from coterie.errors import InvalidConfiguration
-from coterie.kernel.telemetry import Counter, Histogram, gauge, render
+from coterie._core.kernel.telemetry import Counter, Histogram, gauge, render
 
 
 def test_counters_and_histograms_as_prometheus_reads_them() -> None:

@@ -9,10 +9,10 @@ from typing import Any, Generic, TypeVar
 import pydantic
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
-from coterie.calls.services.registry import ErrorRegistry
-from coterie.calls.services.spec import ServiceSpec, describe
-from coterie.gateway import GatewayConfig
-from coterie.gateway.openapi import openapi
+from coterie._core.kernel.error_registry import ErrorRegistry
+from coterie.services.spec import ServiceSpec, describe
+from coterie._core.gateway import GatewayConfig
+from coterie.services.http.openapi import openapi
 
 T = TypeVar("T")
 

@@ -5,11 +5,11 @@ from dataclasses import dataclass
 import msgspec
 import pytest
 
-from coterie import errors
-from coterie.calls.services.registry import ErrorRegistry
-from coterie.calls.services.spec import describe
+from coterie._core import errors
+from coterie._core.kernel.error_registry import ErrorRegistry
+from coterie.services.spec import describe
 from coterie.errors import CoterieError, InvalidArgument, Outcome, Unavailable
-from coterie.gateway.problems import argument_fault, problem_of
+from coterie._core.gateway.problems import argument_fault, problem_of
 
 NONE_DECLARED = ErrorRegistry()
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from coterie.errors import TooLarge
-from coterie.gateway.request import Disconnected, read_body
+from coterie._core.gateway.request import Disconnected, read_body
 
 
 class Body:

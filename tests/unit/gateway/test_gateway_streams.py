@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from coterie.calls.services.spec import describe
-from coterie.gateway.exchange import Exchange
-from coterie.gateway.streams import send_stream
+from coterie.services.spec import describe
+from coterie._core.gateway.exchange import Exchange
+from coterie.services.http.streams import send_stream
 
 
 class Numbers:

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.gateway.html import Template, Timeline, element
+from coterie._core.gateway.html import Template, Timeline, element
 
 
 class Reader(HTMLParser):

@@ -6,9 +6,9 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.kernel.members import View
-from coterie.kernel.membership import EventKind, Member, MemberState
-from coterie.ports.store import Batch, Change
+from coterie._core.kernel.members import View
+from coterie._core.kernel.membership import EventKind, Member, MemberState
+from coterie._core.ports.store import Batch, Change
 
 encode = msgspec.msgpack.encode
 

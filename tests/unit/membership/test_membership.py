@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from coterie.engines.memory.store import MemoryStore
+from coterie._core.engines.memory.store import MemoryStore
 from coterie.errors import LeaseLost, Outcome, Unavailable
-from coterie.kernel.membership import Event, Member, MemberState
-from coterie.kernel.membership.membership import Membership
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.kernel.membership import Event, Member, MemberState
+from coterie._core.kernel.membership.membership import Membership
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 LEASE_S = 0.4
 

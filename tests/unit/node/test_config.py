@@ -9,11 +9,11 @@ import msgspec
 import pytest
 
 from coterie import App
-from coterie.cli.up import node_config
+from coterie._core.cli.up import node_config
 from coterie.errors import InvalidConfiguration
-from coterie.kernel.detection.messages import Id
-from coterie.node import Node, NodeConfig
-from coterie.node.settings import resolve
+from coterie._core.kernel.detection.messages import Id
+from coterie._core.node import Node, NodeConfig
+from coterie._core.node.settings import resolve
 
 
 def sources(settings: list[Any]) -> dict[str, str]:

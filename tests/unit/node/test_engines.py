@@ -8,12 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from coterie import App
-from coterie.engines import engines_that_outlive
-from coterie.engines.memory.store import MemoryStore
+from coterie._core.engines import engines_that_outlive
+from coterie._core.engines.memory.store import MemoryStore
 from coterie.errors import InvalidConfiguration, Unsupported
-from coterie.node import check_guarantees, open_engine
-from coterie.ports import Consistency, Durability
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.node import check_guarantees, open_engine
+from coterie._core.ports import Consistency, Durability
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 
 async def opened(url: str) -> Any:

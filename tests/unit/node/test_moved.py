@@ -8,14 +8,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from coterie.engines.memory.engine import MemoryEngine
+from coterie._core.engines.memory.engine import MemoryEngine
 from coterie.errors import Conflict, Fenced, Unavailable
-from coterie.node.moved import Move, MovedStore, serve_moved, write_move
-from coterie.ports import Clock, Engine, Entropy
-from coterie.ports.store import Check, Commit, Fence, Put
-from coterie.ports.system import SystemClock
-from coterie.testing.conformance import Check as SuiteCheck
-from coterie.testing.conformance import StoreFixture, StoreSuite, run_check, store_fixture
+from coterie._core.node.moved import Move, MovedStore, serve_moved, write_move
+from coterie._core.ports import Clock, Engine, Entropy
+from coterie._core.ports.store import Check, Commit, Fence, Put
+from coterie._core.ports.system import SystemClock
+from lab.conformance import Check as SuiteCheck
+from lab.conformance import StoreFixture, StoreSuite, run_check, store_fixture
 
 BASE = 1000
 

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from coterie.engines.memory.engine import MemoryEngine
-from coterie.engines.memory.log import MemoryLog
-from coterie.node.moved_log import MovedLog, copied
-from coterie.ports import Clock, Engine, Entropy
-from coterie.ports.log import Bounds, Record, Stored
-from coterie.ports.system import SystemClock
-from coterie.testing.conformance import Check, LogFixture, LogSuite, log_fixture, run_check
+from coterie._core.engines.memory.engine import MemoryEngine
+from coterie._core.engines.memory.log import MemoryLog
+from coterie._core.node.moved_log import MovedLog, copied
+from coterie._core.ports import Clock, Engine, Entropy
+from coterie._core.ports.log import Bounds, Record, Stored
+from coterie._core.ports.system import SystemClock
+from lab.conformance import Check, LogFixture, LogSuite, log_fixture, run_check
 
 
 class _Ends(dict[str, Any]):

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from coterie.ports import Consistency, Durability, Scope
+from coterie._core.ports import Consistency, Durability, Scope
 
 
 def test_guarantees_are_ordered_from_the_weakest() -> None:

@@ -3,8 +3,8 @@ from __future__ import annotations
 import pytest
 
 from coterie.errors import InvalidArgument, TooLarge
-from coterie.ports import Durability, LogGuarantees, Scope
-from coterie.ports.log import Record, validate_limit, validate_records, validate_topic
+from coterie._core.ports import Durability, LogGuarantees, Scope
+from coterie._core.ports.log import Record, validate_limit, validate_records, validate_topic
 
 GIVEN = LogGuarantees(
     engine="test",

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from coterie.errors import InvalidConfiguration
-from coterie.ports.ranges import DAY_S, Count, Form, Range, Share, Timeout, check_fields, fields_of
+from coterie._core.ports.ranges import DAY_S, Count, Form, Range, Share, Timeout, check_fields, fields_of
 
 
 class Sample(msgspec.Struct, frozen=True, kw_only=True):

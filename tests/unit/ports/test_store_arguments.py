@@ -6,18 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from coterie.errors import InvalidArgument, Outcome, TooLarge
-from coterie.ports import Consistency, Durability, Scope, StoreGuarantees
-from coterie.ports.store import (
-    Check,
-    Commit,
-    Fence,
-    Put,
-    validate_commit,
-    validate_key,
-    validate_prefix,
-    validate_scan,
-    validate_ttl,
-)
+from coterie._core.ports import Consistency, Durability, Scope, StoreGuarantees
+from coterie._core.ports.store import Check, Commit, Fence, Put, validate_commit, validate_key, validate_prefix, validate_scan, validate_ttl
 
 GIVEN = StoreGuarantees(
     engine="test",

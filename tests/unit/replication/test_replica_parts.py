@@ -7,12 +7,12 @@ import random
 
 import pytest
 
-from coterie.ports.log import Record, Stored
-from coterie.state.crdt import EMPTY, Entries, PNCounter, kind_of, unpack
-from coterie.state.merged import table
-from coterie.state.merged.changes import Layer
-from coterie.state.merged.logged import Logged, Turn, Uploaded
-from coterie.state.merged.patches import Patch
+from coterie._core.ports.log import Record, Stored
+from coterie.replicated.crdt import EMPTY, Entries, PNCounter, kind_of, unpack
+from coterie.replicated.merged import table
+from coterie.replicated.merged.changes import Layer
+from coterie.replicated.merged.logged import Logged, Turn, Uploaded
+from coterie.replicated.merged.patches import Patch
 
 
 def test_a_table_and_its_snapshots_behave_like_sorted_dicts(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,21 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.calls.resilience import (
-    AdaptiveLimitConfig,
-    Balancer,
-    ConsistentHash,
-    LeastRequests,
-    Loads,
-    Local,
-    PowerOfTwo,
-    QueueConfig,
-    RoundRobin,
-    Target,
-    Weighted,
-)
-from coterie.calls.resilience.limit import AdaptiveLimit
-from coterie.calls.resilience.queue import AdmissionQueue
+from coterie.services.resilience import AdaptiveLimitConfig, Balancer, ConsistentHash, LeastRequests, Loads, Local, PowerOfTwo, QueueConfig, RoundRobin, Target, Weighted
+from coterie.services.resilience.limit import AdaptiveLimit
+from coterie.services.resilience.queue import AdmissionQueue
 from coterie.errors import InvalidConfiguration
 
 FIVE = [Target(f"node-{n}", zone="east" if n < 2 else "west") for n in range(5)]

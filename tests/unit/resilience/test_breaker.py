@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.calls.resilience import Breaker, BreakerConfig, BreakerState
-from coterie.calls.resilience.breaker import Window
+from coterie.services.resilience import Breaker, BreakerConfig, BreakerState
+from coterie.services.resilience.breaker import Window
 from coterie.errors import InvalidConfiguration
 
 CONFIG = BreakerConfig(min_calls=4, open_s=1.0, longest_open_s=3.0, probes=2, slow_s=0.5, window_s=10.0)

@@ -7,24 +7,10 @@ from collections.abc import Callable
 
 import pytest
 
-from coterie.calls.resilience import (
-    BreakerConfig,
-    BreakerState,
-    Guard,
-    Limiter,
-    Policy,
-    PolicyEvent,
-    PolicyEventKind,
-    QueueConfig,
-    Rate,
-    Retry,
-    RetryBudgetConfig,
-    deadline,
-    remaining_s,
-)
+from coterie.services.resilience import BreakerConfig, BreakerState, Guard, Limiter, Policy, PolicyEvent, PolicyEventKind, QueueConfig, Rate, Retry, RetryBudgetConfig, deadline, remaining_s
 from coterie.errors import Conflict, DeadlineExceeded, Outcome, Overloaded, Unavailable
-from coterie.ports.bindings import Bindings
-from coterie.ports.context import CURRENT, Call
+from coterie._core.ports.bindings import Bindings
+from coterie._core.ports.context import CURRENT, Call
 
 QUICK = Retry(base_s=0.001, longest_s=0.002)
 

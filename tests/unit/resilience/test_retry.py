@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.calls.resilience import Gcra, Policy, Rate, Retry, RetryBudget, RetryBudgetConfig
-from coterie.calls.resilience.latency import PeakEwma
+from coterie.services.resilience import Gcra, Policy, Rate, Retry, RetryBudget, RetryBudgetConfig
+from coterie.services.resilience.latency import PeakEwma
 from coterie.errors import Conflict, InvalidConfiguration, Outcome, Overloaded, Unavailable
 
 

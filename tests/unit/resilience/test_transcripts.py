@@ -9,16 +9,9 @@ from collections.abc import Callable
 
 import pytest
 
-from coterie.calls.resilience import (
-    AdaptiveLimitConfig,
-    Gcra,
-    QueueConfig,
-    Rate,
-    RetryBudget,
-    RetryBudgetConfig,
-)
-from coterie.calls.resilience.limit import AdaptiveLimit
-from coterie.calls.resilience.queue import AdmissionQueue
+from coterie.services.resilience import AdaptiveLimitConfig, Gcra, QueueConfig, Rate, RetryBudget, RetryBudgetConfig
+from coterie.services.resilience.limit import AdaptiveLimit
+from coterie.services.resilience.queue import AdmissionQueue
 
 Step = Callable[[float, list[str]], str]
 MACHINES: dict[str, tuple[Callable[[], Step], str]] = {}

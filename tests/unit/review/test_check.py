@@ -15,8 +15,8 @@ from typing import Any
 import asyncpg
 import pytest
 
-from coterie.cli import main
-from coterie.testing import lab
+from coterie._core.cli import main
+from lab import servers as lab
 
 ROOT = Path(__file__).parents[3]
 PROGRAMS = Path(__file__).with_name("programs")

@@ -8,11 +8,11 @@ import socket
 import pytest
 
 from coterie import App
-from coterie.cli.up import node_config
+from coterie._core.cli.up import node_config
 from coterie.errors import InvalidConfiguration
-from coterie.kernel.questions import PING
-from coterie.kernel.settings.addresses import advertised
-from coterie.node import Node, NodeConfig, connect
+from coterie._core.kernel.questions import PING
+from coterie._core.kernel.settings.addresses import advertised
+from coterie._core.node import Node, NodeConfig, connect
 
 
 @pytest.mark.parametrize(

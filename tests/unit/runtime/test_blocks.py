@@ -7,15 +7,15 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from coterie import App
-from coterie.cli.status import block_lines
-from coterie.engines.memory.engine import open_engine as open_memory
-from coterie.engines.memory.network import MemoryNetwork
-from coterie.kernel import Block, Runtime
-from coterie.kernel.telemetry import Family, gauge
-from coterie.node import Node, NodeConfig, NodeStatus, Ports, connect
-from coterie.ports.background import Background
-from coterie.ports.context import bound
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.cli.status import block_lines
+from coterie._core.engines.memory.engine import open_engine as open_memory
+from coterie._core.engines.memory.network import MemoryNetwork
+from coterie._core.kernel import Block, Runtime
+from coterie._core.kernel.telemetry import Family, gauge
+from coterie._core.node import Node, NodeConfig, NodeStatus, Ports, connect
+from coterie._core.ports.background import Background
+from coterie._core.ports.context import bound
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 
 class Tally:

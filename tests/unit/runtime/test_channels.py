@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any, cast
 
-from coterie.kernel import Channels
-from coterie.ports import Wire
+from coterie._core.kernel import Channels
+from coterie._core.ports import Wire
 
 
 class SlowChannel:

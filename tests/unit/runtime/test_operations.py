@@ -10,8 +10,8 @@ import pytest
 
 from coterie import App, CoterieError, Lease, Tick, Transaction
 from coterie.errors import NotFound, Outcome, PermissionDenied
-from coterie.kernel import Observer, Operation, Operations
-from coterie.kernel.operations import KINDS
+from coterie._core.kernel import Observer, Operation, Operations
+from coterie._core.kernel.operations import KINDS
 from coterie.testing import Cluster
 
 

@@ -11,8 +11,8 @@ from virtual import virtual
 
 from coterie import App
 from coterie.errors import Unavailable
-from coterie.kernel.questions import Question
-from coterie.ports.wire import Failure
+from coterie._core.kernel.questions import Question
+from coterie._core.ports.wire import Failure
 from coterie.testing import Cluster
 
 

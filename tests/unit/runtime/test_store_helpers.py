@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from coterie.engines.memory.store import MemoryStore
+from coterie._core.engines.memory.store import MemoryStore
 from coterie.errors import DeadlineExceeded, LeaseLost, Outcome
-from coterie.kernel import Attempts, Retention, StoreLease, follow, read_all
-from coterie.ports.bindings import Bindings
-from coterie.ports.context import CURRENT, Call
-from coterie.ports.store import Batch, Commit, Put
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.kernel import Attempts, Retention, StoreLease, follow, read_all
+from coterie._core.ports.bindings import Bindings
+from coterie._core.ports.context import CURRENT, Call
+from coterie._core.ports.store import Batch, Commit, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 
 class SetClock(SystemClock):

@@ -12,7 +12,7 @@ from safeguards import fails_without
 
 from coterie import App, Transaction, idempotency_key, idempotent, step
 from coterie.access import ANYONE, MEMBERS, Principal, Role, acting_as, allow, principal
-from coterie.cli.main import main
+from coterie._core.cli.main import main
 from coterie.errors import (
     CoterieError,
     InvalidConfiguration,
@@ -22,8 +22,8 @@ from coterie.errors import (
     Outcome,
     PermissionDenied,
 )
-from coterie.node import connect
-from coterie.security.permissions import Permissions
+from coterie._core.node import connect
+from coterie.access.permissions import Permissions
 from coterie.testing import Cluster
 
 app = App("bank")

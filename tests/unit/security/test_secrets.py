@@ -11,14 +11,14 @@ import pytest
 
 from coterie import App
 from coterie.access import Ledger, verify_receipt
-from coterie.cli.main import main
-from coterie.cli.options import note_exposed
+from coterie._core.cli.main import main
+from coterie._core.cli.options import note_exposed
 from coterie.errors import InvalidConfiguration
 from coterie.events import Topic
-from coterie.integrations.ethereum import Ethereum
-from coterie.kernel.telemetry.log_output import LogFormatter
-from coterie.node.settings import resolve
-from coterie.security.ledger.notes import Signer
+from coterie.ledger.ethereum import Ethereum
+from coterie._core.kernel.telemetry.log_output import LogFormatter
+from coterie._core.node.settings import resolve
+from coterie.ledger.notes import Signer
 from coterie.testing import Cluster
 
 WORD = "hunter2-" * 4
@@ -130,7 +130,7 @@ def test_the_command_config_masks_settings_from_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("coterie.cli.options.load_app", lambda _: App("shop"))
+    monkeypatch.setattr("coterie._core.cli.options.load_app", lambda _: App("shop"))
     Path("key").write_text(f"{WORD}1\n{WORD}2\n")
     Path("url").write_text(f"redis://:{WORD}@db\n")
     Path("coterie.toml").write_text('security.cluster_key_file = "key"\nengine_file = "url"')

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from coterie import App, limit, priority
-from coterie.calls.resilience import QueueConfig
-from coterie.calls.services import Admission, describe
+from coterie.services.resilience import QueueConfig
+from coterie.services import Admission, describe
 from coterie.errors import InvalidConfiguration
 
 

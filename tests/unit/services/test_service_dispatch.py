@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from coterie.calls.services import Dispatcher, ErrorRegistry, describe
+from coterie.services import Dispatcher, ErrorRegistry, describe
 from coterie.errors import DeadlineExceeded, Outcome
-from coterie.ports.bindings import Bindings
+from coterie._core.ports.bindings import Bindings
 
 
 class Slow:

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from coterie.calls.resilience import Policy
-from coterie.calls.services import describe, idempotent, policy, policy_of
+from coterie.services.resilience import Policy
+from coterie.services import describe, idempotent, policy, policy_of
 from coterie.errors import InvalidConfiguration
 
 OF_METHOD, OF_SERVICE = Policy(timeout_s=1.0), Policy(timeout_s=2.0)

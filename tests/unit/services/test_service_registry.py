@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from coterie.calls.services import ErrorRegistry
+from coterie.services import ErrorRegistry
 from coterie.errors import (
     Conflict,
     CoterieError,
@@ -20,7 +20,7 @@ from coterie.errors import (
     TooLarge,
     Unavailable,
 )
-from coterie.ports.wire import Failure
+from coterie._core.ports.wire import Failure
 
 
 class Plain(Exception):

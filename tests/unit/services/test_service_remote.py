@@ -7,14 +7,14 @@ from typing import Any, cast
 
 import pytest
 
-from coterie.calls.resilience import Breaker, Policy
-from coterie.calls.services import ErrorRegistry, describe
-from coterie.calls.services.plans import MethodPlan
-from coterie.calls.services.remote import Pending, Remote
-from coterie.calls.services.routing import Router
+from coterie.services.resilience import Breaker, Policy
+from coterie.services import ErrorRegistry, describe
+from coterie.services.plans import MethodPlan
+from coterie.services.remote import Pending, Remote
+from coterie.services.routing import Router
 from coterie.errors import Outcome, Unavailable
-from coterie.kernel.membership import Endpoint
-from coterie.ports.system import SystemEntropy
+from coterie._core.kernel.membership import Endpoint
+from coterie._core.ports.system import SystemEntropy
 
 
 class Reader:

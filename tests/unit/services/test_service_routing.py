@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.calls.resilience import BreakerConfig, BreakerState, LeastRequests, PolicyEventKind
-from coterie.calls.services.routing import Peer, Router
-from coterie.kernel.membership import Endpoint
+from coterie.services.resilience import BreakerConfig, BreakerState, LeastRequests, PolicyEventKind
+from coterie.services.routing import Peer, Router
+from coterie._core.kernel.membership import Endpoint
 
 BREAKER = BreakerConfig(min_calls=4, open_s=1.0)
 

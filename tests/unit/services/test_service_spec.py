@@ -11,9 +11,9 @@ import msgspec
 import pydantic
 import pytest
 
-from coterie.calls.services import describe
+from coterie.services import describe
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound
-from coterie.ports.codec import UNREADABLE
+from coterie._core.ports.codec import UNREADABLE
 
 T = TypeVar("T")
 

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from coterie.engines.memory.store import MemoryStore
-from coterie.ports.bindings import Bindings
-from coterie.ports.context import CURRENT, Call
-from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.state.strong import MapBinding, StrongMap, TransactionBinding
+from coterie._core.engines.memory.store import MemoryStore
+from coterie._core.ports.bindings import Bindings
+from coterie._core.ports.context import CURRENT, Call
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.state.strong import MapBinding, StrongMap, TransactionBinding
 
 
 @pytest.fixture

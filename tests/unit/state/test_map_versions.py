@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from coterie.errors import CorruptData
-from coterie.state.strong import StrongMap, Transaction, Transactional
+from coterie._core.state.strong import StrongMap, Transaction, Transactional
 
 
 class Kind(Enum):

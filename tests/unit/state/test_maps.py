@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from coterie.engines.memory.store import MemoryStore
+from coterie._core.engines.memory.store import MemoryStore
 from coterie.errors import Conflict, CorruptData, DeadlineExceeded, InvalidArgument, NotRunning, Outcome
-from coterie.ports.context import CURRENT, Call
-from coterie.ports.store import Commit, Put
-from coterie.state.strong import MapChange, StrongMap, Transaction, Transactional
+from coterie._core.ports.context import CURRENT, Call
+from coterie._core.ports.store import Commit, Put
+from coterie._core.state.strong import MapChange, StrongMap, Transaction, Transactional
 
 
 @dataclass(frozen=True)

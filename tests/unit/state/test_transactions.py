@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 from safeguards import without
 
-from coterie.engines.memory.store import MemoryStore
+from coterie._core.engines.memory.store import MemoryStore
 from coterie.errors import Conflict, Fenced, InvalidArgument, Outcome, Unavailable
-from coterie.kernel import Attempts
-from coterie.kernel.executions import within_scope
-from coterie.ports.store import Check, Commit, Entry, Fence
-from coterie.state.strong import StrongMap, Transaction, Transactional
+from coterie._core.kernel import Attempts
+from coterie._core.kernel.executions import within_scope
+from coterie._core.ports.store import Check, Commit, Entry, Fence
+from coterie._core.state.strong import StrongMap, Transaction, Transactional
 
 
 @pytest.fixture

@@ -13,13 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.errors import InvalidConfiguration
-from coterie.kernel.secrets import read_secret
-from coterie.kernel.telemetry.log_output import LogFormatter, LogHandler
-from coterie.kernel.telemetry.logs import MAX_GROUPS, ErrorGroups
-from coterie.node.settings import resolve
-from coterie.ports.bindings import Bindings
-from coterie.ports.context import CURRENT, Call, Metadata, Principal
-from coterie.ports.repeats import Repeats
+from coterie._core.kernel.secrets import read_secret
+from coterie._core.kernel.telemetry.log_output import LogFormatter, LogHandler
+from coterie._core.kernel.telemetry.logs import MAX_GROUPS, ErrorGroups
+from coterie._core.node.settings import resolve
+from coterie._core.ports.bindings import Bindings
+from coterie._core.ports.context import CURRENT, Call, Metadata, Principal
+from coterie._core.ports.repeats import Repeats
 
 
 class Sink(io.StringIO):

@@ -15,16 +15,16 @@ import pytest
 from virtual import virtual
 
 from coterie import App, Event, Transaction
-from coterie.engines.memory.engine import MemoryEngine
-from coterie.engines.memory.network import MemoryNetwork
+from coterie._core.engines.memory.engine import MemoryEngine
+from coterie._core.engines.memory.network import MemoryNetwork
 from coterie.errors import Unavailable
-from coterie.node import Node, NodeConfig, Ports, connect
-from coterie.node.data import copy_data
-from coterie.node.engines import open_engine
-from coterie.node.moved import serve_moved
-from coterie.node.moved_log import serve_moved_log
-from coterie.ports import Engine
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.node import Node, NodeConfig, Ports, connect
+from coterie._core.node.data import copy_data
+from coterie._core.node.engines import open_engine
+from coterie._core.node.moved import serve_moved
+from coterie._core.node.moved_log import serve_moved_log
+from coterie._core.ports import Engine
+from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.testing import Cluster
 
 app = App("shop")
@@ -93,7 +93,7 @@ async def move(name: str, old: Engine | Cluster, new: Engine) -> None:
     async def opened(url: str, **_: object) -> SimpleNamespace:
         return SimpleNamespace(store=sides[url].store, log=sides[url].log, close=AsyncMock())
 
-    with patch("coterie.node.engines.open_engine", opened):
+    with patch("coterie._core.node.engines.open_engine", opened):
         await copy_data(name, NodeConfig(engine="memory://old"), "memory://new")
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from coterie.events.events import NUMBER, ONLY, encode
 from coterie.events.progress import Cursor, Progress, read_cursor
-from coterie.ports.log import Record, Segment, Stored
+from coterie._core.ports.log import Record, Segment, Stored
 
 
 def partition(random: Random) -> tuple[list[Stored], list[Stored]]:

@@ -16,10 +16,10 @@ from simulation.topics.numbers_topic import WrongClock, collect, declare
 from virtual import FaultyCluster, virtual
 
 from coterie import App, Event, Transaction
-from coterie.engines.memory.engine import MemoryEngine
+from coterie._core.engines.memory.engine import MemoryEngine
 from coterie.errors import InvalidArgument, InvalidConfiguration
 from coterie.events import Json
-from coterie.ports.log import Record
+from coterie._core.ports.log import Record
 from coterie.testing import Cluster
 
 

@@ -14,8 +14,8 @@ from virtual import FaultyCluster, entries, until, virtual
 from coterie import App, Event, Retry, Transaction
 from coterie.errors import Unavailable
 from coterie.events.rewinding import plan_rewind, rewind
-from coterie.gateway.admin.topics import Letter, dead_letters, replay_dead_letters, topics
-from coterie.node import Node
+from coterie.events.admin import Letter, dead_letters, replay_dead_letters, topics
+from coterie._core.node import Node
 from coterie.testing import Cluster
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from commands import coterie
 
-from coterie.node import load_app
+from coterie._core.node import load_app
 from coterie.testing import Cluster
 
 pytestmark = pytest.mark.slow

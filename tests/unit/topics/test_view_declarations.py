@@ -9,7 +9,7 @@ import pytest
 
 from coterie import App, CoterieError, Sliding, Tumbling
 from coterie.events.views.operators import Cell, Input
-from coterie.node.compatibility import compare
+from coterie.testing.review.compatibility import compare
 
 
 def viewing(topic: str = "words", **options: Any) -> App:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie.testing.verify import VerifyConfig, system_for
+from lab.verify import VerifyConfig, system_for
 
 
 @pytest.mark.parametrize(

@@ -7,11 +7,11 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from coterie.ports import Consistency, Durability
+from coterie._core.ports import Consistency, Durability
 from coterie.testing.history import History, Operation
-from coterie.testing.verify import WORKLOADS, Standing
-from coterie.testing.verify.judge import judge, judge_progress
-from coterie.testing.verify.terms import Terms
+from lab.verify import WORKLOADS, Standing
+from lab.verify.judge import judge, judge_progress
+from lab.verify.terms import Terms
 
 FULL = Terms(store_durability=Durability.MACHINE_LOSS, log_durability=Durability.MACHINE_LOSS)
 SYNCED = Terms(store_durability=Durability.POWER_LOSS, log_durability=Durability.POWER_LOSS)

@@ -8,8 +8,8 @@ import pytest
 from verify_kit import Members
 
 from coterie.errors import Outcome
-from coterie.testing.verify import Fault
-from coterie.testing.verify.nemesis import Nemesis
+from lab.verify import Fault
+from lab.verify.nemesis import Nemesis
 
 
 def fault(kind: str, aim: str = "leader", *, cut: str = "", at_s: float = 0.0) -> Fault:

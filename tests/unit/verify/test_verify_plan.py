@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.testing.verify import CLASSES, DEFAULT_CLASSES, WORKLOADS, plan_faults
-from coterie.testing.verify.plan import random_for
-from coterie.testing.verify.workload import Action
+from lab.verify import CLASSES, DEFAULT_CLASSES, WORKLOADS, plan_faults
+from lab.verify.plan import random_for
+from lab.verify.workload import Action
 
 seeds = st.integers(0, 10_000)
 kinds = st.lists(st.sampled_from(list(CLASSES)), min_size=1, unique=True)

@@ -10,8 +10,8 @@ import pytest
 from verify_kit import FAILOVER, TERMS, report
 
 from coterie.testing.history import History
-from coterie.testing.verify.judge import judge
-from coterie.testing.verify.page import render
+from lab.verify.judge import judge
+from lab.verify.page import render
 
 VOID = {"meta", "br", "hr", "img", "input", "link"}
 

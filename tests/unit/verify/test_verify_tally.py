@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.testing.history import Interval
-from coterie.testing.verify.tally import Tally, percentile, sparkline
+from lab.verify.tally import Tally, percentile, sparkline
 
 
 def interval(start_s: float, end_s: float, outcome: str = "ok", error: str | None = None) -> Interval:

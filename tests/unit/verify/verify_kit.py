@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from coterie.errors import Outcome, Unavailable
-from coterie.ports import Durability
+from coterie._core.ports import Durability
 from coterie.testing.history import History, Operation
-from coterie.testing.verify import WORKLOADS, Report, VerifyConfig
-from coterie.testing.verify.judge import judge, judge_progress
-from coterie.testing.verify.nemesis import InjectedFault
-from coterie.testing.verify.report import Part
-from coterie.testing.verify.tally import Tally
-from coterie.testing.verify.terms import Terms
+from lab.verify import WORKLOADS, Report, VerifyConfig
+from lab.verify.judge import judge, judge_progress
+from lab.verify.nemesis import InjectedFault
+from lab.verify.report import Part
+from lab.verify.tally import Tally
+from lab.verify.terms import Terms
 
 TERMS = Terms(
     store_durability=Durability.POWER_LOSS, log_durability=Durability.POWER_LOSS, notes=("A <note>.",)

@@ -14,7 +14,7 @@ from virtual import FaultyCluster, deploy, entries, on_cluster, simulate, virtua
 
 from coterie import App, CoterieError, Retry, Transaction, first, once, sleep, step, step_key
 from coterie.errors import Cancelled, DeadlineExceeded, NotFound, Parked
-from coterie.node import Node, NodeConfig
+from coterie._core.node import Node, NodeConfig
 from coterie.testing import Cluster, run_workflow
 
 if TYPE_CHECKING:

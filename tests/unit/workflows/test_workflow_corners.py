@@ -10,8 +10,8 @@ from virtual import on_cluster, simulate, until, virtual
 
 from coterie import App, Retry, gather, step, wait_for
 from coterie.errors import Cancelled, Conflict, NotFound, Outcome, Parked, RemoteError, Unavailable
-from coterie.node import Node, NodeConfig
-from coterie.ports.store import Commit, Store
+from coterie._core.node import Node, NodeConfig
+from coterie._core.ports.store import Commit, Store
 from coterie.testing import Cluster, run_workflow
 
 app = App("sagas")
@@ -212,7 +212,7 @@ async def downloads() -> int:
 @virtual
 async def test_a_run_ends_although_its_history_is_too_large_to_keep(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("ownership", "payloads"):
-        monkeypatch.setattr(f"coterie.work.workflows.{module}.MAX_BYTES", 35_000)
+        monkeypatch.setattr(f"coterie._core.work.workflows.{module}.MAX_BYTES", 35_000)
     assert await run_workflow(app, downloads, crash_at="") == 40_000
 
 

@@ -10,7 +10,7 @@ from virtual import FaultyCluster, on_cluster, virtual
 from coterie import App, Transaction, sleep, step, wait_for
 from coterie.errors import Parked
 from coterie.testing import Cluster, run_workflow
-from coterie.work.workflows import Queue, Workflow
+from coterie._core.work.workflows import Queue, Workflow
 
 app = App("costs")
 added = app.signal("added", int)

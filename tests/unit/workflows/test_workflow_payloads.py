@@ -11,7 +11,7 @@ from virtual import deploy, entries, on_cluster, virtual
 
 from coterie import App, step, wait_for
 from coterie.errors import CorruptData, Parked, TooLarge
-from coterie.ports.store import Entry
+from coterie._core.ports.store import Entry
 from coterie.testing import Cluster
 
 app = App("values")
@@ -123,7 +123,7 @@ async def test_a_query_lasts_when_the_run_begins_anew_and_ends_with_it(cluster: 
 @on_cluster(app)
 async def test_a_value_above_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("ownership", "payloads"):
-        monkeypatch.setattr(f"coterie.work.workflows.{module}.MAX_BYTES", 35_000)
+        monkeypatch.setattr(f"coterie._core.work.workflows.{module}.MAX_BYTES", 35_000)
     with pytest.raises(TooLarge, match="the limit is"):
         await large.start("x" * 200_000, 1)
     with pytest.raises(Parked, match="the result of the step 'grow' cannot be stored"):

@@ -17,7 +17,7 @@ from virtual import simulate
 
 from coterie import App, gather, now, patched, sleep, step, wait_for
 from coterie.errors import InvalidArgument
-from coterie.gateway.admin.workflows import runs_of
+from coterie._core.gateway.admin.workflows import runs_of
 from coterie.testing import Cluster, replay_workflows
 from coterie.testing.replays import RecordedRuns, record_run
 

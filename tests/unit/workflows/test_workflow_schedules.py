@@ -10,7 +10,7 @@ from virtual import on_cluster, until, virtual
 
 from coterie import App, step
 from coterie.errors import InvalidArgument, InvalidConfiguration
-from coterie.gateway.admin.workflows import show_run
+from coterie._core.gateway.admin.workflows import show_run
 from coterie.testing import Cluster
 
 app = App("reports")

@@ -10,7 +10,7 @@ from virtual import FaultyCluster, entries, on_cluster, until, virtual
 
 from coterie import App, Transaction, step, wait_for
 from coterie.errors import Conflict, InvalidArgument, KeyReused, NotFound, TooLarge, Unavailable
-from coterie.gateway.admin.workflows import show_run
+from coterie._core.gateway.admin.workflows import show_run
 
 app = App("post")
 orders = app.map("orders", int)

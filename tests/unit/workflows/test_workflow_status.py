@@ -10,9 +10,9 @@ from virtual import FaultyCluster, entries, on_cluster, virtual
 from coterie import App, sleep, step, wait_for
 from coterie.access import ANYONE, Role
 from coterie.errors import DeadlineExceeded, InvalidArgument, NotFound, Parked
-from coterie.gateway.admin.workflows import run_counts
-from coterie.kernel.rules import acting_as
-from coterie.ports.context import Principal
+from coterie._core.gateway.admin.workflows import run_counts
+from coterie.access.rules import acting_as
+from coterie._core.ports.context import Principal
 from coterie.testing import Cluster
 
 app = App("office")

@@ -10,9 +10,9 @@ from virtual import entries, on_cluster, virtual
 
 from coterie import App, Retry, Transaction, gather, now, sleep, step, step_key, wait_for
 from coterie.errors import Cancelled, Conflict, InvalidArgument, Parked
-from coterie.gateway.admin.workflows import list_runs
+from coterie._core.gateway.admin.workflows import list_runs
 from coterie.testing import Cluster, run_workflow
-from coterie.work.workflows import Status
+from coterie._core.work.workflows import Status
 
 app = App("turns")
 sums = app.map("sums", int)

@@ -11,7 +11,7 @@ from virtual import deploy, virtual
 
 from coterie import App, patched, step, wait_for
 from coterie.errors import InvalidConfiguration, Parked
-from coterie.gateway.admin.workflows import show_run
+from coterie._core.gateway.admin.workflows import show_run
 from coterie.testing import Cluster
 
 

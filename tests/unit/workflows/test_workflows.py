@@ -27,7 +27,7 @@ from coterie.errors import (
     RemoteError,
     Unavailable,
 )
-from coterie.gateway.admin.workflows import RunDetail, show_run
+from coterie._core.gateway.admin.workflows import RunDetail, show_run
 from coterie.testing import Cluster
 
 app = App("shop")

@@ -15,12 +15,12 @@ import pytest
 from commands import coterie
 
 from coterie import App
-from coterie.gateway.admin.workflows import notes_of
-from coterie.node import NodeConfig, connect, load_app
-from coterie.ports.context import current
-from coterie.ports.store import ABSENT
+from coterie._core.gateway.admin.workflows import notes_of
+from coterie._core.node import NodeConfig, connect, load_app
+from coterie._core.ports.context import current
+from coterie._core.ports.store import ABSENT
 from coterie.testing import Cluster
-from coterie.work.workflows import Head, Runs, Status
+from coterie._core.work.workflows import Head, Runs, Status
 
 Run = Callable[..., Any]
 PROGRAM = """

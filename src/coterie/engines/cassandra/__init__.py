@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...ports.engine import EngineDescriptor
+from coterie._core.ports.engine import EngineDescriptor
 
 __all__ = ["ENGINE"]
 
@@ -11,5 +11,5 @@ ENGINE = EngineDescriptor(
     aliases=("cassandras",),
     open_rows="coterie.engines.cassandra.rows:CassandraRows",
     requirement="coterie[cassandra]",
-    servers={"cassandra": "coterie.testing.lab.cassandra:Cassandra"},
+    servers={"cassandra": "lab.servers.cassandra:Cassandra"},
 )

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
-from ...errors import InvalidConfiguration
-from ...ports.ranges import Form, Range, Timeout
-from ..common.urls import CERTIFICATES, ClientConfig, as_fields, login_of, options_of, servers_of, split_url
+from coterie.errors import InvalidConfiguration
+from coterie._core.ports.ranges import Form, Range, Timeout
+from coterie._core.engines.common.urls import CERTIFICATES, ClientConfig, as_fields, login_of, options_of, servers_of, split_url
 
 __all__ = ["CassandraConfig"]
 

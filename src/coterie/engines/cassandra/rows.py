@@ -13,10 +13,10 @@ from cassandra import AuthenticationFailed, ConsistencyLevel, ReadFailure, Reque
 from cassandra.cluster import NoHostAvailable
 from cassandra.query import BatchStatement, BatchType
 
-from ...errors import CoterieError, InvalidConfiguration, Outcome, TooLarge, Unavailable
-from ...ports.repeats import Repeats
-from ...ports.rows import Row
-from ...ports.threads import aside
+from coterie.errors import CoterieError, InvalidConfiguration, Outcome, TooLarge, Unavailable
+from coterie._core.ports.repeats import Repeats
+from coterie._core.ports.rows import Row
+from coterie._core.ports.threads import aside
 from .config import CassandraConfig
 from .session import Session, open_session
 

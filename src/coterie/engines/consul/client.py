@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 import aiohttp
 
-from ...errors import InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
-from ...ports.entropy import Entropy
-from ..common.records.small import MembersConfig
+from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
+from coterie._core.ports.entropy import Entropy
+from ..records.small import MembersConfig
 
 __all__ = ["Client", "ConsulConfig", "denied"]
 

@@ -8,10 +8,10 @@ from http import HTTPStatus
 
 import msgspec
 
-from ...errors import CorruptData, InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
-from ...ports.entropy import Entropy
-from ..common.records import END, KEY, Plan, Record, Refused
-from ..common.records.small import escaped, shared_start, unescaped
+from coterie.errors import CorruptData, InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
+from coterie._core.ports.entropy import Entropy
+from ..records import END, KEY, Plan, Record, Refused
+from ..records.small import escaped, shared_start, unescaped
 from .client import Client, ConsulConfig, denied
 
 __all__ = ["Consul"]

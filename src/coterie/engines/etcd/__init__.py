@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...ports.engine import EngineDescriptor
+from coterie._core.ports.engine import EngineDescriptor
 
 __all__ = ["ENGINE"]
 
@@ -12,5 +12,5 @@ ENGINE = EngineDescriptor(
     open="coterie.engines.etcd.engine:open_engine",
     guarantees="coterie.engines.etcd.guarantees:CONFIGURATIONS",
     requirement="coterie[etcd]",
-    servers={"etcd": "coterie.testing.lab.etcd:Etcd"},
+    servers={"etcd": "lab.servers.etcd:Etcd"},
 )

@@ -10,16 +10,10 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from ...errors import (
-    CoterieError,
-    InvalidConfiguration,
-    Outcome,
-    Overloaded,
-    Unavailable,
-)
-from ...ports.background import Background, wait_at_most
-from ...ports.entropy import Entropy
-from ..common.shared import engine_closed
+from coterie.errors import CoterieError, InvalidConfiguration, Outcome, Overloaded, Unavailable
+from coterie._core.ports.background import Background, wait_at_most
+from coterie._core.ports.entropy import Entropy
+from coterie._core.engines.common.shared import engine_closed
 from .config import EtcdConfig
 from .messages import RANGE, credentials, first_text, range_request
 from .refusals import FailedCall, failed_call

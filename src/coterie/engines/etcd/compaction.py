@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections import deque
 
-from ...errors import CoterieError
+from coterie.errors import CoterieError
 from .client import Client
 from .messages import RANGE, compact_request, range_request, read_range
 from .refusals import Compacted

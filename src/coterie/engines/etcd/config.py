@@ -5,18 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
-from ...errors import InvalidConfiguration
-from ...ports.engine import mask_url
-from ...ports.ranges import Form, Timeout
-from ..common.urls import (
-    CERTIFICATES,
-    ClientConfig,
-    as_fields,
-    login_of,
-    options_of,
-    servers_of,
-    split_url,
-)
+from coterie.errors import InvalidConfiguration
+from coterie._core.ports.engine import mask_url
+from coterie._core.ports.ranges import Form, Timeout
+from coterie._core.engines.common.urls import CERTIFICATES, ClientConfig, as_fields, login_of, options_of, servers_of, split_url
 
 __all__ = ["EtcdConfig"]
 

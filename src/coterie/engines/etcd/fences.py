@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Sequence
 
-from ...errors import Fenced
-from ...ports.store import Fence
+from coterie.errors import Fenced
+from coterie._core.ports.store import Fence
 from .messages import KeyValue, compare_absent, compare_mod, put_op
 
 __all__ = ["Fences"]

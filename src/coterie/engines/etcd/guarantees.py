@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ...ports.engine import Guarantees
-from ...ports.guarantees import Consistency, Durability, Scope
-from ...ports.store import StoreGuarantees
+from coterie._core.ports.engine import Guarantees
+from coterie._core.ports.guarantees import Consistency, Durability, Scope
+from coterie._core.ports.store import StoreGuarantees
 
 __all__ = ["CONFIGURATIONS", "guarantees"]
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import grpc
 
-from ...errors import CoterieError, LeaseLost, Outcome, PermissionDenied, TooLarge, Unavailable
+from coterie.errors import CoterieError, LeaseLost, Outcome, PermissionDenied, TooLarge, Unavailable
 
 __all__ = ["Compacted", "FailedCall", "failed_call"]
 

@@ -6,12 +6,12 @@ import math
 from collections.abc import Iterable
 from contextlib import suppress
 
-from ...errors import Conflict, LeaseLost, Outcome, Unavailable
-from ...ports.store import Commit, Entry, Page, Range, StoreGuarantees
-from ...ports.usage import Usage
-from ..common.batching import Batcher
-from ..common.commits import lease_lost
-from ..common.store import BaseStore
+from coterie.errors import Conflict, LeaseLost, Outcome, Unavailable
+from coterie._core.ports.store import Commit, Entry, Page, Range, StoreGuarantees
+from coterie._core.ports.usage import Usage
+from coterie._core.engines.common.batching import Batcher
+from coterie._core.engines.common.commits import lease_lost
+from coterie._core.engines.common.store import BaseStore
 from .client import Client
 from .fences import Fences
 from .keys import Keys

@@ -10,9 +10,9 @@ from itertools import groupby
 import grpc
 import grpc.aio
 
-from ...errors import CoterieError, Unavailable
-from ...ports.background import cancel_and_wait
-from ...ports.store import Batch, Change, Watch
+from coterie.errors import CoterieError, Unavailable
+from coterie._core.ports.background import cancel_and_wait
+from coterie._core.ports.store import Batch, Change, Watch
 from .client import Client
 from .keys import Keys
 from .messages import RANGE, KeyValue, Watched, range_request, read_range, read_watch, watch_request

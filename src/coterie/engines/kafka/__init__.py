@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...ports.engine import EngineDescriptor
+from coterie._core.ports.engine import EngineDescriptor
 
 __all__ = ["ENGINE"]
 
@@ -14,5 +14,5 @@ ENGINE = EngineDescriptor(
     cloudevents_prefix="ce_",
     guarantees="coterie.engines.kafka.guarantees:CONFIGURATIONS",
     requirement="coterie[kafka]",
-    servers={"kafka": "coterie.testing.lab.kafka:Kafka"},
+    servers={"kafka": "lab.servers.kafka:Kafka"},
 )

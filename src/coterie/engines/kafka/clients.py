@@ -10,9 +10,9 @@ from typing import ClassVar
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 from msgspec.structs import astuple
 
-from ...errors import Outcome, Unavailable
-from ...ports.external import TOMBSTONE, as_bytes, as_text
-from ...ports.log import Bounds, Record, Segment, Stored
+from coterie.errors import Outcome, Unavailable
+from coterie._core.ports.external import TOMBSTONE, as_bytes, as_text
+from coterie._core.ports.log import Bounds, Record, Segment, Stored
 from .config import KafkaConfig, Options
 from .errors import END_OF_PARTITION, translated
 

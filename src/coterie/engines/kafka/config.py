@@ -5,18 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
-from ...errors import InvalidConfiguration
-from ...ports.ranges import Range
-from ..common.urls import (
-    CERTIFICATES,
-    ClientConfig,
-    Prefix,
-    as_fields,
-    login_of,
-    options_of,
-    servers_of,
-    split_url,
-)
+from coterie.errors import InvalidConfiguration
+from coterie._core.ports.ranges import Range
+from coterie._core.engines.common.urls import CERTIFICATES, ClientConfig, Prefix, as_fields, login_of, options_of, servers_of, split_url
 
 __all__ = ["KafkaConfig", "Options"]
 

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 from confluent_kafka import murmur2
 
-from ...errors import InvalidConfiguration, NotFound
-from ...ports.entropy import Entropy
-from ...ports.external import as_bytes
-from ...ports.log import Bounds, LogGuarantees, Record, Segment
-from ..common.urls import split_url
+from coterie.errors import InvalidConfiguration, NotFound
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.external import as_bytes
+from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment
+from coterie._core.engines.common.urls import split_url
 from .config import KafkaConfig
 from .group import KafkaMember
 from .guarantees import guarantees

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ...ports.engine import Guarantees
-from ...ports.guarantees import Durability, Scope
-from ...ports.log import LogGuarantees
+from coterie._core.ports.engine import Guarantees
+from coterie._core.ports.guarantees import Durability, Scope
+from coterie._core.ports.log import LogGuarantees
 
 __all__ = ["CONFIGURATIONS", "guarantees"]
 

@@ -8,21 +8,11 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import accumulate, chain
 from typing import NamedTuple, TypeVar
 
-from ...errors import Outcome, TooLarge, Unavailable
-from ...ports.log import (
-    Bounds,
-    LogGuarantees,
-    Record,
-    Segment,
-    clamp_offset,
-    no_partition,
-    validate_limit,
-    validate_partition,
-    validate_records,
-)
-from ...ports.usage import Usage, queues_of
-from ..common.batching import Batcher
-from ..common.log import BaseLog
+from coterie.errors import Outcome, TooLarge, Unavailable
+from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment, clamp_offset, no_partition, validate_limit, validate_partition, validate_records
+from coterie._core.ports.usage import Usage, queues_of
+from coterie._core.engines.common.batching import Batcher
+from coterie._core.engines.common.log import BaseLog
 from .clients import MAX_BATCH_BYTES, Appender, Place, Reader
 from .config import KafkaConfig
 from .pool import Pool

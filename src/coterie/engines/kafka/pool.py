@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Generic, Protocol, TypeVar
 
-from ...errors import Overloaded
-from ...ports.threads import aside
-from ...ports.usage import Usage
-from ..common.shared import engine_closed
+from coterie.errors import Overloaded
+from coterie._core.ports.threads import aside
+from coterie._core.ports.usage import Usage
+from coterie._core.engines.common.shared import engine_closed
 
 __all__ = ["Pool"]
 

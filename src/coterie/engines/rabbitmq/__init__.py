@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...ports.engine import EngineDescriptor
+from coterie._core.ports.engine import EngineDescriptor
 
 __all__ = ["ENGINE"]
 
@@ -12,5 +12,5 @@ ENGINE = EngineDescriptor(
     open_topic="coterie.engines.rabbitmq.queue:open_topic",
     cloudevents_prefix="cloudEvents_",
     requirement="coterie[rabbitmq]",
-    servers={"rabbitmq": "coterie.testing.lab.rabbitmq:RabbitMQ"},
+    servers={"rabbitmq": "lab.servers.rabbitmq:RabbitMQ"},
 )

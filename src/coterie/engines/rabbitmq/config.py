@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from urllib.parse import unquote
 
-from ...errors import InvalidConfiguration
-from ..common.urls import CERTIFICATES, ClientConfig, as_fields, login_of, options_of, servers_of, split_url
+from coterie.errors import InvalidConfiguration
+from coterie._core.engines.common.urls import CERTIFICATES, ClientConfig, as_fields, login_of, options_of, servers_of, split_url
 
 __all__ = ["RabbitConfig"]
 

@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 from aiormq import spec
 
-from ...ports.external import as_bytes, as_text
-from ...ports.log import Record
-from ...ports.queue import Message
+from coterie._core.ports.external import as_bytes, as_text
+from coterie._core.ports.log import Record
+from coterie._core.ports.queue import Message
 
 __all__ = ["incoming", "outgoing", "shortened"]
 

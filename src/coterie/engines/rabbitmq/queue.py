@@ -14,19 +14,11 @@ from aiormq import exceptions
 from aiormq.abc import AbstractChannel, DeliveredMessage
 from aiormq.connection import TransportFactory
 
-from ...errors import (
-    CoterieError,
-    InvalidConfiguration,
-    Outcome,
-    Overloaded,
-    PermissionDenied,
-    ProtocolError,
-    Unavailable,
-)
-from ...ports.background import wait_at_most
-from ...ports.entropy import Entropy
-from ...ports.forks import keep_transport_from_children
-from ...ports.queue import Message
+from coterie.errors import CoterieError, InvalidConfiguration, Outcome, Overloaded, PermissionDenied, ProtocolError, Unavailable
+from coterie._core.ports.background import wait_at_most
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.forks import keep_transport_from_children
+from coterie._core.ports.queue import Message
 from .config import RabbitConfig
 from .messages import incoming, outgoing, shortened
 

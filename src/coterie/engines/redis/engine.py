@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 
-from ...errors import CoterieError
-from ...ports.background import Background
-from ...ports.clock import Clock
-from ...ports.entropy import Entropy
-from ...ports.usage import Usage
+from coterie.errors import CoterieError
+from coterie._core.ports.background import Background
+from coterie._core.ports.clock import Clock
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.usage import Usage
 from .client import Client
 from .config import RedisConfig
 from .follower import Follower

@@ -13,12 +13,12 @@ from typing import Any
 from redis.asyncio.connection import Connection
 from redis.exceptions import RedisError
 
-from ...errors import CoterieError
-from ...ports.background import Background
-from ...ports.store import Change
-from ..common.feed import Feed
-from ..common.shared import engine_closed
-from ..common.waiters import Waiters
+from coterie.errors import CoterieError
+from coterie._core.ports.background import Background
+from coterie._core.ports.store import Change
+from coterie._core.engines.common.feed import Feed
+from coterie._core.engines.common.shared import engine_closed
+from coterie._core.engines.common.waiters import Waiters
 from .client import connect, disconnect, execute
 from .config import RedisConfig
 from .scripts import SWEEP

@@ -15,16 +15,7 @@ from redis.exceptions import (
     ResponseError,
 )
 
-from ...errors import (
-    CorruptData,
-    CoterieError,
-    InvalidConfiguration,
-    Outcome,
-    Overloaded,
-    PermissionDenied,
-    ProtocolError,
-    Unavailable,
-)
+from coterie.errors import CorruptData, CoterieError, InvalidConfiguration, Outcome, Overloaded, PermissionDenied, ProtocolError, Unavailable
 
 __all__ = ["connection_error", "demoted", "refusal"]
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from ...errors import Conflict, Fenced, InvalidArgument, LeaseLost
-from ...ports.background import collect
-from ...ports.store import Batch, Change, Commit, Entry, Page, StoreGuarantees
-from ..common.commits import lease_lost
-from ..common.feed import Feed, FeedWatch
-from ..common.store import BaseStore
+from coterie.errors import Conflict, Fenced, InvalidArgument, LeaseLost
+from coterie._core.ports.background import collect
+from coterie._core.ports.store import Batch, Change, Commit, Entry, Page, StoreGuarantees
+from coterie._core.engines.common.commits import lease_lost
+from coterie._core.engines.common.feed import Feed, FeedWatch
+from coterie._core.engines.common.store import BaseStore
 from . import scripts
 from .client import Client, Word
 from .config import RedisConfig

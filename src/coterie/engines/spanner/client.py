@@ -18,8 +18,8 @@ from google.api_core.grpc_helpers_async import create_channel
 from google.auth.exceptions import GoogleAuthError
 from google.cloud.spanner_v1 import types
 
-from ...errors import CoterieError, InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
-from ..common.records import Refused
+from coterie.errors import CoterieError, InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
+from ..records import Refused
 from .config import SpannerConfig
 
 __all__ = ["Client", "MissingTable", "Row"]

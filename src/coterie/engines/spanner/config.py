@@ -7,10 +7,10 @@ import re
 from dataclasses import dataclass
 from typing import Self
 
-from ...errors import InvalidConfiguration
-from ...ports.engine import mask_url
-from ..common.records import RecordConfig
-from ..common.urls import as_fields, options_of, servers_of, split_url
+from coterie.errors import InvalidConfiguration
+from coterie._core.ports.engine import mask_url
+from ..records import RecordConfig
+from coterie._core.engines.common.urls import as_fields, options_of, servers_of, split_url
 
 __all__ = ["SpannerConfig"]
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import aclosing
 from dataclasses import replace
 
-from ...ports.clock import Clock
-from ...ports.entropy import Entropy
-from ...ports.store import StoreGuarantees
-from ..common.records import RecordEngine
-from ..common.records.requests import Requests
+from coterie._core.ports.clock import Clock
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.store import StoreGuarantees
+from ..records import RecordEngine
+from ..records.requests import Requests
 from .client import Client
 from .config import SpannerConfig
 from .guarantees import EXPERIMENTAL, guarantees

@@ -12,12 +12,12 @@ from typing import Any
 from google.cloud.spanner_v1 import types
 from google.protobuf.struct_pb2 import NULL_VALUE, ListValue, Value
 
-from ...errors import TooLarge
-from ...ports.background import ignore_error
-from ...ports.entropy import Entropy
-from ...ports.store import Change
-from ..common.records import KEY, Plan, Record, Refused
-from ..common.records.server import FORMAT
+from coterie.errors import TooLarge
+from coterie._core.ports.background import ignore_error
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.store import Change
+from ..records import KEY, Plan, Record, Refused
+from ..records.server import FORMAT
 from .client import Client, MissingTable, Row
 from .config import SpannerConfig
 from .guarantees import MAX_COMMIT_BYTES

@@ -7,14 +7,14 @@ from functools import partial
 from itertools import groupby
 from operator import attrgetter
 
-from ...errors import CoterieError
-from ...ports.background import wait_at_most
-from ...ports.entropy import Entropy
-from ...ports.store import Batch, StoreGuarantees, Watch
-from ..common.feed import Feed, FeedWatch
-from ..common.records import END, KEY
-from ..common.records.store import BaseRecordStore
-from ..common.records.watch import snapshot_of
+from coterie.errors import CoterieError
+from coterie._core.ports.background import wait_at_most
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.store import Batch, StoreGuarantees, Watch
+from coterie._core.engines.common.feed import Feed, FeedWatch
+from ..records import END, KEY
+from ..records.store import BaseRecordStore
+from ..records.watch import snapshot_of
 from .config import SpannerConfig
 from .server import Spanner
 

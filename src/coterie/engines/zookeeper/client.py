@@ -11,11 +11,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from struct import pack, unpack_from
 
-from ...errors import InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
-from ...ports.background import cancel_and_wait
-from ...ports.entropy import Entropy
-from ..common.records.small import MembersConfig
-from ..common.shared import fail
+from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
+from coterie._core.ports.background import cancel_and_wait
+from coterie._core.ports.entropy import Entropy
+from ..records.small import MembersConfig
+from coterie._core.engines.common.shared import fail
 from .messages import Code, Op, sized
 
 __all__ = ["MAX_REQUEST_BYTES", "Client", "Connection", "ZooKeeperConfig", "denied"]

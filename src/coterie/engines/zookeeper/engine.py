@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from contextlib import aclosing
 
-from ...ports.clock import Clock
-from ...ports.entropy import Entropy
-from ...ports.store import StoreGuarantees
-from ..common.records import RecordEngine, RecordStore
-from ..common.records.requests import Requests
+from coterie._core.ports.clock import Clock
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.store import StoreGuarantees
+from ..records import RecordEngine, RecordStore
+from ..records.requests import Requests
 from .client import ZooKeeperConfig
 from .guarantees import guarantees
 from .server import ZooKeeper

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ...ports.engine import Guarantees
-from ...ports.guarantees import Durability
-from ...ports.store import StoreGuarantees
-from ..common.records.small import small_store
+from coterie._core.ports.engine import Guarantees
+from coterie._core.ports.guarantees import Durability
+from coterie._core.ports.store import StoreGuarantees
+from ..records.small import small_store
 
 __all__ = ["CONFIGURATIONS", "guarantees"]
 

@@ -12,11 +12,11 @@ from functools import partial
 from struct import pack
 from typing import cast
 
-from ...errors import CorruptData, CoterieError, InvalidConfiguration, Outcome, Unavailable
-from ...ports.entropy import Entropy
-from ..common.records import END, KEY, Plan, Record, Refused
-from ..common.records.server import KINDS
-from ..common.records.small import escaped, shared_start, unescaped
+from coterie.errors import CorruptData, CoterieError, InvalidConfiguration, Outcome, Unavailable
+from coterie._core.ports.entropy import Entropy
+from ..records import END, KEY, Plan, Record, Refused
+from ..records.server import KINDS
+from ..records.small import escaped, shared_start, unescaped
 from .client import MAX_REQUEST_BYTES, Client, Connection, ZooKeeperConfig, denied
 from .messages import (
     ANY,

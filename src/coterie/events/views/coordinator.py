@@ -19,17 +19,17 @@ from typing import Any, NoReturn, TypeAlias
 
 from msgspec.structs import replace
 
-from ...errors import Conflict, InvalidConfiguration
-from ...kernel import Runtime
-from ...kernel.clock import ClusterClock
-from ...kernel.executions import is_cancelled, is_outage
-from ...kernel.membership import MembershipBlock
-from ...kernel.partitions.groups import Unit
-from ...kernel.telemetry.logs import unexpected
-from ...ports import context
-from ...ports.log import Record
-from ...state.strong import StrongMap, Transaction, Transactional
-from ...state.strong.batches import in_batches
+from coterie.errors import Conflict, InvalidConfiguration
+from coterie._core.kernel import Runtime
+from coterie._core.kernel.clock import ClusterClock
+from coterie._core.kernel.executions import is_cancelled, is_outage
+from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.kernel.partitions.groups import Unit
+from coterie._core.kernel.telemetry.logs import unexpected
+from coterie._core.ports import context
+from coterie._core.ports.log import Record
+from coterie._core.state.strong import StrongMap, Transaction, Transactional
+from coterie._core.state.strong.batches import in_batches
 from ..events import ONLY, encode
 from ..keys import RELAY, Keys
 from ..letters import CALL, letter_of

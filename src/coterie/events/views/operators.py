@@ -16,8 +16,8 @@ from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
-from ...errors import InvalidArgument, InvalidConfiguration
-from ...state.strong import StrongMap, Transaction
+from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie._core.state.strong import StrongMap, Transaction
 from ..definition import check_plain_functions
 from ..topic import Topic
 from .windows import Aligned, Buffering, Latest, SessionWindow, Sliding, Window, window_key

@@ -6,10 +6,10 @@ import math
 
 import msgspec
 
-from ...kernel import Runtime
-from ...ports.codec import PayloadHook, record_decoder
-from ...state.strong import StrongMap
-from ...state.strong.catalog import Catalog
+from coterie._core.kernel import Runtime
+from coterie._core.ports.codec import PayloadHook, record_decoder
+from coterie._core.state.strong import StrongMap
+from coterie._core.state.strong.catalog import Catalog
 from .operators import Buffered, Call, Cell
 from .windows import Position
 

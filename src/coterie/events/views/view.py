@@ -19,17 +19,17 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from ...calls.resilience import Retry
-from ...errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
-from ...kernel import checked_name
-from ...kernel.commits import EXECUTION_KEYS, fitting
-from ...kernel.executions import is_outage, within_scope
-from ...ports.codec import PayloadHook
-from ...ports.log import Record, Stored
-from ...ports.store import Put, Store
-from ...state.strong import StrongMap, Transaction
-from ...state.strong.batches import read_many
-from ...state.strong.binding import binding_of
+from coterie.services.resilience import Retry
+from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
+from coterie._core.kernel import checked_name
+from coterie._core.kernel.commits import EXECUTION_KEYS, fitting
+from coterie._core.kernel.executions import is_outage, within_scope
+from coterie._core.ports.codec import PayloadHook
+from coterie._core.ports.log import Record, Stored
+from coterie._core.ports.store import Put, Store
+from coterie._core.state.strong import StrongMap, Transaction
+from coterie._core.state.strong.batches import read_many
+from coterie._core.state.strong.binding import binding_of
 from ..definition import check_plain_functions
 from ..events import ONLY, encode, header, time_of
 from ..handling import Shorter, Stretch

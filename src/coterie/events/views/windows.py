@@ -14,8 +14,8 @@ from typing import Annotated, NamedTuple, TypeAlias
 
 import msgspec
 
-from ...errors import InvalidArgument, InvalidConfiguration
-from ...ports.ranges import Range, check_fields
+from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie._core.ports.ranges import Range, check_fields
 
 __all__ = [
     "Activity",

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from ...errors import InvalidArgument
+from coterie.errors import InvalidArgument
 from .operations import History, Operation
 
 __all__ = ["decode_history", "encode_history", "merge_histories", "read_history", "write_history"]

@@ -15,7 +15,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
-from ...errors import InvalidArgument
+from coterie.errors import InvalidArgument
 
 __all__ = ["NEVER", "History", "Interval", "Operation", "Outcome", "RecordType"]
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from ...errors import CoterieError, InvalidArgument, Outcome, Overloaded
+from coterie.errors import CoterieError, InvalidArgument, Outcome, Overloaded
 from .operations import History, Operation, RecordType
 
 __all__ = ["Recorder", "Running"]

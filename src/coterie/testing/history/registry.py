@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any
 
-from ...errors import InvalidArgument
+from coterie.errors import InvalidArgument
 from .checkers.append import check_append
 from .checkers.bank import check_bank
 from .checkers.causal import check_causal

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ...kernel import NodeConfig
-from ...node import App
+from coterie._core.kernel import NodeConfig
+from coterie._core.node import App
 from .engine import look_at_engine
 from .findings import Finding
 from .mistakes import RULES

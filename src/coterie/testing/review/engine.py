@@ -6,14 +6,14 @@ import asyncio
 from contextlib import AsyncExitStack
 from typing import NamedTuple
 
-from ...engines import configurations, find_storage, load
-from ...errors import CoterieError
-from ...node import open_engine
-from ...ports import StoreGuarantees, mask_url
-from ...ports.engine import DescribeEngine
-from ...ports.guarantees import Scope
-from ...ports.system import SystemClock, SystemEntropy
-from ...ports.usage import Connections
+from coterie._core.engines import configurations, find_storage, load
+from coterie.errors import CoterieError
+from coterie._core.node import open_engine
+from coterie._core.ports import StoreGuarantees, mask_url
+from coterie._core.ports.engine import DescribeEngine
+from coterie._core.ports.guarantees import Scope
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie._core.ports.usage import Connections
 
 __all__ = ["EngineFacts", "look_at_engine"]
 

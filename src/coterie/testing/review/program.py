@@ -12,20 +12,20 @@ from dataclasses import dataclass, field
 from types import MethodType
 from typing import NamedTuple
 
-from ...calls.resilience import Guard, Policy
-from ...calls.services import MethodSpec, policy_of
-from ...calls.services.client import ClientSpec, called_by
-from ...calls.services.fallbacks import falls_back
-from ...calls.services.methods import method_of
-from ...errors import CoterieError
-from ...kernel import NodeConfig
-from ...kernel.executions import OUTAGES, once
-from ...node import App
-from ...ports import StoreGuarantees
-from ...state.strong import Transaction
-from ...work.actors.spec import ActorSpec
-from ...work.schedules import Schedule
-from ...work.workflows import Task, Workflow, step
+from coterie.services.resilience import Guard, Policy
+from coterie.services import MethodSpec, policy_of
+from coterie.services.client import ClientSpec, called_by
+from coterie.services.fallbacks import falls_back
+from coterie.services.methods import method_of
+from coterie.errors import CoterieError
+from coterie._core.kernel import NodeConfig
+from coterie._core.kernel.executions import OUTAGES, once
+from coterie._core.node import App
+from coterie._core.ports import StoreGuarantees
+from coterie._core.state.strong import Transaction
+from coterie.actors.spec import ActorSpec
+from coterie._core.work.schedules import Schedule
+from coterie._core.work.workflows import Task, Workflow, step
 from .source import Code, Instance, code_of, function_of, is_installed, library_of
 
 __all__ = ["Callee", "Part", "Place", "Program", "Use", "catches_outages", "place_of"]

@@ -9,13 +9,13 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from ...calls.resilience import Policy, deadline
-from ...kernel.executions import once
-from ...kernel.telemetry import otlp
-from ...kernel.telemetry.tracing import is_tracing
-from ...ports.guarantees import Durability, Scope
-from ...state.large.maps import LargeMap
-from ...state.merged.maps import MergedMap
+from coterie.services.resilience import Policy, deadline
+from coterie._core.kernel.executions import once
+from coterie._core.kernel.telemetry import otlp
+from coterie._core.kernel.telemetry.tracing import is_tracing
+from coterie._core.ports.guarantees import Durability, Scope
+from coterie.replicated.large.maps import LargeMap
+from coterie.replicated.merged.maps import MergedMap
 from .engine import EngineFacts
 from .mistakes.clocks import is_unique
 from .program import Part, Program, Use, catches_outages

@@ -17,10 +17,10 @@ from functools import cache, partial
 from pathlib import Path
 from types import ClassMethodDescriptorType, FunctionType, MethodType, ModuleType
 
-from ...calls.resilience import Policy, Retry
-from ...errors import CoterieError
-from ...node import App
-from ...state.strong import Transaction, Transactional
+from coterie.services.resilience import Policy, Retry
+from coterie.errors import CoterieError
+from coterie._core.node import App
+from coterie._core.state.strong import Transaction, Transactional
 
 __all__ = ["Code", "Instance", "code_of", "function_of", "is_installed", "library_of", "names_in", "tree_of"]
 

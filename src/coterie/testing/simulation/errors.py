@@ -10,8 +10,8 @@ from functools import cache
 from pathlib import Path
 from types import FrameType
 
-from ...errors import CoterieError, Outcome
-from ...kernel.synchronous import portal
+from coterie.errors import CoterieError, Outcome
+from coterie._core.kernel.synchronous import portal
 from .loop.scope import running_loop
 
 __all__ = [

@@ -21,12 +21,12 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import cast
 
-from ...engines.memory.engine import MemoryEngine
-from ...engines.tcp import TcpWire, WireConfig
-from ...errors import CoterieError, InvalidArgument, Unsupported
-from ...kernel import Block, Observer
-from ...node import App, Node, NodeConfig, Ports, connect
-from ...ports.system import SystemClock, SystemEntropy
+from coterie._core.engines.memory.engine import MemoryEngine
+from coterie._core.engines.tcp import TcpWire, WireConfig
+from coterie.errors import CoterieError, InvalidArgument, Unsupported
+from coterie._core.kernel import Block, Observer
+from coterie._core.node import App, Node, NodeConfig, Ports, connect
+from coterie._core.ports.system import SystemClock, SystemEntropy
 from .host.process import Process
 from .network.loop import SimulationLoop
 from .standin import StandIn

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from ...errors import InvalidArgument
+from coterie.errors import InvalidArgument
 
 __all__ = ["Edit", "Edits", "Stream", "Tape"]
 

@@ -25,7 +25,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iter
 from functools import partial
 from typing import Any, TypeVar
 
-from ...errors import InvalidArgument
+from coterie.errors import InvalidArgument
 from .errors import ProcessFailed
 from .host.install import installed
 from .host.modules import PrivateModules

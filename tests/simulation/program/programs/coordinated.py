@@ -6,8 +6,8 @@ import asyncio
 import random
 
 from coterie import App
-from coterie.state.coordination import Lease
-from coterie.work.schedules import SchedulePolicy, Tick
+from coterie._core.state.coordination import Lease
+from coterie._core.work.schedules import SchedulePolicy, Tick
 
 locked = App("locked")
 _counts = locked.map("counts", int)

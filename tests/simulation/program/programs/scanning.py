@@ -6,7 +6,7 @@ import asyncio
 import random
 
 from coterie import App
-from coterie.state.strong import maps
+from coterie._core.state.strong import maps
 
 maps._PAGE = 4
 

@@ -6,8 +6,8 @@ from typing import Any
 
 from limited import app
 
-from coterie.calls.resilience import shared_rate
-from coterie.ports import store
+from coterie.services.resilience import shared_rate
+from coterie._core.ports import store
 
 __all__ = ["app"]
 

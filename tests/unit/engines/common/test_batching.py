@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from coterie.engines.common.batching import Batcher
+from coterie._core.engines.common.batching import Batcher
 from coterie.errors import Conflict, CoterieError, Outcome, Overloaded, Unavailable
 
 

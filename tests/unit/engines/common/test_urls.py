@@ -7,11 +7,11 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from coterie.engines.common.urls import ClientConfig, options_of, split_url
+from coterie._core.engines.common.urls import ClientConfig, options_of, split_url
 from coterie.errors import InvalidConfiguration
-from coterie.node import open_engine
-from coterie.ports.engine import mask_url
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.node import open_engine
+from coterie._core.ports.engine import mask_url
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 
 def test_options_are_read_and_unknown_ones_refused() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from coterie.engines.common.waiters import Waiters
+from coterie._core.engines.common.waiters import Waiters
 
 
 async def test_news_of_a_key_wakes_those_who_wait_for_it() -> None:

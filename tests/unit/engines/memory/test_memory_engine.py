@@ -2,12 +2,12 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.engines.memory.engine import MemoryEngine, open_engine
+from coterie._core.engines.memory.engine import MemoryEngine, open_engine
 from coterie.errors import InvalidConfiguration, Unavailable
-from coterie.ports import Consistency, Durability, Engine, Scope
-from coterie.ports.log import Record
-from coterie.ports.store import Commit, Put
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.ports import Consistency, Durability, Engine, Scope
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import Commit, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 
 async def opened(url: str = "memory:") -> MemoryEngine:

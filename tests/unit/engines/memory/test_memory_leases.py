@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from coterie.engines.memory.leases import Leases
+from coterie._core.engines.memory.leases import Leases
 from coterie.errors import LeaseLost
 
 

@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from coterie.engines.memory.store import MemoryStore
-from coterie.engines.memory.watches import MAX_BUFFERED_CHANGES
+from coterie._core.engines.memory.store import MemoryStore
+from coterie._core.engines.memory.watches import MAX_BUFFERED_CHANGES
 from coterie.errors import Conflict, LeaseLost
-from coterie.ports.store import ABSENT, Change, Check, Commit, Put
-from coterie.ports.system import SystemClock
+from coterie._core.ports.store import ABSENT, Change, Check, Commit, Put
+from coterie._core.ports.system import SystemClock
 
 
 class ManualClock(SystemClock):

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from coterie.engines.postgres.config import PostgresConfig
-from coterie.engines.postgres.database import Database
+from coterie._core.engines.postgres.config import PostgresConfig
+from coterie._core.engines.postgres.database import Database
 from coterie.errors import Outcome, Unavailable
-from coterie.ports.system import SystemEntropy
+from coterie._core.ports.system import SystemEntropy
 
 
 class BrokenOff:

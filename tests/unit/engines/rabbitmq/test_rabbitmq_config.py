@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from coterie import App
-from coterie.cli import main
+from coterie._core.cli import main
 from coterie.engines.rabbitmq.config import RabbitConfig
 from coterie.errors import InvalidConfiguration
 
@@ -53,7 +53,7 @@ def test_it_is_no_log_and_the_error_says_what_is(
     words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("coterie.cli.options.load_app", lambda _: App("shop"))
+    monkeypatch.setattr("coterie._core.cli.options.load_app", lambda _: App("shop"))
     with pytest.raises(SystemExit) as ended:
         main([*words.split(), "--json"])
     assert ended.value.code == 2

@@ -9,12 +9,12 @@ from contextlib import asynccontextmanager, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from coterie.engines.sqlite.config import SqliteConfig
-from coterie.engines.sqlite.engine import SqliteEngine
-from coterie.engines.sqlite.writer import Writer
-from coterie.ports import Clock
-from coterie.ports.store import Commit, Put
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.engines.sqlite.config import SqliteConfig
+from coterie._core.engines.sqlite.engine import SqliteEngine
+from coterie._core.engines.sqlite.writer import Writer
+from coterie._core.ports import Clock
+from coterie._core.ports.store import Commit, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 __all__ = ["ManualClock", "blocked", "configure_writer", "opened", "put", "until", "writer_of"]
 

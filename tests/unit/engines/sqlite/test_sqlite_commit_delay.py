@@ -8,15 +8,15 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
-from coterie.engines.sqlite.batch import Applied
-from coterie.engines.sqlite.commit_delay import CommitDelay
-from coterie.engines.sqlite.config import SqliteConfig
-from coterie.engines.sqlite.operations import DoCommit, Result
-from coterie.engines.sqlite.schema import prepare
-from coterie.engines.sqlite.sessions import decode_results
-from coterie.engines.sqlite.writer import Writer
-from coterie.ports.store import Commit, Put
-from coterie.ports.system import SystemClock
+from coterie._core.engines.sqlite.batch import Applied
+from coterie._core.engines.sqlite.commit_delay import CommitDelay
+from coterie._core.engines.sqlite.config import SqliteConfig
+from coterie._core.engines.sqlite.operations import DoCommit, Result
+from coterie._core.engines.sqlite.schema import prepare
+from coterie._core.engines.sqlite.sessions import decode_results
+from coterie._core.engines.sqlite.writer import Writer
+from coterie._core.ports.store import Commit, Put
+from coterie._core.ports.system import SystemClock
 
 OTHER = "another process"
 

@@ -14,10 +14,10 @@ from tempfile import TemporaryDirectory
 import pytest
 from sqlite_sample import opened, put
 
-from coterie.engines.sqlite.config import SqliteConfig
-from coterie.engines.sqlite.engine import open_engine
+from coterie._core.engines.sqlite.config import SqliteConfig
+from coterie._core.engines.sqlite.engine import open_engine
 from coterie.errors import InvalidConfiguration, Outcome
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 NOBODY = 65534
 

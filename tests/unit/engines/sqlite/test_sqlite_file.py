@@ -14,10 +14,10 @@ import pytest
 from sqlite_sample import configure_writer, opened, put
 
 from coterie import App
-from coterie.engines.sqlite.config import SqliteConfig
-from coterie.engines.sqlite.schema import OpenFile, connect, prepare
+from coterie._core.engines.sqlite.config import SqliteConfig
+from coterie._core.engines.sqlite.schema import OpenFile, connect, prepare
 from coterie.errors import CorruptData, CoterieError, InvalidConfiguration, Outcome, Unavailable
-from coterie.gateway.admin.doctor import doctor
+from coterie._core.gateway.admin.doctor import doctor
 from coterie.testing import Cluster
 
 LATER = (2).to_bytes(4, "big")

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from requirements import not_tested
 
-from coterie.engines.sqlite.engine import SqliteEngine, open_engine
-from coterie.engines.sqlite.follower import Follower
+from coterie._core.engines.sqlite.engine import SqliteEngine, open_engine
+from coterie._core.engines.sqlite.follower import Follower
 from coterie.errors import Conflict
-from coterie.ports.store import Check, Commit, Put
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie._core.ports.store import Check, Commit, Put
+from coterie._core.ports.system import SystemClock, SystemEntropy
 
 
 async def opened(path: Path) -> SqliteEngine:

@@ -16,11 +16,11 @@ from typing import Any
 import pytest
 from sqlite_sample import blocked, opened, put, until, writer_of
 
-from coterie.engines.sqlite import space
-from coterie.engines.sqlite.config import SqliteConfig
-from coterie.engines.sqlite.schema import prepare
+from coterie._core.engines.sqlite import space
+from coterie._core.engines.sqlite.config import SqliteConfig
+from coterie._core.engines.sqlite.schema import prepare
 from coterie.errors import Outcome, Unavailable
-from coterie.ports.store import Commit, Put
+from coterie._core.ports.store import Commit, Put
 
 
 async def test_a_process_with_a_blocked_event_loop_writes_for_the_others(tmp_path: Path) -> None:

@@ -11,12 +11,12 @@ import msgspec
 import pytest
 from sqlite_sample import ManualClock, opened, put
 
-from coterie.engines.sqlite import member as member_module
-from coterie.engines.sqlite.connection import Join, Results, Submit
-from coterie.engines.sqlite.operations import Append, DoCommit, Failed, Result
-from coterie.ports.codec.frames import PREFIX
-from coterie.ports.log import Record
-from coterie.ports.store import ABSENT, Check, Commit, Put
+from coterie._core.engines.sqlite import member as member_module
+from coterie._core.engines.sqlite.connection import Join, Results, Submit
+from coterie._core.engines.sqlite.operations import Append, DoCommit, Failed, Result
+from coterie._core.ports.codec.frames import PREFIX
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
 
 CREATE = DoCommit(Commit((Put("once", b""),), checks=(Check("once", ABSENT),)))
 APPEND = Append("t", 0, (Record(b""),))

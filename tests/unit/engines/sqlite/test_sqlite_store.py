@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from sqlite_sample import ManualClock, blocked, configure_writer, opened, put, until, writer_of
 
-from coterie.engines.common.feed import MAX_BUFFERED_CHANGES
-from coterie.engines.sqlite import member as member_module
+from coterie._core.engines.common.feed import MAX_BUFFERED_CHANGES
+from coterie._core.engines.sqlite import member as member_module
 from coterie.errors import LeaseLost, Outcome, Overloaded, Unavailable
-from coterie.ports.store import Change, Commit, Put
+from coterie._core.ports.store import Change, Commit, Put
 
 EDGES = ["\x01", "a", "\ud7ff", "\ue000", "\uffff", "\U00010000", "\U0010fffe", "\U0010ffff"]
 

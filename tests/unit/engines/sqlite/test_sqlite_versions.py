@@ -10,13 +10,13 @@ from typing import cast
 
 import pytest
 
-from coterie.engines.sqlite import batch as batch_module
-from coterie.engines.sqlite.batch import Applier
-from coterie.engines.sqlite.config import SqliteConfig
-from coterie.engines.sqlite.operations import DoCommit, Expire, Failed, Grant, Operation, Result, Revoke
-from coterie.engines.sqlite.schema import connect, prepare
-from coterie.ports.store import Check, Commit, Put
-from coterie.ports.system import SystemClock
+from coterie._core.engines.sqlite import batch as batch_module
+from coterie._core.engines.sqlite.batch import Applier
+from coterie._core.engines.sqlite.config import SqliteConfig
+from coterie._core.engines.sqlite.operations import DoCommit, Expire, Failed, Grant, Operation, Result, Revoke
+from coterie._core.engines.sqlite.schema import connect, prepare
+from coterie._core.ports.store import Check, Commit, Put
+from coterie._core.ports.system import SystemClock
 
 
 @pytest.fixture

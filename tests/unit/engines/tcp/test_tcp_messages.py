@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.engines.common.calls import Cancel, printable
-from coterie.engines.tcp.messages import decode
+from coterie._core.engines.common.calls import Cancel, printable
+from coterie._core.engines.tcp.messages import decode
 
 
 @pytest.mark.parametrize("id_", [-1, -(2**63)])

@@ -10,15 +10,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from coterie.engines.common.calls import Reply, Request
-from coterie.engines.common.steps import Steps
-from coterie.engines.tcp import TcpWire, WireConfig
-from coterie.engines.tcp.listener import AcceptedConnection, TcpListener
-from coterie.engines.tcp.messages import MAGIC, MAX_MESSAGES, VERSION, Hello, decode, encode
-from coterie.ports.codec.frames import PREFIX, FrameSplitter
-from coterie.ports.system import SystemEntropy
-from coterie.ports.wire import Handlers
-from coterie.ports.wire import Request as PortRequest
+from coterie._core.engines.common.calls import Reply, Request
+from coterie._core.engines.common.steps import Steps
+from coterie._core.engines.tcp import TcpWire, WireConfig
+from coterie._core.engines.tcp.listener import AcceptedConnection, TcpListener
+from coterie._core.engines.tcp.messages import MAGIC, MAX_MESSAGES, VERSION, Hello, decode, encode
+from coterie._core.ports.codec.frames import PREFIX, FrameSplitter
+from coterie._core.ports.system import SystemEntropy
+from coterie._core.ports.wire import Handlers
+from coterie._core.ports.wire import Request as PortRequest
 
 
 class Line:

@@ -1,7 +1,7 @@
 """Retries that multiply, and those that do not."""
 
 from coterie import Actor, App, Policy, Retry, idempotent
-from coterie.calls.resilience import Guard
+from coterie.services.resilience import Guard
 from coterie.errors import Conflict, Unavailable
 
 app = App("retries")

@@ -9,7 +9,7 @@ from typing import Any
 
 from django.core.management import BaseCommand, CommandParser
 
-from ....cli import main
+from coterie._core.cli import main
 from ...project import SIMULATED, TARGET
 
 __all__ = ["Command"]

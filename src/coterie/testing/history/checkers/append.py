@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Literal
 
-from ....errors import InvalidArgument
+from coterie.errors import InvalidArgument
 from ..operations import NEVER, Interval, describe, show
 from ..verdict import Verdict, inconclusive, passed, violated
 from .common import freeze, refuse

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Any
 
-from ....errors import InvalidArgument
+from coterie.errors import InvalidArgument
 from ..operations import Interval
 from ..verdict import Verdict, inconclusive, passed, violated
 from .common import freeze, refuse, unwritten

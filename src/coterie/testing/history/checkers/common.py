@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any
 
-from ....errors import InvalidArgument
+from coterie.errors import InvalidArgument
 from ..operations import Interval, show
 from ..verdict import Verdict, passed, violated
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
-from ....errors import InvalidArgument
+from coterie.errors import InvalidArgument
 from ..operations import NEVER, Interval
 from ..verdict import Verdict, inconclusive, passed, violated
 from .common import freeze, per_key

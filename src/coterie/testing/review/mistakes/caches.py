@@ -5,9 +5,9 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 
-from ....node import App
-from ....ports.guarantees import Durability, Scope
-from ....state.coordination.locks import Lockable, ReadWriteLock
+from coterie._core.node import App
+from coterie._core.ports.guarantees import Durability, Scope
+from coterie._core.state.coordination.locks import Lockable, ReadWriteLock
 from ..findings import Finding
 from ..program import Place, Program, place_of
 from ..source import function_of

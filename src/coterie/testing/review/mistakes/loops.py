@@ -6,8 +6,8 @@ import ast
 from collections.abc import Iterator
 from enum import EnumType
 
-from ....events import Topic
-from ....state.strong import StrongMap
+from coterie.events import Topic
+from coterie._core.state.strong import StrongMap
 from ..findings import Finding
 from ..program import Program, Use
 from ..source import Code, names_in

@@ -11,7 +11,7 @@ import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from ....calls.resilience import Guard, Policy, Retry
+from coterie.services.resilience import Guard, Policy, Retry
 from ..findings import Finding
 from ..program import Part, Place, Program, Use, catches_outages, place_of
 

@@ -12,7 +12,7 @@ import itertools
 from contextlib import suppress
 from typing import NoReturn
 
-from ...lab.postgres import Postgres
+from lab.servers.postgres import Postgres
 from ..errors import Refused, os_error
 from ..program.aim import Aim
 from ..program.writes import Writes

@@ -6,8 +6,8 @@ import asyncio
 import inspect
 import sys
 
-from ....node import App
-from ....work.tables import BaseTables
+from coterie._core.node import App
+from coterie._core.work.tables import BaseTables
 
 __all__ = ["create_schema"]
 

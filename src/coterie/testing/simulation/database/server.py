@@ -17,10 +17,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ...lab.binaries import Binary, locate
-from ...lab.linux import shed_root
-from ...lab.postgres import Postgres
-from ...lab.process import tail
+from lab.servers.binaries import Binary, locate
+from lab.servers.linux import shed_root
+from lab.servers.postgres import Postgres
+from lab.servers.process import tail
 from ..errors import SimulationError
 from ..host.patches import outside
 from .backend import PATIENCE_S, Backend

@@ -7,9 +7,9 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, closing
 from typing import NamedTuple
 
-from ....errors import InvalidConfiguration
-from ....node import App
-from ....work.tables import BaseTables
+from coterie.errors import InvalidConfiguration
+from coterie._core.node import App
+from coterie._core.work.tables import BaseTables
 from ..errors import without_simulator
 from ..host import sqlite_files
 from ..host.patches import Patches

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from ....gateway.html import Markup, Timeline
+from coterie._core.gateway.html import Markup, Timeline
 from .scene import Scene
 
 __all__ = ["draw_overview"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ....gateway.html import Drawing, Markup, Template, element
+from coterie._core.gateway.html import Drawing, Markup, Template, element
 from ...pages import PAGE, fault_list, headline
 from ..universes.universe import Result, Verdict
 from .detail import draw_detail, window

@@ -21,7 +21,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeAlias, cast
 
-from ....errors import InvalidArgument
+from coterie.errors import InvalidArgument
 from ..errors import refuse
 from . import djangos
 from .process import Host, Process

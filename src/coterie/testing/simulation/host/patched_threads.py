@@ -13,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
-from ....kernel.synchronous import follow_threads, presence
-from ....ports import threads as pools
+from coterie._core.kernel.synchronous import follow_threads, presence
+from coterie._core.ports import threads as pools
 from ..errors import refuse
 from ..loop.threads import SimulatedThread, running_thread, wait_until
 from .environment import Environment

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from ipaddress import AddressValueError, IPv4Address
 
-from ....errors import InvalidArgument
+from coterie.errors import InvalidArgument
 from ..errors import os_error
 from ..loop.loop import VirtualLoop
 from ..tape import Tape

@@ -7,9 +7,9 @@ import random
 from itertools import count
 from typing import Any
 
-from ....errors import CoterieError
-from ....kernel.synchronous import as_async
-from ....node.trials import Workload
+from coterie.errors import CoterieError
+from coterie._core.kernel.synchronous import as_async
+from ...declarations import Workload
 from ..nodes import connected
 from .exceptions import Failed, described
 from .stage import Stage

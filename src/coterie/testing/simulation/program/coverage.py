@@ -11,11 +11,11 @@ from functools import partial
 from operator import attrgetter
 from types import ModuleType
 
-from ....kernel import Kind, Observer, Operation
-from ....node import App
-from ....state.coordination.leaders import LeaderFunction
-from ....work.schedules import Schedule
-from ....work.workflows import Workflow, step
+from coterie._core.kernel import Kind, Observer, Operation
+from coterie._core.node import App
+from coterie._core.state.coordination.leaders import LeaderFunction
+from coterie._core.work.schedules import Schedule
+from coterie._core.work.workflows import Workflow, step
 
 __all__ = ["PARTS", "Coverage", "parts_of"]
 

@@ -8,14 +8,14 @@ from collections.abc import Iterator
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from ....kernel.names import unquoted
-from ....ports.ranges import DAY_S
-from ....ports.store import Commit, Put
-from ....work.actors.records import read_reminder
-from ....work.schedules.cron import Cron, Every
-from ....work.schedules.machine import ScheduleRecord, read_record
-from ....work.schedules.schedule import Schedule
-from ....work.schedules.stored import Schedules, StoredSchedule
+from coterie._core.kernel.names import unquoted
+from coterie._core.ports.ranges import DAY_S
+from coterie._core.ports.store import Commit, Put
+from coterie.actors.records import read_reminder
+from coterie._core.work.schedules.cron import Cron, Every
+from coterie._core.work.schedules.machine import ScheduleRecord, read_record
+from coterie._core.work.schedules.schedule import Schedule
+from coterie._core.work.schedules.stored import Schedules, StoredSchedule
 from ..loop.scope import TimerHandle
 from .stage import Stage
 

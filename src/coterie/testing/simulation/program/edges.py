@@ -8,14 +8,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from ....edge.block import EdgeBlock
-from ....edge.disk import subscriptions
-from ....kernel import Block
-from ....node import App
-from ....state.crdt import Dot, Entries
-from ....state.merged.durable import WriteObserver
-from ....state.merged.maps import MergedMap
-from ....state.strong import StrongMap
+from coterie.replicated.edge.block import EdgeBlock
+from coterie.replicated.edge.disk import subscriptions
+from coterie._core.kernel import Block
+from coterie._core.node import App
+from coterie.replicated.crdt import Dot, Entries
+from coterie.replicated.merged.durable import WriteObserver
+from coterie.replicated.merged.maps import MergedMap
+from coterie._core.state.strong import StrongMap
 from ..nodes import Watch, load_app, run_edge
 from ..standin import StandIn
 from .broken import Broken

@@ -11,14 +11,14 @@ from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from ....engines.memory.store import MemoryStore
-from ....engines.memory.watches import MemoryWatch
-from ....events.events import ID, header, read_outgoing
-from ....events.handling import Delivery
-from ....events.keys import Keys
-from ....kernel import Kind, Observer, Operation
-from ....ports.log import Record
-from ....ports.store import Batch
+from coterie._core.engines.memory.store import MemoryStore
+from coterie._core.engines.memory.watches import MemoryWatch
+from coterie.events.events import ID, header, read_outgoing
+from coterie.events.handling import Delivery
+from coterie.events.keys import Keys
+from coterie._core.kernel import Kind, Observer, Operation
+from coterie._core.ports.log import Record
+from coterie._core.ports.store import Batch
 from .evidence import Noted
 from .notebook import Notebook
 

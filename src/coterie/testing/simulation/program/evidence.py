@@ -6,8 +6,8 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any
 
-from ....calls.resilience import Rate
-from ....ports.store import Fence
+from coterie.services.resilience import Rate
+from coterie._core.ports.store import Fence
 from ...history import NEVER, Interval
 
 __all__ = [

@@ -18,12 +18,12 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from ....errors import CoterieError, InvalidArgument
-from ....kernel import Kind, Observer, Operation
-from ....kernel.executions import is_outage
-from ....kernel.telemetry.logs import exception_of
-from ....node import App
-from ....work.tables.connector import Trouble, trouble_of
+from coterie.errors import CoterieError, InvalidArgument
+from coterie._core.kernel import Kind, Observer, Operation
+from coterie._core.kernel.executions import is_outage
+from coterie._core.kernel.telemetry.logs import exception_of
+from coterie._core.node import App
+from coterie._core.work.tables.connector import Trouble, trouble_of
 from ..errors import is_own, without_simulator
 from ..host.patches import Patches
 from ..host.process import Process

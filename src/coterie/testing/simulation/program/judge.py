@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from ....kernel import NodeConfig
+from coterie._core.kernel import NodeConfig
 from ...history import MODELS
 from .appends import as_appends
 from .broken import Broken

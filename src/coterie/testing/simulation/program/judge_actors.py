@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from ....engines.memory.store import MemoryStore
-from ....engines.memory.watches import MemoryWatch
-from ....kernel import Kind, Observer, Operation
-from ....ports.store import ABSENT, Batch
+from coterie._core.engines.memory.store import MemoryStore
+from coterie._core.engines.memory.watches import MemoryWatch
+from coterie._core.kernel import Kind, Observer, Operation
+from coterie._core.ports.store import ABSENT, Batch
 from .broken import Broken
 from .evidence import Noted
 from .notebook import Notebook

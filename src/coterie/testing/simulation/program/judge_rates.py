@@ -20,7 +20,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from ....calls.resilience import Rate
+from coterie.services.resilience import Rate
 from ..host.environment import Stretch
 from .broken import Broken
 from .evidence import Passed, Rated

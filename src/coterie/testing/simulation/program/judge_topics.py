@@ -17,13 +17,13 @@ from typing import Any, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
-from ....errors import CoterieError, NotFound
-from ....events import Subscription
-from ....events.events import ID, NUMBER, TIME, header
-from ....events.publishing import IDS_S
-from ....node import App
-from ....ports import Log
-from ....ports.log import Record
+from coterie.errors import CoterieError, NotFound
+from coterie.events import Subscription
+from coterie.events.events import ID, NUMBER, TIME, header
+from coterie.events.publishing import IDS_S
+from coterie._core.node import App
+from coterie._core.ports import Log
+from coterie._core.ports.log import Record
 from ...history import MODELS, Interval
 from ...history.operations import NEVER
 from .broken import Broken

@@ -15,11 +15,11 @@ from itertools import pairwise
 from weakref import WeakSet
 from zoneinfo import ZoneInfo
 
-from ....kernel import StoreLease
-from ....ports.ranges import DAY_S
-from ....work.schedules import Schedule
-from ....work.schedules.cron import Cron
-from ....work.workflows.keys import Keys
+from coterie._core.kernel import StoreLease
+from coterie._core.ports.ranges import DAY_S
+from coterie._core.work.schedules import Schedule
+from coterie._core.work.schedules.cron import Cron
+from coterie._core.work.workflows.keys import Keys
 from ..host.patches import Patches
 from ..standin.server import SHORT_LEASE_S
 from ..storms import Fired, Plan, Storm

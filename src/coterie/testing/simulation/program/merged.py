@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
-from ....state.crdt import Dot, Entries
+from coterie.replicated.crdt import Dot, Entries
 from ...history.checkers.causal import GUARANTEES
 from .broken import Broken
 from .evidence import Noted

@@ -12,12 +12,12 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from ....calls.resilience import Rate
-from ....errors import CoterieError, Outcome
-from ....ports.context import Principal
-from ....ports.store import ABSENT, Check, Commit, Entry, Fence, Put
-from ....ports.wire import Failure
-from ....state.strong.deadlines import without_deadline
+from coterie.services.resilience import Rate
+from coterie.errors import CoterieError, Outcome
+from coterie._core.ports.context import Principal
+from coterie._core.ports.store import ABSENT, Check, Commit, Entry, Fence, Put
+from coterie._core.ports.wire import Failure
+from coterie._core.state.strong.deadlines import without_deadline
 from ...history import Interval
 from ...history.operations import show
 from ..host.environment import Stretch

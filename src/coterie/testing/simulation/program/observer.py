@@ -11,11 +11,11 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Any
 
-from ....errors import CoterieError, Unavailable
-from ....kernel.synchronous import as_async
-from ....node import App
-from ....node.trials import Promise
-from ....ports.background import wait_at_most
+from coterie.errors import CoterieError, Unavailable
+from coterie._core.kernel.synchronous import as_async
+from coterie._core.node import App
+from ...declarations import Promise
+from coterie._core.ports.background import wait_at_most
 from ..nodes import connected
 from ..universes.universe import Violation
 from .exceptions import Failed, described, raise_failure

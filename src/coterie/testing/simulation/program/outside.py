@@ -20,12 +20,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ....gateway import GatewayConfig
-from ....gateway.accepted import Connections
-from ....gateway.request import Message, Receive, Scope, Send
-from ....kernel.synchronous import as_async
-from ....ports.background import backoff_s
-from ....ports.context import CURRENT
+from coterie._core.gateway import GatewayConfig
+from coterie._core.gateway.accepted import Connections
+from coterie._core.gateway.request import Message, Receive, Scope, Send
+from coterie._core.kernel.synchronous import as_async
+from coterie._core.ports.background import backoff_s
+from coterie._core.ports.context import CURRENT
 from ..errors import os_error, own_place, refuse
 from ..faults import NOWHERE
 from ..host import patched_tls
@@ -106,7 +106,7 @@ class _System:
             await asyncio.Event().wait()
 
     def _connection(self) -> asyncio.BaseProtocol:
-        from ....gateway.connection import HttpConnection  # aiohttp takes long to load.
+        from coterie._core.gateway.connection import HttpConnection  # aiohttp takes long to load.
 
         async def serve(scope: Scope, receive: Receive, send: Send) -> None:
             # The next request waits until this returns, but must not wait for what follows the answer.

@@ -10,12 +10,12 @@ from typing import Any
 
 import msgspec
 
-from ....errors import CoterieError, Outcome
-from ....kernel.sessions.calls import unwrap
-from ....node import Ports
-from ....ports.context import Metadata
-from ....ports.store import Batch, Change, Commit, Entry, Page, Store, StoreGuarantees, Watch
-from ....ports.wire import Channel, Handlers, Listener, Request, Wire, WireGuarantees
+from coterie.errors import CoterieError, Outcome
+from coterie._core.kernel.sessions.calls import unwrap
+from coterie._core.node import Ports
+from coterie._core.ports.context import Metadata
+from coterie._core.ports.store import Batch, Change, Commit, Entry, Page, Store, StoreGuarantees, Watch
+from coterie._core.ports.wire import Channel, Handlers, Listener, Request, Wire, WireGuarantees
 from .evidence import Call, FencedWrite, Seen
 from .notebook import TAG_BYTES, Notebook
 

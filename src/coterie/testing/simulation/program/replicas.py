@@ -9,17 +9,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from ....events.events import SEEN, header
-from ....kernel import Block, Kind, Observer, Operation
-from ....ports.context import CURRENT
-from ....ports.log import Record
-from ....state.crdt import Delta, Dot, Entries, render
-from ....state.merged.access import Access
-from ....state.merged.block import ReplicationBlock
-from ....state.merged.changes import Mutator
-from ....state.merged.durable import WriteObserver
-from ....state.merged.local import Written
-from ....state.merged.maps import MergedMap
+from coterie.events.events import SEEN, header
+from coterie._core.kernel import Block, Kind, Observer, Operation
+from coterie._core.ports.context import CURRENT
+from coterie._core.ports.log import Record
+from coterie.replicated.crdt import Delta, Dot, Entries, render
+from coterie.replicated.merged.access import Access
+from coterie.replicated.merged.block import ReplicationBlock
+from coterie.replicated.merged.changes import Mutator
+from coterie.replicated.merged.durable import WriteObserver
+from coterie.replicated.merged.local import Written
+from coterie.replicated.merged.maps import MergedMap
 from ...history import MODELS
 from ...history.operations import show
 from ..tape import Stream

@@ -8,12 +8,12 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
-from ....errors import CoterieError
-from ....node import App
-from ....ports.context import current
-from ....work.workflows import Head, Runs, Status
-from ....work.workflows.history import Filter, find_runs, read_run
-from ....work.workflows.replay import replay
+from coterie.errors import CoterieError
+from coterie._core.node import App
+from coterie._core.ports.context import current
+from coterie._core.work.workflows import Head, Runs, Status
+from coterie._core.work.workflows.history import Filter, find_runs, read_run
+from coterie._core.work.workflows.replay import replay
 from ..universes.universe import Violation
 from .exceptions import Failed
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from functools import partial
 
-from ....engines.memory.watches import MemoryWatch
-from ....errors import InvalidConfiguration, Unsupported
-from ....node import App
-from ....ports.store import Batch
+from coterie._core.engines.memory.watches import MemoryWatch
+from coterie.errors import InvalidConfiguration, Unsupported
+from coterie._core.node import App
+from coterie._core.ports.store import Batch
 from ..database.host import Database
 from ..nodes import Watch
 from ..standin import StandIn

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from ....node import App
+from coterie._core.node import App
 from ..tape import Tape
 from ..world import swarm
 from .aim import AIMED

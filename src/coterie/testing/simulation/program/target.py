@@ -7,9 +7,9 @@ import sys
 from operator import attrgetter
 from pathlib import Path
 
-from ....errors import InvalidConfiguration
-from ....node import App, load_app
-from ....node.target import module_of
+from coterie.errors import InvalidConfiguration
+from coterie._core.node import App, load_app
+from coterie._core.node.target import module_of
 
 __all__ = ["find_app", "importable"]
 

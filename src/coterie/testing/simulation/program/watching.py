@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-from ....engines.memory.store import MemoryStore
-from ....engines.memory.watches import MemoryWatch
-from ....events.parked import BATCH, PARKED
-from ....kernel import Kind, Observer, Operation
-from ....kernel.executions import TRIES, recording
-from ....kernel.names import unquoted
-from ....ports.store import Batch
-from ....state.coordination.lock_machine import Mode
-from ....work.schedules import TickStatus
-from ....work.schedules.machine import read_record
+from coterie._core.engines.memory.store import MemoryStore
+from coterie._core.engines.memory.watches import MemoryWatch
+from coterie.events.parked import BATCH, PARKED
+from coterie._core.kernel import Kind, Observer, Operation
+from coterie._core.kernel.executions import TRIES, recording
+from coterie._core.kernel.names import unquoted
+from coterie._core.ports.store import Batch
+from coterie._core.state.coordination.lock_machine import Mode
+from coterie._core.work.schedules import TickStatus
+from coterie._core.work.schedules.machine import read_record
 from ..loop.loop import VirtualLoop
 from ..loop.scope import Scope, drop
 from .evidence import Acquired, Noted, Passed, Ran, Rated, Scanned

@@ -12,11 +12,11 @@ from collections.abc import Generator
 from contextlib import closing, contextmanager
 from typing import Any, NamedTuple
 
-from ....engines.memory.store import MemoryStore
-from ....engines.memory.watches import MemoryWatch
-from ....kernel import Kind, Observer, Operation
-from ....ports.store import Batch, Commit
-from ....state.strong.draft import Draft
+from coterie._core.engines.memory.store import MemoryStore
+from coterie._core.engines.memory.watches import MemoryWatch
+from coterie._core.kernel import Kind, Observer, Operation
+from coterie._core.ports.store import Batch, Commit
+from coterie._core.state.strong.draft import Draft
 from ..errors import own_place
 from ..host.environment import Environment
 from ..host.patches import Patches

@@ -6,25 +6,13 @@ import asyncio
 from collections import deque
 from collections.abc import Sequence
 
-from ....engines.memory.log import MemoryLog
-from ....engines.memory.store import MemoryStore
-from ....errors import Outcome, Unavailable
-from ....ports.guarantees import Consistency, Durability, Scope
-from ....ports.log import Bounds, LogGuarantees, Record, Segment
-from ....ports.rows import Row
-from ....ports.store import (
-    Batch,
-    Commit,
-    Entry,
-    Page,
-    StoreGuarantees,
-    Watch,
-    validate_commit,
-    validate_key,
-    validate_prefix,
-    validate_scan,
-    validate_ttl,
-)
+from coterie._core.engines.memory.log import MemoryLog
+from coterie._core.engines.memory.store import MemoryStore
+from coterie.errors import Outcome, Unavailable
+from coterie._core.ports.guarantees import Consistency, Durability, Scope
+from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment
+from coterie._core.ports.rows import Row
+from coterie._core.ports.store import Batch, Commit, Entry, Page, StoreGuarantees, Watch, validate_commit, validate_key, validate_prefix, validate_scan, validate_ttl
 from ..network.stack import Stack
 from .connection import EngineConnection
 from .server import StandInServer

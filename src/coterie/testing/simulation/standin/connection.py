@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from ....errors import Outcome, Unavailable
+from coterie.errors import Outcome, Unavailable
 from ..loop.scope import SCOPE
 from ..network.links import RTO_S
 from ..network.loop import SimulationLoop

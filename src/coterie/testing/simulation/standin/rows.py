@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import TypeAlias
 
-from ....ports.rows import Row
+from coterie._core.ports.rows import Row
 from ..world import World
 
 __all__ = ["LaggingRows"]

@@ -7,10 +7,10 @@ import enum
 from collections.abc import Iterable
 from typing import cast
 
-from ....engines.memory.engine import MemoryEngine
-from ....engines.memory.watches import MemoryWatch
-from ....errors import CoterieError
-from ....ports.store import Batch, Commit, Entry, Put
+from coterie._core.engines.memory.engine import MemoryEngine
+from coterie._core.engines.memory.watches import MemoryWatch
+from coterie.errors import CoterieError
+from coterie._core.ports.store import Batch, Commit, Entry, Put
 from ..host.process import Host, Process
 from ..loop.scope import Scope
 from ..storms import Injected

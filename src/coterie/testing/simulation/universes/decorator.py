@@ -32,9 +32,9 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from ....errors import InvalidArgument
-from ....node import App
-from ....ports.annotations import signature_of
+from coterie.errors import InvalidArgument
+from coterie._core.node import App
+from coterie._core.ports.annotations import signature_of
 from ..diagram import render
 from ..errors import without_simulator
 from ..nodes import connected, run_node

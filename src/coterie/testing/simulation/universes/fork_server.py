@@ -30,7 +30,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, BinaryIO, Self
 
-from ....errors import InvalidArgument
+from coterie.errors import InvalidArgument
 from ..errors import SimulationError
 from ..host import patched_locks
 from ..host.install import importing

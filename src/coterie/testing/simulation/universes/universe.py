@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any
 
-from ....errors import Outcome
+from coterie.errors import Outcome
 from ..errors import ProcessFailed, SimulationError, without_simulator
 from ..host.seal import is_sealed
 from ..loop.tasks import describe_waiting

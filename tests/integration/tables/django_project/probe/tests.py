@@ -19,7 +19,7 @@ from coterie.django import app, db
 from coterie.django.testing import running_cluster
 from coterie.errors import CoterieError, InvalidArgument, InvalidConfiguration, NotRunning
 from coterie.testing import Cluster
-from coterie.work.tables.schema import TABLES
+from coterie._core.work.tables.schema import TABLES
 
 from . import tasks
 

@@ -1,0 +1,184 @@
+"""`coterie verify`: check that a real engine keeps its promises under faults."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import random
+import re
+import signal
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Annotated, Literal
+
+import click
+from msgspec import Meta
+
+from coterie.errors import InvalidArgument
+from coterie._core.gateway.admin.registry import Cli
+from ..verify import Report, Run, VerifyConfig, verify
+from ..verify.page import render
+from ..verify.plan import DEFAULT_CLASSES
+from ..verify.suites import Places
+from ..verify.workloads import DEFAULT_WORKLOADS
+from coterie._core.cli import generator
+from coterie._core.cli.generator import File, Length, Terminal, comma_separated
+from .servers import engine_settings
+from coterie._core.cli.options import as_json, run_async
+from coterie._core.cli.output import note
+from .verify_report import JsonReport, TextReport, VerifyReport
+
+__all__ = ["command"]
+
+_FOLDER = Path(".coterie") / "verify"
+
+
+@generator.command("verify", (as_json,))
+def command(
+    terminal: Terminal,
+    engine: str,
+    *,
+    members: Annotated[Literal[1, 3], Cli("--nodes")] = 3,
+    workloads: Annotated[tuple[str, ...], Cli("--workload", parse=comma_separated)] = DEFAULT_WORKLOADS,
+    faults: Annotated[tuple[str, ...], Cli(parse=comma_separated)] = DEFAULT_CLASSES,
+    time_s: Length = 60,
+    clients: int = 8,
+    rate: float = 10.0,
+    seed: Annotated[int, Meta(ge=0)] | None = None,
+    settings: Annotated[tuple[str, ...], Cli("--set")] = (),
+    strict: bool = False,
+    page: Annotated[File | None, Cli("--report")] = None,
+    history: File | None = None,
+    conformance: bool = False,
+    only: str = "",
+) -> None:
+    """Put ENGINE under load and faults, and hold what clients saw against what is promised.
+
+    ENGINE is the name of an engine, such as sqlite or etcd: then a cluster of it is started, and ends with
+    the run. Or it is the URL of an engine that runs, to which no faults are done. Exits with 1 if a promise
+    was broken, and with 3 if one could not be judged. What is not promised and was violated all the same is
+    shown, and fails only with --strict.
+
+    Options:
+        --nodes: How many members the engine has.
+        --workload NAME,...: What clients do, all at once; also workflows and topics, on nodes that get
+            faults, too.
+        --faults CLASS,...: What is done to members, or none; also failover, where replicas are promoted by
+            hand.
+        --time: How long clients work; starting, healing and judging come on top.
+        --clients: Clients of each workload.
+        --rate: How many actions a client begins in a second, at most.
+        --seed: The seed of the plan of faults and work; by default a new one.
+        --set NAME=VALUE: A setting of the engine's own.
+        --strict: Fail for what is violated though it is not promised, too.
+        --report: Write a page with timelines and witnesses.
+        --history: Where the history is kept; of several workloads, with the name of each before the suffix.
+        --conformance: Instead of all that, run the conformance suites at the URL, each check in a new place.
+        --only TEXT: With --conformance, only the checks that have this in their names.
+
+    Examples:
+        coterie verify sqlite --time 20s
+        coterie verify etcd --faults kill,pause,partition --report etcd.html
+        coterie verify redis --faults failover --workload set      # loses what it had acknowledged
+        coterie verify redis://127.0.0.1:6379 --workload log
+        coterie verify postgres --workload workflows
+        coterie verify postgres+kafka --workload topics             # state on one, events on the other
+        coterie verify postgresql://me@host/test --conformance
+    """
+    # uvloop forks to start a node. Once an engine has used gRPC, its fork handlers can abort the child.
+    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+    if conformance:
+        sys.exit(run_async(_conform(terminal, Places(engine), only)))
+    if only:
+        raise InvalidArgument("--only chooses among the checks of --conformance", hint="add that")
+    chosen = random.SystemRandom().randrange(1_000_000) if seed is None else seed
+    config = VerifyConfig(
+        engine=engine,
+        members=members,
+        workloads=workloads,
+        faults=faults,
+        time_s=time_s,
+        clients=clients,
+        rate_per_s=rate,
+        seed=chosen,
+        settings=engine_settings(settings),
+    )
+    for path in (page, history):
+        if path is not None and not path.absolute().parent.is_dir():
+            raise InvalidArgument(f"there is no folder {path.absolute().parent}", hint="make it first")
+    # The engines would log each lost connection. Those are expected, and the report counts the errors.
+    logging.getLogger("coterie").addHandler(logging.NullHandler())
+    teller: VerifyReport = (JsonReport if terminal.json else TextReport)(config)
+    report = run_async(_run(config, teller, _kept(config, history)))
+    teller.tell(report, strict=strict)
+    if page is not None:
+        page.write_text(render(report, command=teller.command))
+        teller.wrote(page)
+    sys.exit(report.exit_code(strict=strict))
+
+
+async def _conform(terminal: Terminal, places: Places, only: str) -> int:
+    """Run the conformance suites, and return the exit code."""
+    names = f"{places.option}={places.stem}*"
+    if not terminal.json:  # First, since the run may be interrupted.
+        note(
+            f"Each check has a new place, {names}, whose entries and topics are deleted afterwards. What the "
+            "engine has made for itself there stays, such as tables or streams: remove that by hand."
+        )
+    reports = [report async for report in places.run_suites(re.escape(only))]
+    if not any(each.passed or each.failed for each in reports):
+        raise InvalidArgument(f"no check of this engine has {only!r} in its name")
+    ports = {
+        each.port: {
+            "kept": each.passed,
+            "broken": {failed.name: repr(failed.error) for failed in each.failed},
+            "not_promised": each.not_promised,
+        }
+        for each in reports
+    }
+    terminal.report("\n".join(map(str, reports)), left_behind=names, **ports)
+    return 0 if all(each.ok for each in reports) else 1
+
+
+def _kept(config: VerifyConfig, history: Path | None) -> Callable[[str], Path]:
+    """Return a function that gives the path of the history of a workload."""
+    engine = re.sub(r"[^A-Za-z0-9]+", "-", config.engine.rpartition("@")[2]).strip("-")[:60]
+    folder = _FOLDER / f"{engine}-{config.seed}"
+
+    def path(workload: str) -> Path:
+        if history is None:
+            return folder / f"{workload}.jsonl"
+        if len(config.workloads) == 1:
+            return history
+        return history.with_stem(f"{history.stem}-{workload}")
+
+    return path
+
+
+async def _run(config: VerifyConfig, teller: VerifyReport, kept: Callable[[str], Path]) -> Report:
+    """Run; the first Ctrl-C ends it with what there is to judge, the second at once."""
+    runs: list[Run] = []
+    running = asyncio.create_task(verify(config, histories=kept, watch=runs.append))
+
+    def interrupt() -> None:
+        if runs and not runs[0].interrupted:
+            runs[0].interrupt()
+        else:
+            running.cancel()
+
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        loop.add_signal_handler(number, interrupt)
+    with teller.running():
+        while not running.done():
+            await asyncio.wait([running], timeout=0.1)
+            teller.step(runs[0] if runs else None)
+    try:
+        return running.result()
+    except asyncio.CancelledError:
+        raise click.Abort from None
+    finally:
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            loop.remove_signal_handler(number)

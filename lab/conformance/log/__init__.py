@@ -1,0 +1,19 @@
+"""The conformance suite of the `Log` port."""
+
+from __future__ import annotations
+
+from types import ModuleType
+from typing import ClassVar
+
+from ..suite import Suite
+from . import records, topics
+from .fixture import LogFixture
+
+__all__ = ["LogFixture", "LogSuite"]
+
+
+class LogSuite(Suite[LogFixture]):
+    """Every promise of `coterie._core.ports.log`."""
+
+    port = "log"
+    modules: ClassVar[tuple[ModuleType, ...]] = (topics, records)

@@ -1,0 +1,27 @@
+"""The conformance suite of the `Store` port."""
+
+from __future__ import annotations
+
+from types import ModuleType
+from typing import ClassVar
+
+from ..suite import Suite
+from . import commits, concurrency, leases, lifecycle, races, scans, watches
+from .fixture import StoreFixture
+
+__all__ = ["StoreFixture", "StoreSuite"]
+
+
+class StoreSuite(Suite[StoreFixture]):
+    """Every promise of `coterie._core.ports.store`."""
+
+    port = "store"
+    modules: ClassVar[tuple[ModuleType, ...]] = (
+        commits,
+        scans,
+        concurrency,
+        leases,
+        races,
+        watches,
+        lifecycle,
+    )

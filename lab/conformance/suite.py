@@ -1,0 +1,254 @@
+"""What a conformance suite is, what its checks are written with, and the runner.
+
+A suite holds the checks of one port. Each check is one promise of the port's contract: it gets a new
+fixture around the engine under test, and raises if the promise is broken. No test framework is needed.
+
+    from lab.conformance import StoreSuite, run_suite
+
+    report = await run_suite(StoreSuite(), my_store_fixture)
+    print(report)
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from types import ModuleType
+from typing import Any, ClassVar, Generic, TypeVar, overload
+
+from coterie.errors import CoterieError, Outcome
+
+__all__ = [
+    "HANG_S",
+    "Check",
+    "Failed",
+    "Report",
+    "Suite",
+    "Violation",
+    "background",
+    "check",
+    "eventually",
+    "expect",
+    "expect_equal",
+    "raises",
+    "run_check",
+    "run_suite",
+    "settle",
+]
+
+F = TypeVar("F")
+T = TypeVar("T")
+
+HANG_S = 15.0
+"""How long a check waits for what must come. It bounds a hang and is no promise of speed."""
+_POLL_S = 0.005
+_QUIET_S = 0.15
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Check(Generic[F]):
+    """One promise of a port, and how to see whether an engine keeps it."""
+
+    name: str
+    promise: str
+    """One sentence: what holds for every engine that conforms."""
+    run: Callable[[F], Awaitable[None]]
+    """Raises `Violation`, or whatever the engine raised out of turn, when the promise is broken."""
+    applies: Callable[[F], bool]
+    """Whether the engine makes this promise at all, by its declared guarantees."""
+
+
+@overload
+def check(function: Callable[[F], Awaitable[None]], /) -> Check[F]: ...
+@overload
+def check(*, when: Callable[[F], bool]) -> Callable[[Callable[[F], Awaitable[None]]], Check[F]]: ...
+def check(
+    function: Callable[[F], Awaitable[None]] | None = None, /, *, when: Callable[[F], bool] | None = None
+) -> Any:
+    """Make a check of an async function: its name is the check's, its docstring the promise."""
+
+    def decorate(function: Callable[[F], Awaitable[None]]) -> Check[F]:
+        name = function.__name__
+        # Under `python -OO` there are no docstrings; the name says the same in fewer words.
+        promise = " ".join((inspect.getdoc(function) or name.replace("_", " ")).split())
+        return Check(name=name, promise=promise, run=function, applies=when or (lambda _fixture: True))
+
+    return decorate if function is None else decorate(function)
+
+
+class Suite(Generic[F]):
+    """The checks of one port, gathered from the modules that define them."""
+
+    port: ClassVar[str]
+    """The name of the port."""
+    modules: ClassVar[tuple[ModuleType, ...]]
+
+    def checks(self) -> list[Check[F]]:
+        """Return every check, in the order in which the contract is best read."""
+        return [
+            value for module in self.modules for value in vars(module).values() if isinstance(value, Check)
+        ]
+
+
+@dataclass(frozen=True, slots=True)
+class Failed:
+    """A promise that was broken, and how."""
+
+    name: str
+    promise: str
+    error: BaseException
+
+    def __str__(self) -> str:
+        return f"{self.name}\n  promised: {self.promise}\n  but: {type(self.error).__name__}: {self.error}"
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Report:
+    """What a suite found out about an engine, in the order of its checks."""
+
+    port: str
+    passed: tuple[str, ...]
+    failed: tuple[Failed, ...]
+    not_promised: tuple[str, ...]
+    """Checks of what the engine's declared guarantees leave out."""
+
+    @property
+    def ok(self) -> bool:
+        """Whether the engine keeps every promise that it makes."""
+        return not self.failed
+
+    def __str__(self) -> str:
+        counts = f"{self.port}: {len(self.passed)} kept, {len(self.failed)} broken"
+        if self.not_promised:
+            counts += f", {len(self.not_promised)} not promised ({', '.join(self.not_promised)})"
+        return "\n".join([counts, *(str(failed) for failed in self.failed)])
+
+
+async def run_check(
+    check: Check[F], factory: Callable[[], AbstractAsyncContextManager[F]], *, timeout_s: float = 30.0
+) -> bool:
+    """Run one check on a fixture of its own; return False if the engine does not make its promise.
+
+    Raises what the check raised, and `TimeoutError` when it hangs.
+    """
+    async with factory() as fixture:
+        if not check.applies(fixture):
+            return False
+        async with asyncio.timeout(timeout_s):
+            await check.run(fixture)
+    return True
+
+
+async def run_suite(
+    suite: Suite[F],
+    factory: Callable[[], AbstractAsyncContextManager[F]],
+    *,
+    only: str = "",
+    timeout_s: float = 30.0,
+    concurrency: int = 8,
+) -> Report:
+    """Run the checks of `suite` whose names match the pattern `only`, each on a fixture of its own.
+
+    Up to `concurrency` of them run at once, since many do little but wait for a lease to end. The
+    fixtures must therefore not share data.
+    """
+    chosen = [check for check in suite.checks() if re.search(only, check.name)]
+    turns = asyncio.Semaphore(concurrency)
+
+    async def attempt(check: Check[F]) -> bool | Exception:
+        async with turns:
+            try:
+                return await run_check(check, factory, timeout_s=timeout_s)
+            except Exception as error:  # noqa: BLE001 - whatever it is, it is reported
+                return error
+
+    results = await asyncio.gather(*(attempt(check) for check in chosen))
+    pairs = list(zip(chosen, results, strict=True))
+    return Report(
+        port=suite.port,
+        passed=tuple(check.name for check, result in pairs if result is True),
+        failed=tuple(
+            Failed(check.name, check.promise, result)
+            for check, result in pairs
+            if isinstance(result, Exception)
+        ),
+        not_promised=tuple(check.name for check, result in pairs if result is False),
+    )
+
+
+# What checks are written with. `assert` would do nothing under `python -O`.
+
+
+class Violation(AssertionError):
+    """A promise is broken. The message says how."""
+
+
+def expect(condition: object, message: str) -> None:
+    """Raise `Violation` unless `condition` is true."""
+    if not condition:
+        raise Violation(message)
+
+
+def expect_equal(actual: object, wanted: object, what: str) -> None:
+    """Raise `Violation` unless the two are equal."""
+    if actual != wanted:
+        raise Violation(f"{what} is {_short(actual)}, not {_short(wanted)}")
+
+
+@contextmanager
+def raises(
+    error: type[CoterieError], outcome: Outcome | None = None, *, what: str = "the call"
+) -> Iterator[None]:
+    """Demand that the block raises `error`, with `outcome` if one is given."""
+    try:
+        yield
+    except error as raised:
+        if outcome is not None and raised.outcome is not outcome:
+            raise Violation(
+                f"{what} raised {error.__name__} with the outcome {raised.outcome}, not {outcome}"
+            ) from raised
+        return
+    except CoterieError as raised:
+        raise Violation(f"{what} raised {type(raised).__name__}, not {error.__name__}") from raised
+    raise Violation(f"{what} did not raise {error.__name__}")
+
+
+async def eventually(condition: Callable[[], Awaitable[bool]], what: str) -> None:
+    """Wait until `condition` holds."""
+    try:
+        async with asyncio.timeout(HANG_S):
+            while not await condition():  # noqa: ASYNC110 - any engine can be polled; not all can notify
+                await asyncio.sleep(_POLL_S)
+    except TimeoutError:
+        raise Violation(f"{what}: not so even after {HANG_S} s") from None
+
+
+async def settle(measure: Callable[[], int]) -> int:
+    """Return `measure()` once it has stayed the same for a moment."""
+    loop = asyncio.get_running_loop()
+    value, since = measure(), loop.time()
+    while loop.time() - since < _QUIET_S:
+        await asyncio.sleep(_POLL_S)
+        if (now := measure()) != value:
+            value, since = now, loop.time()
+    return value
+
+
+@asynccontextmanager
+async def background(coroutine: Coroutine[Any, Any, T]) -> AsyncIterator[asyncio.Task[T]]:
+    """Run `coroutine` beside the block, and cancel it at the end if it still runs."""
+    task = asyncio.ensure_future(coroutine)
+    try:
+        yield task
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+def _short(value: object) -> str:
+    text = repr(value)
+    return text if len(text) <= 200 else f"{text[:200]}…"

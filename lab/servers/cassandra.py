@@ -1,0 +1,175 @@
+"""Apache Cassandra: a ring of equal members."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, ClassVar
+
+from .admin import NotYet
+from .binaries import Recipe
+from .driver import Driver, Member
+from .errors import LabError
+
+__all__ = ["Cassandra"]
+
+_VERSION = "5.0.9"
+_OPENED = (
+    *(
+        f"java.base/java.{each}"
+        for each in ("io", "lang", "lang.module", "lang.reflect", "net", "nio", "util")
+    ),
+    *(f"java.base/java.util.{each}" for each in ("concurrent", "concurrent.atomic")),
+    *(
+        f"java.base/jdk.internal.{each}"
+        for each in ("loader", "math", "misc", "module", "ref", "reflect", "vm")
+    ),
+    "java.base/sun.nio.ch",
+    "java.sql/java.sql",
+    "jdk.management/com.sun.management.internal",
+)
+"""The packages whose private parts Cassandra uses."""
+_LOGBACK = """<configuration><appender name="out" class="ch.qos.logback.core.ConsoleAppender">
+<encoder><pattern>%level %date %msg%n</pattern></encoder></appender>
+<root level="INFO"><appender-ref ref="out"/></root></configuration>
+"""
+
+
+class Cassandra(Driver):
+    """`CassandraDaemon`. Settings are those of cassandra.yaml. TLS and passwords are for clients."""
+
+    name = "cassandra"
+    recipe: ClassVar[Recipe] = Recipe(
+        program="cassandra-run-class.sh",
+        jars=(f"org.apache.cassandra:cassandra-all:{_VERSION}",),
+        version=_VERSION,
+    )
+    scheme = "cassandra"
+    tls_scheme = "cassandras"
+    fixed_ports = True
+    timeout_s: ClassVar[float] = 400.0  # Three JVMs start slowly on a busy machine.
+
+    async def prepare(self, member: Member) -> None:
+        network, folder = self.site.network, member.data.parent
+        peers = [await network.peer(None, each.name, "peer") for each in self.site.members]
+        peer, client = (network.listening(member.name, port) for port in ("peer", "client"))
+        seeds = {"seeds": ",".join(map(str, peers))}
+        settings: dict[str, Any] = {
+            "cluster_name": "coterie-lab",
+            # With fixed tokens and no data to fetch, all members can start at once.
+            "num_tokens": 1,
+            "initial_token": str(2**64 // self.size * member.index - 2**62 * 3 // 2),
+            "auto_bootstrap": False,
+            "partitioner": "org.apache.cassandra.dht.Murmur3Partitioner",
+            "endpoint_snitch": "SimpleSnitch",
+            "seed_provider": [
+                {"class_name": "org.apache.cassandra.locator.SimpleSeedProvider", "parameters": [seeds]}
+            ],
+            "listen_address": peer.host,
+            "broadcast_address": peers[member.index].host,
+            "storage_port": peer.port,
+            "rpc_address": client.host,
+            "broadcast_rpc_address": member.address.host,
+            "native_transport_port": client.port,
+            "default_keyspace_rf": self.size,
+            "commitlog_sync": "batch",
+            "commitlog_total_space": "256MiB",
+            "auto_snapshot": False,
+        }
+        if self.site.options.user is not None:
+            settings["authenticator"] = "PasswordAuthenticator"
+        if (made := self.site.certificates) is not None:
+            settings["client_encryption_options"] = {
+                "enabled": True,
+                "require_client_auth": True,
+                "ssl_context_factory": {
+                    "class_name": "org.apache.cassandra.security.PEMBasedSslContextFactory"
+                },
+                "keystore": str(made.bundle(folder)),
+                "truststore": str(made.ca),
+            }
+        (folder / "cassandra.yaml").write_text(
+            json.dumps({**settings, **self.site.options.settings}, indent=1)
+        )
+        (folder / "logback.xml").write_text(_LOGBACK)
+
+    async def command(self, member: Member) -> list[str]:
+        folder, (agent,) = member.data.parent, self.binary.path.parent.glob("jars/jamm*.jar")
+        properties = {
+            "cassandra.config": (folder / "cassandra.yaml").as_uri(),
+            "cassandra.storagedir": member.data,
+            "cassandra.ring_delay_ms": 1000,
+            "cassandra.skip_wait_for_gossip_to_settle": 0,
+            "cassandra.superuser_setup_delay_ms": 0,
+            "cassandra-foreground": "yes",
+            "logback.configurationFile": folder / "logback.xml",
+            "java.net.preferIPv4Stack": "true",  # The proxies look up who calls among the IPv4 sockets.
+        }
+        return [
+            str(self.binary.path),
+            *("-Xms256m", "-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", f"-javaagent:{agent}"),
+            *(f"--add-opens={package}=ALL-UNNAMED" for package in _OPENED),
+            *(f"-D{name}={value}" for name, value in properties.items()),
+            "org.apache.cassandra.service.CassandraDaemon",
+        ]
+
+    async def check_ready(self, member: Member) -> None:
+        """Return if the log says that a member serves clients, and sees all that it can reach."""
+        since_start = member.log.read_text(errors="replace").rpartition("Configuration location")[2]
+        if "Starting listening for CQL clients" not in since_start or not await self._listens(member):
+            raise NotYet(f"{member.name} does not serve clients yet")
+        states = dict(re.findall(r"InetAddress \S*/(\S+) is now (\w+)", since_start))
+        network = self.site.network
+        for other in self.site.members:
+            address = str(await network.peer(None, other.name, "peer"))
+            if (
+                other is not member
+                and other.state == "running"
+                and network.connects(member.name, other.name)
+                and states.get(address) != "UP"
+            ):
+                raise NotYet(f"{member.name} does not see {other.name} yet")
+
+    async def _listens(self, member: Member) -> bool:
+        try:
+            _, writer = await asyncio.open_connection(*await self.site.network.admin(member.name, "client"))
+        except OSError:
+            return False
+        writer.close()
+        return True
+
+    async def finish(self) -> None:
+        if self.site.options.user is not None:
+            await asyncio.to_thread(self._add_user)
+
+    def _add_user(self) -> None:
+        """Log in as the superuser of every new cluster, who appears a moment after the start."""
+        from cassandra.cluster import NoHostAvailable
+
+        from coterie.engines.cassandra.config import CassandraConfig
+        from coterie.engines.cassandra.session import cluster_of
+
+        config, options = CassandraConfig.from_url(self.engine_url(self.site.members)), self.site.options
+        for _ in range(60):
+            with cluster_of(replace(config, user="cassandra", password="cassandra")) as cluster:  # noqa: S106
+                try:
+                    cluster.connect().execute(
+                        "CREATE ROLE %s WITH PASSWORD = %s AND LOGIN = true AND SUPERUSER = true",
+                        (options.user, options.password),
+                    )
+                except NoHostAvailable:
+                    time.sleep(1)
+                else:
+                    return
+        raise LabError("the user cannot be added: Cassandra refuses its own superuser")
+
+    async def find_leader(self, candidates: Sequence[Member]) -> Member:
+        raise LabError("Cassandra has no leader")
+
+    def engine_url(self, members: Sequence[Member]) -> str:
+        made = self.site.certificates
+        return f"{self.url(members)}?replicas={self.size}" + ("" if made is None else f"&{made.query()}")

@@ -1,0 +1,140 @@
+"""Injects the faults of a plan into a system, one after the other, and undoes them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from coterie.errors import CoterieError, Outcome, Unavailable
+from coterie._core.ports.background import wait_at_most
+from .plan import Fault
+from .systems.system import System
+
+__all__ = ["InjectedFault", "Nemesis"]
+
+_HEAL_ATTEMPTS = 2
+
+
+@dataclass(slots=True)
+class InjectedFault:
+    """A fault that was injected, or tried. Times are in seconds of the run."""
+
+    kind: str
+    member: int
+    leader: bool
+    """Whether the member was the leader."""
+    cut: str
+    start_s: float
+    end_s: float | None = None
+    """None while the fault lasts."""
+    happened: bool = False
+    """Whether it had, or may have had, an effect: only then does it excuse a violation."""
+    trouble: str = ""
+    """What went wrong when it was injected or undone."""
+
+    def __str__(self) -> str:
+        how = f" ({self.cut})" if self.cut else ""
+        return f"{self.kind}{how} of member {self.member}{', the leader' if self.leader else ''}"
+
+
+class Nemesis:
+    """Belongs to one run. `now` returns seconds of the run."""
+
+    def __init__(self, system: System, plan: Sequence[Fault], now: Callable[[], float]) -> None:
+        self._system = system
+        self._plan = plan
+        self._now = now
+        self._finishing = asyncio.Event()
+        self.injected: list[InjectedFault] = []
+
+    @property
+    def current(self) -> InjectedFault | None:
+        """The fault that lasts now."""
+        return self.injected[-1] if self.injected and self.injected[-1].end_s is None else None
+
+    async def run(self) -> None:
+        """Inject all faults, none before its time. One that fails is noted, and the next is tried."""
+        for fault in self._plan:
+            await wait_at_most(self._finishing, max(0.0, fault.at_s - self._now()))
+            if self._finishing.is_set():
+                return
+            injected = await self._aim(fault)
+            self.injected.append(injected)
+            try:
+                await self._inject(fault, injected)
+            except CoterieError as error:
+                injected.trouble = error.message.partition("\n")[0]
+                injected.happened |= error.outcome is Outcome.UNKNOWN
+            injected.end_s = self._now()
+
+    def finish(self) -> None:
+        """Have `run` undo the current fault and return: half a fault would be hard to heal."""
+        self._finishing.set()
+
+    async def heal(self) -> str:
+        """Undo all faults, and return what went wrong with that, or an empty string."""
+        current, trouble = self.current, ""
+        for _ in range(_HEAL_ATTEMPTS):  # the second starts a member that ended during the first
+            try:
+                await self._system.heal()
+            except CoterieError as error:
+                trouble = error.message
+            else:
+                trouble = ""
+                break
+        if current is not None:
+            current.end_s = self._now()
+        return trouble
+
+    async def _aim(self, fault: Fault) -> InjectedFault:
+        """Choose the member. Where no leader is found, any member that runs takes its place."""
+        system = self._system
+        leader = None
+        with suppress(CoterieError):
+            leader = await system.leader()
+        member = leader if fault.aim == "leader" else int(fault.aim) % system.size
+        if member is None:
+            member = next(filter(system.running, range(system.size)), 0)
+        return InjectedFault(fault.kind, member, member == leader, fault.cut, self._now())
+
+    async def _inject(self, fault: Fault, injected: InjectedFault) -> None:
+        system, member = self._system, injected.member
+        if fault.kind == "kill":
+            await system.kill(member)
+            injected.happened = True
+            await wait_at_most(self._finishing, fault.duration_s)
+            await system.start(member)
+        elif fault.kind == "restart":
+            await system.stop(member)
+            injected.happened = True
+            await system.start(member)
+        elif fault.kind == "pause":
+            await system.pause(member)
+            injected.happened = True
+            await wait_at_most(self._finishing, fault.duration_s)
+            await system.resume(member)
+        elif fault.kind == "partition":
+            await system.cut(member, fault.cut)
+            injected.happened = True
+            await wait_at_most(self._finishing, fault.duration_s)
+            await system.heal()
+        else:
+            await self._fail_over(fault, injected)
+
+    async def _fail_over(self, fault: Fault, injected: InjectedFault) -> None:
+        """Lose the primary as if its network failed, and promote a replica as an operator would.
+
+        Until the primary is killed it acknowledges writes that no replica has.
+        """
+        system, primary = self._system, injected.member
+        await system.cut(primary, "alone")
+        await wait_at_most(self._finishing, fault.duration_s)
+        await system.kill(primary)
+        replicas = [one for one in range(system.size) if one != primary and system.running(one)]
+        if not replicas:
+            raise Unavailable("no replica runs that could be promoted", outcome=Outcome.NOT_APPLIED)
+        injected.happened = True
+        await system.promote(replicas[0])
+        await system.heal()

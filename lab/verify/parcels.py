@@ -1,0 +1,74 @@
+"""The program of the workload `topics`: parcels that pass through two topics and two consumer groups."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import secrets
+from collections.abc import Sequence
+from contextlib import suppress
+from operator import itemgetter
+
+from coterie.services.resilience import Retry
+from coterie.errors import CoterieError, Outcome, Unavailable
+from coterie._core.node import App
+from coterie._core.state.strong import Transaction
+
+__all__ = ["WITH_IDS", "Parcels"]
+
+WITH_IDS = "ids"
+"""The parcels of a key that starts like this are published with ids, and so through the outbox."""
+_MARK = "mark-"
+_POLL_S, _POLLS = 0.05, 200
+
+
+class Parcels:
+    """Adds the topics to `app`. One group forwards each parcel; the next appends it to the list of its key.
+
+    Neither looks for duplicates, so the list shows whatever was lost, repeated or reordered on the way.
+    """
+
+    def __init__(self, app: App) -> None:
+        self._posted = app.topic("posted", tuple[str, str], key=itemgetter(0), partitions=3)
+        forwarded = app.topic("forwarded", tuple[str, str], key=itemgetter(0), partitions=3)
+        self._delivered = delivered = app.map("delivered", list[str])
+        retry = Retry(attempts=100, base_s=0.05, longest_s=0.5)
+
+        @self._posted.subscribe(group="forwarding", retry=retry)
+        async def forward(parcel: tuple[str, str], txn: Transaction) -> None:
+            await asyncio.sleep(random.choice((0.0, 0.0, 0.05)))  # noqa: S311 - so that faults hit handlers
+            if random.random() < 0.02:  # noqa: S311
+                raise RuntimeError("this attempt fails on purpose")
+            txn.publish(forwarded, parcel)
+
+        @forwarded.subscribe(group="delivery", retry=retry)
+        async def deliver(parcel: tuple[str, str], txn: Transaction) -> None:
+            key, name = parcel
+            txn.put(delivered, key, [*await txn.get(delivered, key, list[str]()), name])
+
+    async def publish(self, key: str, names: Sequence[str]) -> None:
+        """Publish parcels in their order. Those with ids are published twice, which must not show."""
+        if not key.startswith(WITH_IDS):
+            await self._posted.publish_many((key, name) for name in names)
+            return
+        for name in names:
+            with suppress(CoterieError):
+                await self._posted.publish((key, name), id=name)
+            try:
+                await self._posted.publish((key, name), id=name)
+            except CoterieError as error:
+                raise Unavailable(error.message, outcome=Outcome.UNKNOWN) from error
+
+    async def read(self, key: str) -> list[str]:
+        """Return the parcels of a key that were delivered so far."""
+        return [name for name in await self._delivered.get(key) or () if not name.startswith(_MARK)]
+
+    async def drain(self, key: str) -> list[str]:
+        """Send a mark after the parcels of a key, and read them once it has arrived."""
+        mark = _MARK + secrets.token_hex(8)
+        await self.publish(key, [mark])
+        for _ in range(_POLLS):
+            if mark in (await self._delivered.get(key) or ()):
+                return await self.read(key)
+            await asyncio.sleep(_POLL_S)
+        raise Unavailable("the consumers have not caught up", outcome=Outcome.NOT_APPLIED)

@@ -1,0 +1,82 @@
+"""The conformance suites on a server that runs already, and may hold somebody's data."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from functools import partial
+from itertools import count
+from typing import TypeVar
+
+from coterie._core.engines import find_storage
+from coterie.errors import CoterieError, InvalidArgument
+from coterie._core.kernel import read_all
+from coterie._core.kernel.commits import erase
+from coterie._core.node.engines import open_engine
+from coterie._core.ports import Engine, OpenEngine
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from ..conformance import LogSuite, Report, StoreSuite, log_fixture, run_suite, store_fixture
+from ..servers.registry import driver_of
+
+__all__ = ["Places"]
+
+F = TypeVar("F")
+
+
+class Places:
+    """New places on the server at `url`. The option `option` names them, and each name begins with `stem`."""
+
+    def __init__(self, url: str) -> None:
+        servers = find_storage(url).servers
+        if "://" not in url or not servers:
+            raise InvalidArgument(
+                "the conformance suites need the URL of a server",
+                hint="such as postgresql://user@host/database; for other engines, see docs/new-engine.md",
+            )
+        self.option: str = driver_of(next(iter(servers))).namespace
+        self.stem: str = f"conformance{secrets.token_hex(4)}n"
+        self._url, self._numbers = url, count()
+
+    async def run_suites(self, only: str = "") -> AsyncIterator[Report]:
+        """Yield a report for each port of the engine. `only` is a pattern for the names of checks."""
+        async with self._emptied() as (_, engine):
+            has_store, has_log = engine.store is not None, engine.log is not None
+        # The server may be far away, and has others to serve.
+        run = partial(run_suite, only=only, timeout_s=120, concurrency=2)
+        if has_store:
+            yield await run(StoreSuite(), partial(self._fixture, store_fixture))
+        if has_log:
+            yield await run(LogSuite(), partial(self._fixture, log_fixture))
+
+    @asynccontextmanager
+    async def _fixture(
+        self, make: Callable[[OpenEngine, str], AbstractAsyncContextManager[F]]
+    ) -> AsyncIterator[F]:
+        async with self._emptied() as (url, _), make(open_engine, url) as fixture:
+            yield fixture
+
+    @asynccontextmanager
+    async def _emptied(self) -> AsyncIterator[tuple[str, Engine]]:
+        """Open a new place, and delete its entries and topics at the end."""
+        server, _, query = self._url.partition("?")
+        others = [each for each in query.split("&") if each and each.partition("=")[0] != self.option]
+        url = f"{server}?{'&'.join([*others, f'{self.option}={self.stem}{next(self._numbers)}'])}"
+        engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
+        store, log = engine.store, engine.log
+        try:
+            if (store and (await store.scan("", limit=1)).entries) or (log and await log.topics()):
+                raise InvalidArgument(
+                    f"a new {self.option} of {engine.name} is not empty, and was left alone"
+                )
+            try:
+                yield url, engine
+            finally:
+                with suppress(CoterieError):  # What the check has found matters more.
+                    if store:
+                        await erase(store, [entry.key for entry in await read_all(store, "")])
+                    if log:
+                        for topic in await log.topics():
+                            await log.delete(topic)
+        finally:
+            await engine.close()

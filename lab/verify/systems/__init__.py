@@ -1,0 +1,64 @@
+"""The systems that can be verified, by the name of the engine or its URL."""
+
+from __future__ import annotations
+
+from coterie._core.engines import find_engine, find_storage, keeps_events, keeps_state, load
+from coterie.errors import InvalidArgument
+from coterie._core.ports import mask_url
+from ..config import VerifyConfig
+from .laboratory import LabSystem
+from .nodes import NodeSystem
+from .pair import PairSystem
+from .running import RunningSystem
+from .system import System
+
+__all__ = ["System", "system_for"]
+
+
+def system_for(config: VerifyConfig) -> System:
+    """Return the system that a run is about, which starts when it is entered.
+
+    Raises `InvalidConfiguration` for an unknown engine, `InvalidArgument` for settings of one that
+    runs already, `LabError` for a program that is not installed.
+    """
+    names = [config.engine] if ":" in config.engine else config.engine.split("+")
+    if names == [(first := find_engine(names[0])).name] and first.open_rows:
+        return _in_the_lab(first.name, config)
+    state, events = keeps_state(find_storage(names[0])), keeps_events(find_storage(names[-1]))
+    if len(names) == 1:
+        system = _engine_for(config.engine, config)
+    elif len(names) > 2 or not state or not events:
+        raise InvalidArgument(
+            f"{config.engine!r} is not an engine for state followed by one for events",
+            hint="for instance postgres+kafka",
+        )
+    elif config.settings:
+        raise InvalidArgument("settings are for one engine, and there are two", hint="verify each by itself")
+    else:
+        system = PairSystem(*(_engine_for(name, config) for name in names))
+    topics = events and "topics" in config.workloads
+    return (
+        NodeSystem(system, topics=topics) if state and (topics or "workflows" in config.workloads) else system
+    )
+
+
+def _engine_for(name: str, config: VerifyConfig) -> System:
+    engine = find_storage(name)
+    if engine.system:
+        system: System = load(engine, engine.system)(name, members=config.members, settings=config.settings)
+        return system
+    if ":" in name:
+        if config.settings:
+            raise InvalidArgument(f"{mask_url(name)} runs already, so its settings are what they are")
+        return RunningSystem(name)
+    return _in_the_lab(name, config)
+
+
+def _in_the_lab(name: str, config: VerifyConfig) -> System:
+    cuts = {"partition", "failover"} & set(config.faults)
+    return LabSystem(
+        name,
+        members=config.members,
+        network="proxy" if cuts else "direct",
+        settings=config.settings,
+    )

@@ -1,0 +1,60 @@
+"""Transactions that append to lists and read them: the lists show in which order all happened."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator, Sequence
+from itertools import count
+
+from coterie.testing.history import Interval
+from ..target import MicroOperation, Target
+from ..workload import Action, Client, Promise, Workload, distinct
+
+__all__ = ["APPEND"]
+
+_LEVELS = ("strict serializable", "serializable", "snapshot isolation", "read committed")
+"""The isolation levels, the strongest first."""
+_ACTIONS_A_LIST = 25
+"""After this many transactions a client goes on to new lists, since each read returns a whole one."""
+_LISTS = 3
+_READS_AT_ONCE = 64
+
+
+def _actions(rng: random.Random, client: int) -> Iterator[Action]:
+    for number in count():
+        age = number // _ACTIONS_A_LIST
+        steps: list[MicroOperation] = []
+        for place in range(rng.randint(1, 4)):
+            key = f"{age}.{rng.randrange(_LISTS)}"
+            if rng.random() < 0.5:
+                steps.append(("append", key, distinct(client, number * 4 + place)))
+            else:
+                steps.append(("r", key, None))
+        yield Action("txn", value=steps)
+
+
+def _closing(begun: Sequence[Action]) -> list[Action]:
+    keys = sorted({key for action in begun for _, key, _ in action.value})
+    pieces = [keys[start : start + _READS_AT_ONCE] for start in range(0, len(keys), _READS_AT_ONCE)]
+    return [Action("txn", value=[("r", key, None) for key in piece]) for piece in pieces]
+
+
+async def _perform(client: Client, action: Action, target: Target) -> None:
+    await client.record(action, lambda: target.transact(action.value))
+
+
+def _has(txn: Interval, kind: str) -> bool:
+    return any(step[0] == kind for step in txn.result)
+
+
+APPEND = Workload(
+    name="append",
+    actions=_actions,
+    closing=_closing,
+    perform=_perform,
+    promises=tuple(
+        Promise(name=level, model="append", options={"isolation": level.replace(" ", "-")})
+        for level in _LEVELS
+    ),
+    evidence={"append": lambda op: _has(op, "append"), "read": lambda op: _has(op, "r")},
+)

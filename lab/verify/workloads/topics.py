@@ -1,0 +1,52 @@
+"""Topics: events for consumer groups on nodes that are killed and paused, as the engine is."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator, Sequence
+from itertools import count
+
+from coterie.errors import Outcome, Unavailable
+from ..parcels import WITH_IDS
+from ..target import Target
+from ..workload import Action, Client, Promise, Workload, distinct
+
+__all__ = ["TOPICS"]
+
+_ACTIONS_PER_KEY = 200
+"""Keys change over time, so that their lists stay short."""
+
+
+def _actions(rng: random.Random, client: int) -> Iterator[Action]:
+    for number in count():
+        route = rng.choice(("direct", WITH_IDS))
+        key = f"{route}-{number // _ACTIONS_PER_KEY}-{rng.randrange(6)}"
+        size = 1 if route == WITH_IDS else rng.randint(1, 3)
+        yield Action("publish", key, [f"{distinct(client, number)}.{place}" for place in range(size)])
+        if rng.random() < 0.2:
+            yield Action("read", key)
+
+
+def _closing(begun: Sequence[Action]) -> list[Action]:
+    return [Action("drain", key) for key in sorted({action.key for action in begun})]
+
+
+async def _perform(client: Client, action: Action, target: Target) -> None:
+    parcels = target.parcels
+    if parcels is None:
+        raise Unavailable("there are no nodes", outcome=Outcome.NOT_APPLIED)
+    if action.f == "publish":
+        await client.record(action, lambda: parcels.publish(action.key, action.value))
+    else:
+        read = parcels.drain if action.f == "drain" else parcels.read
+        await client.record(action, lambda: read(action.key))
+
+
+TOPICS = Workload(
+    name="topics",
+    actions=_actions,
+    closing=_closing,
+    perform=_perform,
+    promises=(Promise(name="each acknowledged event takes effect once, in order", model="topic"),),
+    evidence={"publish": lambda op: op.f == "publish", "read": lambda op: op.f == "read"},
+)

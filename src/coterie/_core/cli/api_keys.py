@@ -1,0 +1,117 @@
+"""`coterie security api-keys` and `coterie security login`: the credentials of programs and of people."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from ..errors import InvalidArgument
+from ..gateway.admin.registry import Cli
+from ..kernel import Runtime, checked_name
+from ..kernel.membership import MembershipBlock
+from ..node import App
+from ..ports.context import Principal
+from ..security.api_keys import ApiKeys
+from coterie.access.permissions import VIEWER, Permissions
+from .generator import Program, command
+from .options import no_node
+from .output import pick, print_json, print_rows
+
+__all__ = ["Roles", "checked_roles", "create", "list_keys", "login", "revoke"]
+
+
+Roles = Annotated[tuple[str, ...], Cli("--role", help="A role that its credential carries. Repeatable.")]
+_KeyId = Annotated[str, Cli(parse=lambda text: text.removeprefix("ck_")[:16])]
+"""Somebody may give the whole key, which must stay out of the log."""
+_Sessions = Annotated[bool, Cli(help="Work on browser sessions instead of API keys.")]
+
+
+def checked_roles(app: App, names: tuple[str, ...]) -> tuple[str, ...]:
+    """Return `names`; raise `InvalidArgument` unless the app has such roles."""
+    known = Permissions(app).roles
+    if unknown := set(names) - known.keys():
+        raise InvalidArgument(f"there is no role {min(unknown)!r}", hint=f"there are: {', '.join(known)}")
+    return names
+
+
+@command("security api-keys create")
+def create(
+    program: Program,
+    name: str,
+    *,
+    roles: Roles = (),
+    days: Annotated[int, Meta(ge=1, le=3660)] = 90,
+) -> None:
+    """Print a new key for the principal service:NAME. It cannot be shown again.
+
+    Options:
+        --days: Its lifetime.
+
+    Examples:
+        coterie security api-keys create shop:app billing --role clerk --days 30
+    """
+    who = Principal("service", checked_name("a key", name), roles=checked_roles(program.app, roles))
+    key = program.run(lambda runtime: ApiKeys(runtime).create(who, days * 86400))
+    program.report(key, id=key.split("_")[1], key=key)
+
+
+@command("security api-keys list")
+def list_keys(program: Program, *, sessions: _Sessions = False) -> None:
+    """List the keys. Times are UTC; the last use may be an hour behind.
+
+    Examples:
+        coterie security api-keys shop:app
+    """
+    keys = program.run(lambda runtime: ApiKeys(runtime, "session" if sessions else "API key").all())
+    if program.json:
+        print_json(
+            [
+                pick(key, "id created expires last_used") | msgspec.structs.asdict(key.principal)
+                for key in keys
+            ]
+        )
+        return
+    rows = []
+    for key in keys:
+        who = {"principal": key.principal, "roles": list(key.principal.roles)}
+        rows.append({"id": key.id, **who, "expires": key.expires, "last_used": key.last_used or None})
+    print_rows(rows, "There are no sessions." if sessions else "There are no keys.")
+
+
+@command("security api-keys revoke")
+def revoke(program: Program, id: _KeyId, *, sessions: _Sessions = False) -> None:  # noqa: A002
+    """Revoke a key. All nodes refuse it from the next request on.
+
+    Examples:
+        coterie security api-keys revoke shop:app 3f9c2a7d1e6b8045
+    """
+    program.run(lambda runtime: ApiKeys(runtime, "session" if sessions else "API key").revoke(id))
+    program.report(f"revoked {id}", revoked=id)
+
+
+@command("security login")
+def login(program: Program, name: str, *, roles: Roles = (), url: str = "") -> None:
+    """Print a link that logs a browser in as user:NAME. It works once, within ten minutes.
+
+    Nodes accept it if coterie.toml has login = true in [gateway]. The user may see the gateway's pages.
+    The console needs --role coterie-observer to look, or --role coterie-operator to act.
+
+    Options:
+        --url: Where browsers reach the gateway; by default, the address of a node.
+
+    Examples:
+        coterie security login shop:app ada
+        coterie security login shop:app ada --role clerk --url https://shop.example
+    """
+    who = Principal("user", name, roles=(VIEWER.name, *checked_roles(program.app, roles)))
+
+    async def create_link(runtime: Runtime) -> str:
+        base = url or next((each.http for each in runtime.block(MembershipBlock).members if each.http), "")
+        if not base:
+            raise no_node(program.app, program.config, program.target)
+        return f"{base.rstrip('/')}/login#{await ApiKeys(runtime, 'login link').create(who, 600)}"
+
+    link = program.run(create_link)
+    program.report(link, link=link)

@@ -1,0 +1,621 @@
+"""The rules of `coterie doctor`: functions from facts to findings. No I/O."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from shlex import quote
+from statistics import median_high
+from typing import get_args
+
+import msgspec
+
+from ...kernel.outcomes import OUTAGE_LOGGER
+from coterie.replicated.edge.registry import EdgeRecord
+from coterie.events.facts import GroupFacts
+from ...kernel import PolicyEventKind
+from ...kernel.detection.health import DEATHS_S, Health
+from ...kernel.executions import MANY_OUTAGES
+from ...kernel.members import MemberState
+from ...kernel.membership import Member
+from ...kernel.telemetry.failures import RECENT_S, Failing
+from ...kernel.telemetry.logs import ErrorGroup, redact
+from ...ports import Durability, StoreGuarantees
+from coterie.ledger import LedgerStatus
+from ...state.coordination.inspection import Queue, deadlocks
+from coterie.two_phase.coordinator import GlobalTransaction
+from coterie.actors.records import UNFINISHED
+from ...work.schedules.inspection import ScheduleState
+from ...work.schedules.machine import MAX_PARKED
+from ...work.tables.binding import StuckRow
+from ...work.workflows.queues import DEFAULT
+from ...work.workflows.records import Head
+from coterie.actors.admin import ReminderSummary
+from .backlogs import Backlog
+from .checks import CHECKS, EXPLAINS, Area, Urgency
+from .facts import NodeFacts
+from coterie.replicated.admin import Replication
+from .text import counted, listed, span
+
+__all__ = ["LAG_S", "MAX_COUNTED", "Facts", "Finding", "diagnose", "finding"]
+
+LAG_S = 60.0
+MAX_COUNTED = 100
+"""Parked runs and dead letters have to be read to be counted."""
+_CLOCKS_S = 1.0
+_MIXED_S = 86400.0
+_HELD_S = 3600.0
+_IN_DOUBT_S = 60.0
+_EDGE_EXPIRY_S = 35 * 86400.0
+"""The doctor warns this long before a credential expires, so that an edge can go offline for a month."""
+_OFTEN = 3
+"""A node that dies so many times is in a crash loop. One that is away so many times flaps."""
+_MAX_ALIKE = 5
+_STALLED_S = 600.0
+_FEWEST_CALLS = 3
+"""Fewer failed calls are not a pattern. An undeclared error among them is a finding by itself."""
+_AFTERMATH_S = 10.0
+"""For how long after the end of a fault work may still fail because of it."""
+_FAILING = {
+    "method": ("calls_failing", "calls to"),
+    "workflow": ("runs_failing", "runs of"),
+    "topic": ("publishes_failing", "attempts to publish to"),
+}
+_FULL = {
+    "has no disk space left": "disk of .* is full|no space left|space exceeded|insufficient.* resources|"
+    "maximum bytes exceeded|resource limits exceeded",
+    "has no connection to spare": "too many (clients|connections)|connection slots|max number of clients|"
+    "no more connections|maximum.* connections exceeded",
+    "is out of memory": "out of memory",
+}
+"""How the servers of the engines say that they are full."""
+
+
+class Finding(msgspec.Struct, frozen=True, kw_only=True):
+    """One thing that is wrong."""
+
+    check: str
+    urgency: Urgency
+    area: Area
+    summary: str
+    consequence: str
+    command: str
+    """The first `TARGET` in it stands for the program."""
+    subjects: tuple[str, ...]
+    """The nodes, runs, methods, topic, lock, schedule or error groups that it is about."""
+    symptoms: tuple[Finding, ...] = ()
+    """The findings that this one explains."""
+
+
+@dataclass
+class Facts:
+    """What the nodes and the engine said at about `now`, in seconds since 1970."""
+
+    now: float
+    members: list[Member]
+    engines: dict[str, Durability]
+    unreachable: str = ""
+    """Why the doctor itself cannot connect to the engine."""
+    unwritable: str = ""
+    """Why it cannot write there."""
+    outgrown: StoreGuarantees | None = None
+    """The guarantees of the Store, if it has more keys than it carries well."""
+    nodes: dict[Member, NodeFacts] = field(default_factory=dict)
+    silent: dict[Member, str] = field(default_factory=dict)
+    health: dict[Member, Health] = field(default_factory=dict)
+    alive: set[str] = field(default_factory=set)
+    """The ids of nodes that have lost their lease, and still answer."""
+    clocks: dict[str, tuple[float, float]] = field(default_factory=dict)
+    """By how many seconds each node's clock is ahead, at least and at most; the bounds of NTP (RFC 5905)."""
+    errors: list[ErrorGroup] = field(default_factory=list)
+    locks: list[Queue] = field(default_factory=list)
+    schedules: list[ScheduleState] = field(default_factory=list)
+    parked: list[Head] = field(default_factory=list)
+    unserved: list[Head] = field(default_factory=list)
+    """Runs that are due, in a queue that no node serves."""
+    backlogs: list[Backlog] = field(default_factory=list)
+    outboxes: dict[str, tuple[list[StuckRow], str | None]] = field(default_factory=dict)
+    """By database, the rows that cannot be applied, and the subject of one that nobody takes."""
+    reminders: list[ReminderSummary] = field(default_factory=list)
+    """Those that fail or are parked."""
+    transactions: dict[str, GlobalTransaction] = field(default_factory=dict)
+    dead_letters: dict[str, list[tuple[str, str]]] = field(default_factory=dict)
+    """The group and the error of each, by topic."""
+    groups: list[tuple[str, GroupFacts, int]] = field(default_factory=list)
+    """Each group with its topic, and by how many events its lag grew between two looks."""
+    ledgers: list[LedgerStatus] = field(default_factory=list)
+    replication: Replication | None = None
+    edges: list[EdgeRecord] = field(default_factory=list)
+    unread: dict[str, str] = field(default_factory=dict)
+    """What could not be read, and why."""
+
+    @property
+    def failing(self) -> list[tuple[str, Failing]]:
+        """What fails on the nodes that serve, with their names. The latest failure comes first."""
+        serving = ((m.name, health) for m, health in self.health.items() if m.state is MemberState.SERVING)
+        found = [(name, each) for name, health in serving for each in health.failing]
+        return sorted(found, key=lambda row: row[1].ago_s)
+
+
+def finding(check: str, summary: str, *subjects: str, **words: object) -> Finding:
+    """Return a finding of `check`. `subjects` and `words` fill in its command, quoted for a shell."""
+    known = CHECKS[check]
+    return Finding(
+        check=check,
+        urgency=known.urgency,
+        area=known.area,
+        summary=redact(summary, 600).rstrip(".") + ".",
+        consequence=known.consequence,
+        command=known.command.format(*_arguments(subjects), **{k: quote(str(v)) for k, v in words.items()}),
+        subjects=subjects,
+    )
+
+
+def diagnose(facts: Facts) -> list[Finding]:
+    """Return what is wrong, most urgent first, with symptoms under their causes.
+
+    Each check gives at most five findings.
+    """
+    found = defaultdict[str, list[Finding]](list)
+    for rule in _RULES:
+        for each in rule(facts):
+            found[each.check].append(each)
+    for check in EXPLAINS:
+        found[check] = [_with_symptoms(cause, found, facts) for cause in found[check]]
+    for check in ("engine_slow", "node_slow"):  # What is slow is no problem unless something fails.
+        found[check] = [each for each in found[check] if each.symptoms]
+    return sorted((each for check in CHECKS for each in _few(found[check])), key=_rank)
+
+
+def _rank(each: Finding) -> int:
+    return get_args(Urgency).index(each.urgency)
+
+
+def _few(alike: list[Finding]) -> list[Finding]:
+    if not (more := len(alike[_MAX_ALIKE:])):
+        return alike
+    *first, last = alike[:_MAX_ALIKE]
+    return [
+        *first,
+        msgspec.structs.replace(last, summary=f"{last.summary} There are {more:,} more like this."),
+    ]
+
+
+def _with_symptoms(cause: Finding, found: defaultdict[str, list[Finding]], facts: Facts) -> Finding:
+    """Move what `cause` explains from `found` under it. While it lasts, it is as urgent as any of that."""
+    symptoms: list[Finding] = []
+    for check in filter(EXPLAINS[cause.check].__contains__, CHECKS):
+        explained = [each for each in found[check] if _explains(cause, each, facts)]
+        found[check] = [each for each in found[check] if each not in explained]
+        symptoms += _few(explained)
+    worst = cause if _over_for_s(cause, facts) else min((cause, *symptoms), key=_rank)
+    return msgspec.structs.replace(cause, urgency=worst.urgency, symptoms=tuple(symptoms))
+
+
+def _explains(cause: Finding, symptom: Finding, facts: Facts) -> bool:
+    if cause.check == "calls_failing":  # A policy is that of a method, or of its whole service.
+        return f"{cause.subjects[0]}.".startswith(f"{symptom.subjects[0]}.")
+    if cause.check == "engine_unreachable" and facts.unreachable and not cause.subjects:
+        return False  # The nodes reach it.
+    if symptom.check == "node_flapping":  # It must be the same node, at the same time.
+        is_same = not cause.subjects or symptom.subjects[0] in cause.subjects
+        return is_same and _over_for_s(symptom, facts) >= _over_for_s(cause, facts) - _AFTERMATH_S
+    # No outage explains a `KeyError`, or a failure long after its end.
+    return all(
+        each.outage and each.ago_s >= _over_for_s(cause, facts) - _AFTERMATH_S
+        for _, each in facts.failing
+        if (_FAILING[each.kind][0], each.name) == (symptom.check, *symptom.subjects)
+    )
+
+
+def _over_for_s(cause: Finding, facts: Facts) -> float:
+    """Return how long ago a cause has stopped making work fail; 0 if it has not."""
+    health = facts.health.values()
+    if cause.check == "engine_was_away":
+        return min(each.absence.ago_s for each in health if each.absence)
+    if cause.check in {"crash_loop", "node_dead", "node_restarted"}:
+        return min(death.ago_s for each in health for death in each.deaths if death.name in cause.subjects)
+    if cause.check in {"link_flapping", "node_flapping"}:
+        ids = {member.id for member in facts.members if member.name in cause.subjects}
+        noticed = ([*each.silences, *((death.id, death.ago_s) for death in each.deaths)] for each in health)
+        ages = ([ago_s for id_, ago_s in each if id_ in ids] for each in noticed)
+        return median_high(min(each) for each in ages if each)  # One that is cut off now suspects it anew.
+    return 0.0
+
+
+def _outcomes(facts: Facts) -> Iterator[Finding]:
+    by_work = defaultdict[tuple[str, str], dict[str, Failing]](dict)
+    for node, each in facts.failing:
+        by_work[each.kind, each.name][node] = each
+    for (kind, name), by_node in sorted(by_work.items()):
+        (check, what), parts = _FAILING[kind], list(by_node.values())
+        failed, count = sum(each.failed for each in parts), sum(each.count for each in parts)
+        # Among many nodes, there are always some on which a rare failure has just occurred.
+        if kind != "method" or failed >= max(_FEWEST_CALLS, len(facts.health) / 4):
+            summary = f"{failed:,} of the last {count:,} {what} {name} failed on {listed(by_node)}"
+            last = f"The latest, {span(parts[0].ago_s)} ago: {parts[0].error}"
+            found = finding(check, f"{summary}. {last}", name, name=name)
+            is_down = failed >= _FEWEST_CALLS and 2 * failed > count
+            yield msgspec.structs.replace(found, urgency="critical") if is_down else found
+
+
+def _obstacles(facts: Facts) -> Iterator[Finding]:
+    said = [facts.unreachable, facts.unwritable, *(health.probe.engine for health in facts.health.values())]
+    said += [each.absence.error for each in facts.health.values() if each.absence and each.probe.engine]
+    said += [each.error for _, each in facts.failing if each.outage]
+    said += [each.refused for each in facts.health.values()]
+    for lack, words in _FULL.items():
+        if error := next((each for each in said if re.search(words, each, re.IGNORECASE)), ""):
+            yield finding("engine_full", f"The engine {lack}: {error}")
+    if locked := re.search(r"the table \S+ is locked by the process \d+", "\n".join(said)):
+        yield finding("engine_locked", f"The engine waits: {locked[0]}")
+
+
+def _slowness(facts: Facts) -> Iterator[Finding]:
+    took = defaultdict[str, dict[str, float]](dict)
+    for asker, health in facts.health.items():
+        for id_, seconds in health.probe.slow.items():
+            took[id_][asker.name] = seconds
+    names = {"": "The engine"} | {member.id: member.name for member in facts.members}
+    # A node with slow links finds all others slow. The one that most complain of gets the symptoms.
+    for id_ in sorted(filter(took.__contains__, names), key=lambda each: -len(took[each])):
+        summary = f"{names[id_]} takes {span(max(took[id_].values()))} to answer {listed(took[id_])}"
+        yield finding("node_slow", summary, names[id_]) if id_ else finding("engine_slow", summary)
+
+
+def _engine(facts: Facts) -> Iterator[Finding]:
+    cut = {m.name: health.probe.engine for m, health in facts.health.items() if health.probe.engine}
+    if facts.unreachable:
+        who = f"This machine cannot reach the engine{f', nor can {listed(cut)}' if cut else ''}"
+        yield finding("engine_unreachable", f"{who}: {facts.unreachable}", *sorted(cut))
+    elif cut:
+        summary = f"{listed(cut)} cannot reach the engine: {cut[min(cut)]}"
+        yield finding("engine_unreachable", summary, *sorted(cut))
+    elif facts.unwritable:
+        summary = f"The engine takes no writes: {facts.unwritable.rstrip('.')}"
+        yield finding("engine_unreachable", f"{summary}. Its disk may be full, or a table locked")
+    if away := {m.name: health.absence for m, health in facts.health.items() if health.absence}:
+        longest = max(away.values(), key=lambda each: each.lasted_s)
+        when = f"for at least {span(longest.lasted_s)}, until {span(longest.ago_s)} ago"
+        yield finding(
+            "engine_was_away", f"{listed(away)} had no engine {when}: {longest.error}", *sorted(away)
+        )
+    if facts.unread:
+        yield finding(
+            "unchecked", f"The doctor could not read {listed(facts.unread)}: {min(facts.unread.values())}"
+        )
+    if (small := facts.outgrown) is not None:
+        summary = f"The engine {small.engine} has more than the {small.max_keys:,} keys that it carries well"
+        yield finding("store_outgrown", summary, small.engine)
+    for engine, durability in facts.engines.items():
+        if durability < Durability.POWER_LOSS:
+            loses = "a crash" if durability is Durability.NONE else "a power loss"
+            summary = f"The engine {engine} does not sync writes to disk, so {loses} can lose them"
+            yield finding("engine_without_sync", summary, engine)
+
+
+def _ledgers(facts: Facts) -> Iterator[Finding]:
+    for each in facts.ledgers:
+        if each.alarm:
+            yield finding(
+                "ledger_alarm", f"The ledger {each.name} is no longer sealed: {each.alarm}", each.name
+            )
+        elif each.waits_since is not None and (waited_s := facts.now - each.waits_since) >= LAG_S:
+            summary = f"The ledger {each.name} has waited for its witnesses for {span(waited_s)}"
+            yield finding("ledger_unsealed", summary, each.name)
+
+
+def _nodes(facts: Facts) -> Iterator[Finding]:
+    silent = {m.name: why for m, why in facts.silent.items() if m.state is not MemberState.DRAINING}
+    if not facts.members and not facts.unreachable:
+        yield finding("no_nodes", "No node is running")
+    elif silent:
+        summary = f"There is no answer from {listed(silent)}: {silent[min(silent)]}"
+        yield finding("node_silent" if facts.nodes else "all_silent", summary, *silent)
+    views = {m.name: view for m, node in facts.nodes.items() if (view := node.detection) is not None}
+    for member, node in facts.nodes.items():
+        name = member.name
+        if reasons := [each for each in node.reasons if "draining" not in each]:
+            yield finding("node_not_ready", f"{name} is not ready: {'; '.join(reasons)}", name)
+        if cut := [other.name for other, health in facts.health.items() if member.id in health.probe.peers]:
+            yield finding("partition", f"{listed(cut)} cannot reach {name} at {member.address}", name)
+        elif member.unreachable:
+            summary = f"Other hosts cannot reach {name} at {member.address}: {member.unreachable}"
+            yield finding("partition", summary, name)
+        elif doubters := [other for other, view in views.items() if member.id in view.suspects]:
+            yield finding("node_suspected", f"{name} answers, but is suspected by {listed(doubters)}", name)
+
+
+def _deaths(facts: Facts) -> Iterator[Finding]:
+    deaths = {death.id: death for health in facts.health.values() for death in health.deaths}.values()
+    running = {member.name for member in facts.members}
+    alive = {death.name for death in deaths if death.id in facts.alive}
+    alive |= {
+        each.name for each in (facts.replication.nodes if facts.replication else ()) if each.state == "up"
+    }
+    flapping = {each.subjects[0]: each for each in _flapping(facts)}
+    yield from flapping.values() or _flapping_links(facts)
+    for name, count in sorted(Counter(death.name for death in deaths).items()):
+        ago = span(min(death.ago_s for death in deaths if death.name == name))
+        if count >= _OFTEN:
+            yield finding("crash_loop", f"{name} has died {count} times within {span(DEATHS_S)}", name)
+        elif name in flapping:
+            continue
+        elif name in running:
+            yield finding("node_restarted", f"{name} died or lost its lease {ago} ago, and is back", name)
+        elif name in alive:
+            yield finding(
+                "engine_unreachable", f"{name} lost its lease {ago} ago, but is still running", name
+            )
+        else:
+            yield finding(
+                "node_dead", f"{name} died or lost its lease {ago} ago, and is not back", name, name=name
+            )
+
+
+def _flapping(facts: Facts) -> Iterator[Finding]:
+    """Find the nodes that come back without a restart, and so under the same id, again and again."""
+    lost, doubters = Counter[str](), _doubters(facts)
+    for health in facts.health.values():
+        # For no longer than an absence of the engine is remembered, which would explain it.
+        lost |= Counter(death.id for death in health.deaths if death.ago_s < RECENT_S)
+    for member in facts.members:
+        if lost[member.id] >= _OFTEN:
+            summary = f"{member.name} has lost its lease {lost[member.id]} times within {span(RECENT_S)}"
+            yield finding("node_flapping", summary, member.name)
+        elif 2 * len(doubters[member.id]) > len(facts.health):  # Those who are cut off suspect all others.
+            summary = f"Again and again, {member.name} has not answered {listed(doubters[member.id])}"
+            yield finding("node_flapping", summary, member.name)
+
+
+def _flapping_links(facts: Facts) -> Iterator[Finding]:
+    """Find the nodes that keep losing each other, as the two halves of a cluster may."""
+    doubters = _doubters(facts)
+    doubts = {(member.name, other) for member in facts.members for other in doubters[member.id]}
+    if names := sorted({name for name, other in doubts if (other, name) in doubts}):
+        yield finding("link_flapping", f"Again and again, {listed(names)} have lost each other", *names)
+
+
+def _doubters(facts: Facts) -> defaultdict[str, list[str]]:
+    """Return, by the id of a node, the names of those that it has often not answered."""
+    doubters = defaultdict[str, list[str]](list)
+    for observer, health in facts.health.items():
+        for id_, count in Counter(id_ for id_, _ in health.silences).items():
+            if count >= _OFTEN:
+                doubters[id_].append(observer.name)
+    return doubters
+
+
+def _clocks(facts: Facts) -> Iterator[Finding]:
+    if facts.clocks:
+        lowest, ahead = max((low, name) for name, (low, _) in facts.clocks.items())
+        highest, behind = min((high, name) for name, (_, high) in facts.clocks.items())
+        if lowest - highest > _CLOCKS_S:  # A slow answer widens the bounds, so it cannot cause a finding.
+            summary = f"The clock of {ahead} is {span(lowest - highest)} ahead of that of {behind}"
+            yield finding("clocks_apart", summary, ahead, behind)
+
+
+def _versions(facts: Facts) -> Iterator[Finding]:
+    parts = defaultdict[str, dict[object, list[Member]]](dict)
+    for member in sorted(facts.members, key=lambda each: each.started):
+        versions: dict[str, object] = {"Coterie": member.version}
+        versions |= {f"the topic {topic}": fingerprint for topic, fingerprint in member.schemas}
+        versions |= {each.partition("@")[0]: each for each in sorted(member.workflows)}
+        for part, version in versions.items():
+            parts[part].setdefault(version, []).append(member)
+    for part, by_version in parts.items():
+        oldest, *newer = by_version.values()
+        if newer and (mixed_s := facts.now - newer[0][0].started) >= _MIXED_S:
+            names = [member.name for member in oldest]
+            summary = f"Nodes have run different versions of {part} for {span(mixed_s)}"
+            yield finding("mixed_versions", f"{summary}; the earlier one is on {listed(names)}", *names)
+            return
+
+
+def _security(facts: Facts) -> Iterator[Finding]:
+    for member, node in facts.nodes.items():
+        if warning := (tls := node.blocks.get("tls", {})).get("warning"):
+            summary = f"The certificate of {member.name} expires at {tls.get('expires')}: {warning}"
+            yield finding("certificate", summary, member.name)
+
+
+def _policies(facts: Facts) -> Iterator[Finding]:
+    addresses = {"", *(member.address for member in facts.members)}  # Breakers of dead nodes never close.
+    for kind, check, summary in (
+        (PolicyEventKind.BUDGET_SPENT, "retry_budget", "Calls to {} used up their retry budget on {}"),
+        (PolicyEventKind.SHED, "overload", "Calls to {} were refused because of overload on {}"),
+        (PolicyEventKind.OPEN, "breaker_open", "The circuit breaker for {} is open on {}"),
+    ):
+        nodes = defaultdict[str, set[str]](set)
+        for member, health in facts.health.items():
+            for event in health.policies:
+                if event.kind is kind and event.target in addresses:
+                    nodes[event.name].add(member.name)
+        for name in sorted(nodes):
+            yield finding(check, summary.format(name, listed(nodes[name])), name)
+
+
+def _locks(facts: Facts) -> Iterator[Finding]:
+    for deadlock in deadlocks(facts.locks):
+        queue = deadlock.cycle[0][1]
+        yield finding(
+            "deadlock",
+            f"There is a deadlock: {deadlock}",
+            queue.name,
+            kind=queue.kind,
+            token=queue.holders[0].version,
+        )
+    for queue in facts.locks:
+        if queue.kind == "election" or not (holders := queue.holders):  # Leaders are meant to stay.
+            continue
+        # A request only says when it was made, so the time includes its wait.
+        if (held_s := facts.now - holders[0].request.since) >= _HELD_S:
+            waiting = counted(len(queue.requests) - len(holders), "task")
+            summary = f"{holders[0]} still holds the {queue} after {span(held_s)}, with {waiting} waiting"
+            yield finding("lock_held", summary, queue.name, kind=queue.kind, token=holders[0].version)
+
+
+def _schedules(facts: Facts) -> Iterator[Finding]:
+    for state in facts.schedules:
+        if parked := state.parked:
+            full = ", and begins no further one" if len(parked) >= MAX_PARKED else ""
+            summary = f"The schedule {state.schedule.name} has {counted(len(parked), 'parked tick')}{full}"
+            yield finding(
+                "parked_ticks", f"{summary}: {parked[0].error}", state.schedule.name, tick=parked[0].tick
+            )
+        if state.record and (last := state.record.failed):
+            why = last.error or "its node died"
+            summary = f"The last run of the schedule {state.schedule.name} failed: {why}"
+            yield finding("schedule_failed", summary, state.schedule.name)
+
+
+def _workflows(facts: Facts) -> Iterator[Finding]:
+    if facts.parked:
+        first, count = facts.parked[0], len(facts.parked)
+        many = f"{_at_least(count, 'run')} are parked, among them {first.path}"
+        summary = f"{many if count > 1 else f'The run {first.path} is parked'}: {first.error}"
+        yield finding("parked_workflows", summary, *(head.path for head in facts.parked))
+    for queue in sorted({head.queue or DEFAULT for head in facts.unserved}):
+        paths = [head.path for head in facts.unserved if (head.queue or DEFAULT) == queue]
+        summary = f"No node serves the queue {queue}, with {_at_least(len(paths), 'run')} such as {paths[0]}"
+        yield finding("queue_unserved", summary, *paths, queue=queue)
+
+
+def _backlogs(facts: Facts) -> Iterator[Finding]:
+    stalled = set[str]()
+    for queue, head, count, waited_s, still_s in sorted(facts.backlogs, key=lambda each: -each.waited_s):
+        serving = [m for m in facts.members if not m.queues or (head.queue or DEFAULT) in m.queues]
+        waiting = f"{head.path} has waited for {span(waited_s)}, as the first of {_at_least(count, 'run')}"
+        if facts.members and not serving:
+            continue  # That is `queue_unserved`.
+        if serving and all(head.workflow not in each.workflows for each in serving):
+            yield finding("runs_not_taken", f"No node has the code of {head.title}: {waiting}", head.path)
+        elif waited_s >= LAG_S and not (queue and serving):
+            yield finding("runs_not_taken", f"No node takes the runs of {head.title}: {waiting}", head.path)
+        elif min(waited_s, still_s) >= _STALLED_S and queue not in stalled:
+            stalled.add(queue)
+            name = f"for {queue[1:]}" if queue == head.pool else queue
+            summary = f"The queue {name} has not moved for {span(still_s)}: {waiting}"
+            yield finding("queue_stalled", summary, head.path)
+        # A named queue limits its runs on purpose, and the chunks of a batch are meant to wait their turn.
+        elif waited_s >= LAG_S and queue == head.pool and queue not in stalled and head.chunk is None:
+            yield finding("backlog", f"The default queue has too few {queue[1:]}: {waiting}", head.path)
+
+
+def _outboxes(facts: Facts) -> Iterator[Finding]:
+    for source, (stuck, stalled) in facts.outboxes.items():
+        if stalled is not None:
+            yield finding(
+                "outbox_stalled", f"The outbox of {source} is not moving. Its next row is: {stalled}"
+            )
+        for row in stuck:
+            summary = f"Row {row.id} in the outbox of {source} cannot {row.subject}: {row.error}"
+            yield finding("outbox_stuck", summary, str(row.id))
+
+
+def _topics(facts: Facts) -> Iterator[Finding]:
+    for topic, letters in sorted(facts.dead_letters.items()):
+        if letters:
+            group, error = letters[-1]
+            summary = f"The topic {topic} has {_at_least(len(letters), 'dead letter')}"
+            yield finding("dead_letters", f"{summary}. The group {group} failed with {error}", topic, group)
+    for topic, each, growth in sorted(facts.groups, key=lambda row: (row[0], row[1].group)):
+        if (age_s := each.oldest_s or 0) >= LAG_S:
+            trend = f", and its lag is {'growing' if growth > 0 else 'shrinking'}" if growth else ""
+            behind = f"{counted(each.lag, 'event')} and {span(age_s)} behind"
+            yield finding("lag", f"The group {each.group} is {behind} on {topic}{trend}", topic, each.group)
+        if waiting := sum(partition.waiting for partition in each.partitions):
+            summary = (
+                f"The group {each.group} has {counted(waiting, 'event')} of {topic} half handled, and waits"
+            )
+            yield finding("handler_waiting", f"{summary} for an outage to end", topic, each.group)
+
+
+def _actors(facts: Facts) -> Iterator[Finding]:
+    for each in facts.reminders:
+        what = "A message" if each.name == UNFINISHED else f"The reminder {each.name}"
+        what, subjects = f"{what} of {each.type}[{each.key}]", (each.type, each.key, each.name)
+        if each.parked:
+            yield finding("actor_parked", f"{what} is parked: {each.error}", *subjects)
+        elif each.name == UNFINISHED and each.outages >= MANY_OUTAGES:
+            yield finding("actor_waiting", f"{what} is half done, and waits for an outage to end", *subjects)
+    all_parked = facts.reminders and all(each.parked for each in facts.reminders)
+    for member, node in facts.nodes.items():
+        name, status = member.name, node.blocks.get("actors", {})
+        if (failing := status.get("failing_reminders")) and not all_parked:
+            yield finding("reminders_failing", f"{name} has {counted(failing, 'failing reminder')}", name)
+        if hot := status.get("hot"):
+            yield finding("hot_actor", f"{name} has {counted(hot, 'hot actor')}", name)
+
+
+def _transactions(facts: Facts) -> Iterator[Finding]:
+    for id_, each in facts.transactions.items():
+        if each.error or facts.now - each.began >= _IN_DOUBT_S:
+            summary = f"A transaction of {each.name} has been in doubt for {span(facts.now - each.began)}"
+            yield finding(
+                "in_doubt", f"{summary}: {each.error or f'it involves {listed(each.branches)}'}", id_
+            )
+
+
+def _edges(facts: Facts) -> Iterator[Finding]:
+    for edge in facts.edges:
+        if edge.problem:
+            yield finding("edge_refused", f"The edge {edge.name} cannot sync: {edge.problem}", edge.name)
+        if edge.expires is not None and abs(left_s := edge.expires - facts.now) < _EDGE_EXPIRY_S:
+            when = f"expires in {span(left_s)}" if left_s > 0 else f"expired {span(-left_s)} ago"
+            yield finding("edge_credential", f"The credential of the edge {edge.name} {when}", edge.name)
+
+
+def _replicas(facts: Facts) -> Iterator[Finding]:
+    if facts.replication is None:
+        return
+    for node in facts.replication.nodes:
+        if node.refusal:
+            yield finding(
+                "replica_failing", f"{node.name} does not accept changes: {node.refusal}", node.name
+            )
+    for each in facts.replication.maps:
+        slowest = max(each.copies, key=lambda copy: copy.waiting_s, default=None)
+        if slowest is not None and slowest.waiting_s >= LAG_S:
+            held = f"{counted(slowest.undelivered, 'change')} of the map {each.name}"
+            yield finding(
+                "replica_lag",
+                f"{slowest.node} has not delivered {held} for {span(slowest.waiting_s)}",
+                each.name,
+            )
+
+
+def _logs(facts: Facts) -> Iterator[Finding]:
+    # Steps, handlers and ticks are retried, and have findings of their own if that does not help.
+    covered = {"coterie.workflows", "coterie.topics", "coterie.schedules", OUTAGE_LOGGER}
+    named = {each.subjects[0] for each in _outcomes(facts)}
+    told = tuple(f"{f.name} failed: {f.error.partition(':')[0]}" for _, f in facts.failing if f.name in named)
+    groups = [each for each in facts.errors if each.logger not in covered or not each.type]
+    if groups := [each for each in groups if not each.message.startswith(told)]:
+        worst = max(groups, key=lambda each: each.count)
+        summary = f"{counted(len(groups), 'kind')} of error occurred in the last {span(RECENT_S)}"
+        yield finding("errors", f"{summary}. The most frequent: {worst.message}", worst.id)
+    if dropped := {
+        m.name: health.dropped_lines for m, health in facts.health.items() if health.dropped_lines
+    }:
+        summary = f"{listed(dropped)} dropped {counted(sum(dropped.values()), 'log line')}"
+        yield finding("logs_dropped", summary, *sorted(dropped))
+
+
+_RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
+    *(_outcomes, _backlogs, _obstacles, _slowness),
+    *(_engine, _nodes, _deaths, _clocks, _versions, _security, _ledgers, _policies, _replicas, _edges),
+    *(_locks, _schedules, _workflows, _outboxes, _topics, _actors, _transactions, _logs),
+)
+
+
+def _at_least(count: int, noun: str) -> str:
+    return f"{count} or more {noun}s" if count == MAX_COUNTED else counted(count, noun)
+
+
+def _arguments(names: tuple[str, ...]) -> list[str]:
+    """Quote the last arguments of a command. A name that a stranger chose must not turn into an option."""
+    first = next((place for place, name in enumerate(names) if name.startswith("-")), None)
+    return [f"-- {quote(name)}" if place == first else quote(name) for place, name in enumerate(names)]

@@ -1,0 +1,219 @@
+"""`doctor` gathers facts from the nodes and the engine. The rules in `diagnosis` judge them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from contextlib import aclosing, suppress
+from typing import Any
+
+import msgspec
+
+from ...errors import CoterieError
+from coterie.events import Subscription, Topic
+from coterie.events.dead_letters import DeadLetters
+from coterie.events.facts import facts_of
+from ...kernel import Runtime
+from ...kernel.detection.health import HEALTH
+from ...kernel.executions import OUTAGES
+from ...kernel.members import members_of
+from ...kernel.membership import Member
+from ...kernel.questions import PING, TIMEOUT_S
+from ...kernel.telemetry.failures import RECENT_S
+from coterie.ledger import Ledger
+from ...state.coordination import Coordination
+from ...state.coordination.inspection import scan_queues
+from coterie.two_phase.coordinator import Coordinator
+from ...work.schedules import Schedule, Schedules
+from ...work.schedules.inspection import schedule_states
+from ...work.tables import BaseTables
+from ...work.tables.binding import TablesBinding
+from ...work.workflows import Runs, Status
+from ...work.workflows.history import Filter, find_runs
+from ...work.workflows.queues import DEFAULT
+from coterie.actors.admin import reminders
+from .backlogs import backlogs
+from .diagnosis import LAG_S, MAX_COUNTED, Facts, Finding, diagnose
+from coterie.replicated.edge.admin import edges
+from .facts import FACTS
+from .logs import errors
+from .registry import query
+from coterie.replicated.admin import replication
+
+__all__ = ["Diagnosis", "doctor", "gather", "gather_from_nodes"]
+
+_ENGINE_TIMEOUT_S = 5.0
+
+
+class Diagnosis(msgspec.Struct, frozen=True):
+    """What is wrong at `time`, in seconds since 1970."""
+
+    time: float
+    nodes: int
+    """How many nodes answered."""
+    findings: list[Finding]
+    """The most urgent first."""
+
+    @classmethod
+    def of(cls, facts: Facts) -> Diagnosis:
+        """Return what follows from `facts`."""
+        return cls(facts.now, len(facts.nodes), diagnose(facts))
+
+
+@query("doctor")
+async def doctor(runtime: Runtime) -> Diagnosis:
+    """Return what is wrong now. What cannot be checked is a finding, too."""
+    return Diagnosis.of(await gather(runtime))
+
+
+async def gather(runtime: Runtime) -> Facts:
+    """Ask all nodes and read the engine, all at once and for a bounded time."""
+    ports = runtime.ports
+    guarantees = [port.guarantees for port in (ports.store, ports.log) if port is not None]
+    facts = Facts(
+        ports.clock.time(), members_of(runtime), {each.engine: each.durability for each in guarantees}
+    )
+
+    async def read(what: str, work: Awaitable[None]) -> None:
+        try:
+            async with asyncio.timeout(_ENGINE_TIMEOUT_S + TIMEOUT_S.get()):
+                await work
+        except (CoterieError, TimeoutError) as error:
+            facts.unread[what] = getattr(error, "message", "the engine did not answer in time")
+
+    async def nodes_and_reminders() -> None:
+        await gather_from_nodes(runtime, facts)
+        await read("reminders", _reminders(runtime, facts))
+
+    topics = {each.topic.name: each.topic for each in runtime.app.declared(Subscription).values()}
+    databases = runtime.app.declared(BaseTables).values()
+    await asyncio.gather(
+        nodes_and_reminders(),
+        _try_to_write(runtime, facts),
+        _replicas(runtime, facts),
+        read("the size of the Store", _size(runtime, facts)),
+        read("locks and schedules", _coordination(runtime, facts)),
+        read("workflows", _workflows(runtime, facts)),
+        *(read(f"the outbox of {each.source}", _outbox(runtime, facts, each)) for each in databases),
+        read("ledgers", _ledgers(runtime, facts)),
+        read("transactions", _transactions(runtime, facts)),
+        *(read(f"the topic {name}", _topic(runtime, facts, topic)) for name, topic in topics.items()),
+    )
+    return facts
+
+
+async def gather_from_nodes(runtime: Runtime, facts: Facts) -> None:
+    """Add to `facts` what the nodes say. This needs no engine."""
+    await asyncio.gather(_nodes(runtime, facts), *(_health(runtime, facts, each) for each in facts.members))
+    gone = {death.id: death.address for health in facts.health.values() for death in health.deaths}
+
+    async def look_for(id_: str, address: str) -> None:
+        with suppress(CoterieError):
+            if await PING.ask_at(runtime.ports.wire, address, None, timeout_s=TIMEOUT_S.get() / 2) == id_:
+                facts.alive.add(id_)
+
+    await asyncio.gather(*map(look_for, gone, gone.values()))
+
+
+async def _try_to_write(runtime: Runtime, facts: Facts) -> None:
+    """A full engine still answers reads. A lease is a write that nobody watches, and that ends by itself."""
+    store = runtime.ports.store
+    try:
+        async with asyncio.timeout(_ENGINE_TIMEOUT_S + TIMEOUT_S.get()):
+            await store.revoke(await store.grant(store.guarantees.lease_s))
+    except (*OUTAGES, TimeoutError) as error:
+        facts.unwritable = getattr(error, "message", "it did not answer in time")
+    except CoterieError:  # An operator's login may be allowed to read only.
+        pass
+
+
+async def _size(runtime: Runtime, facts: Facts) -> None:
+    """Count the keys of all apps, as far as the engine's limit."""
+    store = runtime.ports.store
+    left, after = store.guarantees.max_keys, ""
+    while left > 0:
+        page = await store.scan("", after=after, limit=min(left, 10_000))
+        if not page.more:
+            return
+        left, after = left - len(page.entries), page.entries[-1].key
+    if after:
+        facts.outgrown = store.guarantees
+
+
+async def _nodes(runtime: Runtime, facts: Facts) -> None:
+    answers, recent = await asyncio.gather(
+        FACTS.ask_all(runtime, None, members=facts.members), errors(runtime, since_s=RECENT_S)
+    )
+    facts.nodes, facts.silent, facts.errors = answers.answered, answers.failed, recent.groups
+
+
+async def _reminders(runtime: Runtime, facts: Facts) -> None:
+    """Read the failing reminders. That takes a scan of all, so it is only done if a node knows of some."""
+    if any(node.blocks.get("actors", {}).get("failing_reminders") for node in facts.nodes.values()):
+        facts.reminders = await reminders(runtime, failing=True, limit=MAX_COUNTED)
+
+
+async def _replicas(runtime: Runtime, facts: Facts) -> None:
+    facts.replication, facts.edges = await asyncio.gather(replication(runtime, count=False), edges(runtime))
+
+
+async def _health(runtime: Runtime, facts: Facts, member: Member) -> None:
+    asked = runtime.ports.clock.time()
+    answers = await HEALTH.ask_all(runtime, TIMEOUT_S.get() / 2, members=[member])
+    if (health := answers.answered.get(member)) is not None:
+        facts.health[member] = health
+        facts.clocks[member.name] = health.sent - runtime.ports.clock.time(), health.received - asked
+
+
+async def _coordination(runtime: Runtime, facts: Facts) -> None:
+    here = runtime.bindings[Coordination]
+    facts.locks = await scan_queues(here.store, here.app)
+    facts.schedules = await schedule_states(here, runtime.app.declared(Schedule).values())
+    for stored in runtime.app.declared(Schedules).values():
+        facts.schedules += await schedule_states(here, await stored.failing(MAX_COUNTED))
+
+
+async def _workflows(runtime: Runtime, facts: Facts) -> None:
+    if (runs := runtime.bindings.get(Runs)) is not None:
+        facts.parked = await find_runs(runs, Filter(statuses=(Status.PARKED,)), limit=MAX_COUNTED)
+        facts.backlogs = await backlogs(runs, facts.now, MAX_COUNTED)
+        queues = {DEFAULT, *runs.queues}
+        unserved = queues.difference(*(member.queues or queues for member in facts.members))
+        if unserved and facts.members:
+            facts.unserved = await find_runs(
+                runs,
+                Filter(statuses=(Status.DUE,)),
+                limit=MAX_COUNTED,
+                may=lambda head: (head.queue or DEFAULT) in unserved and head.due <= facts.now,
+            )
+
+
+async def _outbox(runtime: Runtime, facts: Facts, tables: BaseTables) -> None:
+    binding: TablesBinding = runtime.bindings[TablesBinding, tables.connector]
+    facts.outboxes[tables.source] = await binding.stuck(MAX_COUNTED), await binding.stalled(TIMEOUT_S.get())
+
+
+async def _transactions(runtime: Runtime, facts: Facts) -> None:
+    if (coordinator := runtime.bindings.get(Coordinator)) is not None:
+        facts.transactions = await coordinator.records()
+
+
+async def _ledgers(runtime: Runtime, facts: Facts) -> None:
+    facts.ledgers = [await each.status() for each in runtime.app.declared(Ledger).values()]
+
+
+async def _topic(runtime: Runtime, facts: Facts, topic: Topic[Any]) -> None:
+    letters = facts.dead_letters[topic.name] = []
+    async with aclosing(DeadLetters(runtime, topic).open()) as found:
+        while len(letters) < MAX_COUNTED and (letter := await anext(found, None)) is not None:
+            letters.append((letter.group, dict(letter.stored.record.headers)["error"]))
+    # A group that was removed from the program leaves its offsets behind, and falls behind for ever.
+    wanted = {*runtime.app.declared(Subscription), *(s for each in facts.members for s in each.subscriptions)}
+    before = {
+        g.group: g for g in (await facts_of(runtime, topic)).groups if f"{g.group}/{topic.name}" in wanted
+    }
+    after = before
+    if any((group.oldest_s or 0) >= LAG_S for group in before.values()):
+        await asyncio.sleep(TIMEOUT_S.get() / 3)
+        after = before | {group.group: group for group in (await facts_of(runtime, topic)).groups}
+    facts.groups += [(topic.name, after[name], after[name].lag - old.lag) for name, old in before.items()]

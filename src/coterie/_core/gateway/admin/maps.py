@@ -1,0 +1,187 @@
+"""Maps: list them, page through their entries, and change one."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+
+from ...errors import InvalidArgument
+from ...kernel import Runtime
+from ...ports.codec import codec_for, type_name
+from coterie.replicated.large.maps import LargeMap
+from coterie.replicated.merged.maps import MergedMap
+from ...state.strong import StrongMap
+from ...state.strong.binding import binding_of
+from coterie.actors.facts import EDITED
+from .registry import Cli, Table, action, find, query
+from .values import Json, Limit, json_of, shown
+
+__all__ = ["MapSummary", "delete_entry", "find_any_map", "find_map", "maps", "put_entry"]
+
+
+class MapSummary(msgspec.Struct, frozen=True):
+    """A map that the app declares."""
+
+    name: str
+    type: str
+    consistency: str
+
+
+class MapEntry(msgspec.Struct, frozen=True):
+    """An entry. Its `value` is JSON, or None if it is withheld: see `values.shown`."""
+
+    key: str
+    value: str | None
+    version: int
+
+
+class Entries(msgspec.Struct, frozen=True):
+    """One page of a map, in the order of the keys."""
+
+    entries: list[MapEntry]
+    more: bool
+
+
+def find_any_map(runtime: Runtime, name: str) -> StrongMap[Any] | MergedMap[Any]:
+    """Return the map called `name`, or raise `InvalidArgument`."""
+    return find("map", name, _declared(runtime))
+
+
+def find_map(runtime: Runtime, name: str) -> StrongMap[Any]:
+    """Return the strong map called `name`, or raise `InvalidArgument`."""
+    if isinstance(found := find_any_map(runtime, name), MergedMap):
+        raise InvalidArgument(
+            f"this needs a strong map, but {name} is {found.consistency}",
+            hint="only strong maps have versions and expiry",
+        )
+    return found
+
+
+def _declared(runtime: Runtime) -> dict[str, StrongMap[Any] | MergedMap[Any]]:
+    app = runtime.app
+    return {**app.declared(StrongMap), **app.declared(MergedMap), **app.declared(LargeMap)}
+
+
+def _consistency(mapping: StrongMap[Any] | MergedMap[Any]) -> str:
+    if isinstance(mapping, LargeMap):
+        return "large"
+    return mapping.consistency if isinstance(mapping, MergedMap) else "strong"
+
+
+@query(
+    "maps list",
+    table=Table("name consistency type", empty="The app declares no maps."),
+    json="maps",
+)
+async def maps(runtime: Runtime) -> list[MapSummary]:
+    """List the maps that TARGET declares. `coterie maps copies` shows how their copies are doing.
+
+    Examples:
+        coterie maps list examples/shop.py
+    """
+    return [
+        MapSummary(name, type_name(each.type), _consistency(each))
+        for name, each in sorted(_declared(runtime).items())
+    ]
+
+
+@query("maps scan", data=True)
+async def scan_map(
+    runtime: Runtime,
+    name: str,
+    *,
+    prefix: str = "",
+    after: str = "",
+    limit: Limit = 100,
+) -> Entries:
+    """Return the entries whose keys start with `prefix` and come after the key `after`."""
+    found, entries = find_map(runtime, name), list[MapEntry]()
+    binding = binding_of(found)
+    start = binding.locate_prefix(prefix)
+    last, more = after and binding.prefix + after, True
+    while more and len(entries) <= limit:  # A page may be cut short, or hold unreadable entries.
+        page = await binding.store.scan(start, after=last, limit=limit + 1)
+        for entry, value in found.readable(await binding.all_unexpired(page.entries)):
+            text = shown(runtime, json_of(found.codec, value))
+            entries.append(MapEntry(entry.key.removeprefix(binding.prefix), text, entry.version))
+        if more := page.more:
+            last = page.entries[-1].key
+    return Entries(entries[:limit], len(entries) > limit)
+
+
+@action(
+    "maps put",
+    title="Change {name}[{key!r}]?",
+    consequence="All nodes see the new value at once. The old value is not kept.",
+    done="Saved as version {result}.",
+    json=lambda given: {"key": given.key, "version": given.result},
+)
+async def put_entry(
+    runtime: Runtime,
+    name: str,
+    key: str,
+    value: Json,
+    *,
+    expect: Annotated[int, msgspec.Meta(ge=0)] | None = None,
+    ttl_s: Annotated[float | None, Cli("--ttl")] = None,
+) -> int:
+    """Write VALUE (JSON; `-` reads it from standard input) under KEY in the map NAME, print its version.
+
+    Options:
+        --expect: Write only if the entry is at this version; 0: absent.
+        --ttl SECONDS: Delete the entry after this time.
+
+    Examples:
+        coterie maps put examples/shop.py stock tea 10
+        coterie maps put examples/shop.py stock tea 9 --expect 41    # only if it is at version 41
+        coterie maps put examples/shop.py stock new 1 --expect 0     # only if it is absent
+    """
+    found = find_any_map(runtime, name) if expect is None and ttl_s is None else find_map(runtime, name)
+    try:
+        new = codec_for(found.type).decode_json(value)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{name}: {error.message}") from error
+    if isinstance(found, MergedMap):
+        await found.put(key, new)
+        return 0
+    version = await found.put(key, new, expect=expect, ttl_s=ttl_s)
+    await _tell_actors(runtime, name, key)
+    return version
+
+
+@action(
+    "maps delete",
+    title="Delete {name}[{key!r}]?",
+    consequence="This cannot be undone.",
+    done="Deleted.",
+    json=lambda given: {"key": given.key, "absent": True},
+)
+async def delete_entry(
+    runtime: Runtime,
+    name: str,
+    key: str,
+    *,
+    expect: Annotated[int, msgspec.Meta(ge=1)] | None = None,
+) -> None:
+    """Remove KEY from the map NAME, if it is there.
+
+    Options:
+        --expect: Delete only if the entry is at this version.
+
+    Examples:
+        coterie maps delete examples/shop.py stock tea
+    """
+    found = find_any_map(runtime, name)
+    if not isinstance(found, StrongMap) and expect is None:
+        await found.delete(key)
+        return
+    await find_map(runtime, name).delete(key, expect=expect)
+    await _tell_actors(runtime, name, key)
+
+
+async def _tell_actors(runtime: Runtime, name: str, key: str) -> None:
+    """If the entry is the state of an active actor, let it read the entry again."""
+    if "actors" in runtime.app.features:
+        stored = binding_of(find_map(runtime, name)).locate(key)
+        await EDITED.ask_all(runtime, stored)

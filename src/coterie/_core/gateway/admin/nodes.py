@@ -1,0 +1,102 @@
+"""The nodes of a cluster: where they are, whether they answer, and what they hold."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from contextlib import suppress
+
+import msgspec
+
+from ...errors import CoterieError
+from coterie.events.keys import Keys
+from ...kernel import Runtime, read_all
+from ...kernel.members import members_of
+from ...kernel.questions import TIMEOUT_S
+from ...state.coordination.inspection import scan_queues
+from .facts import FACTS, NodeStatus, status_of
+from .registry import query
+
+__all__ = ["Held", "NodeSummary", "node_statuses", "nodes"]
+
+
+class Held(msgspec.Struct, frozen=True):
+    """What a node holds under its lease: a kind of lock, or a `partition` such as `shipping/orders/3`."""
+
+    kind: str
+    name: str
+
+
+class NodeSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """A member of the cluster. `started` is in seconds since 1970."""
+
+    name: str
+    zone: str
+    state: str
+    started: float
+    version: str
+    host: str
+    pid: int
+    address: str
+    http: str
+    answers: bool
+    error: str
+    """Why it does not answer."""
+    reasons: tuple[str, ...]
+    """Why it is not ready."""
+    calls: int
+    pending: int
+    suspected_by: list[str]
+    leases: list[Held]
+    """The first 100. Empty if the Store does not answer."""
+
+
+@query("status")
+async def nodes(runtime: Runtime) -> list[NodeSummary]:
+    """Return all members. Neither a node nor a Store that hangs holds this up for long."""
+    statuses, held = await asyncio.gather(node_statuses(runtime), _held(runtime))
+    suspecting = defaultdict(list)
+    for status in statuses:
+        if status.facts is not None and (detection := status.facts.detection) is not None:
+            for suspect in detection.suspects:
+                suspecting[suspect].append(status.member.name)
+    copied = ("name", "zone", "state", "started", "version", "host", "pid", "address", "http")
+    return [
+        NodeSummary(
+            **{name: getattr(each.member, name) for name in copied},
+            answers=each.facts is not None,
+            error=each.error,
+            reasons=each.facts.reasons if each.facts else (),
+            calls=each.facts.calls if each.facts else 0,
+            pending=each.facts.pending if each.facts else 0,
+            suspected_by=suspecting[each.member.id],
+            leases=(held[each.member.id] + held[each.member.name])[:100],
+        )
+        for each in statuses
+    ]
+
+
+async def _held(runtime: Runtime) -> defaultdict[str, list[Held]]:
+    """Return partitions by the id of their node, and locks by its name."""
+    held, store, owners = defaultdict(list), runtime.ports.store, Keys(runtime.app.name).owners
+    with suppress(CoterieError, TimeoutError):
+        async with asyncio.timeout(TIMEOUT_S.get()):
+            for queue in await scan_queues(store, runtime.app.name):
+                for holder in queue.holders:
+                    held[holder.request.node].append(Held(queue.kind, queue.name))
+            for entry in await read_all(store, owners):
+                if not (name := entry.key.removeprefix(owners)).startswith("-"):  # Coterie's own groups.
+                    held[entry.value.decode()].append(Held("partition", name))
+    return held
+
+
+async def node_statuses(runtime: Runtime, *, timeout_s: float | None = None) -> list[NodeStatus]:
+    """Return each node's account of itself, or why it gave none."""
+    members = members_of(runtime)
+    answers = await FACTS.ask_all(runtime, None, timeout_s=timeout_s, members=members)
+    return [
+        status_of(member, answers.answered[member])
+        if member in answers.answered
+        else NodeStatus(member=member, facts=None, error=answers.failed[member])
+        for member in members
+    ]

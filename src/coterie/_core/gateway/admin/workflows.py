@@ -1,0 +1,448 @@
+"""The runs of workflows: how many there are, what each waits for, and what a person can do about it."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Annotated, Any
+
+import msgspec
+
+from coterie.services import ServiceBlock
+from ...errors import CoterieError, NotFound
+from ...kernel import Runtime, read_all, read_record
+from ...kernel.executions import TRIES, read_tries
+from ...kernel.telemetry.logs import redact
+from ...work.workflows import Head, Queue, Runs, Signal, Status, Workflow
+from ...work.workflows.batch import progress_of, read_batch
+from ...work.workflows.history import (
+    Filter,
+    count_runs,
+    find_runs,
+    last_step_at,
+    queries_of,
+    read_run,
+    waiting_since,
+)
+from ...work.workflows.payloads import pieces_of
+from ...work.workflows.records import read_detail, read_past
+from ...work.workflows.replay import Replayed, replay
+from .registry import Cli, Table, query
+from .text import moment, span
+from .timeline import Step, steps_of
+from .values import Limit, Listed, shown
+
+__all__ = [
+    "Attributes",
+    "Paths",
+    "RunDetail",
+    "RunList",
+    "RunSummary",
+    "RunValues",
+    "Statuses",
+    "WithArguments",
+    "WorkflowName",
+    "list_runs",
+    "notes_of",
+    "run_counts",
+    "run_values",
+    "runs_of",
+    "show_run",
+]
+
+_SLOW_S = 60.0
+"""A step that takes longer is worth a note."""
+_AT_ONCE = 50
+_BAR = 20
+_MAX_COUNTED = 1000
+_MAX_WAITING = 10_000
+_MAX_ENTRIES = 50
+"""How much of a journal is read for a row of a list."""
+_MAX_ARGUMENTS = 200
+"""How many characters of its arguments a row has."""
+
+
+Paths = Annotated[tuple[str, ...], Cli(metavar="RUN")]
+Statuses = Annotated[tuple[Status, ...], Cli("--status", help="Only runs with this status; can be repeated.")]
+WorkflowName = Annotated[
+    str, Cli(metavar="NAME", help="Only runs of this task or workflow, or of a version: checkout@1.")
+]
+Attributes = Annotated[
+    dict[str, str] | None,
+    Cli("--with", help="Only runs that were started with this attribute; can be repeated."),
+]
+WithArguments = Annotated[bool, Cli("--arguments", help="Show what each run was started with.")]
+
+
+class RunCounts(msgspec.Struct, frozen=True):
+    """How many runs have each status, up to `limit`, and the workflows and signals that the app declares."""
+
+    counts: dict[Status, int]
+    limit: int
+    workflows: dict[str, dict[Status, int]]
+    """The share of each in `counts`."""
+    signals: list[str]
+
+
+class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """A run such as `checkout/order-7`. Times are in seconds since 1970."""
+
+    run: str
+    workflow: str
+    version: int
+    status: Status
+    node: str | None
+    started: float
+    due: float | None
+    ended: float | None
+    took_s: float | None
+    """From when a node took it, to its end or until now."""
+    attempts: int | None
+    """The most that one of its steps has had. None if it has not begun, is parked, or has a long journal."""
+    turn: int
+    attributes: dict[str, str]
+    queue: str | None
+    signals: tuple[str, ...]
+    note: str | None
+    """What it waits for, or why it has ended."""
+    arguments: str | None = None
+    """Their beginning, if they were asked for and are not withheld."""
+
+
+class RunList(msgspec.Struct, frozen=True):
+    """The first runs that match a filter."""
+
+    runs: list[RunSummary]
+    more: bool
+
+
+class QueueSummary(msgspec.Struct):
+    """The runs that wait for a place in a queue, those that have one, and its limits."""
+
+    queue: str
+    waiting: int
+    more: bool
+    """Whether `waiting` and `oldest_s` may be higher, because the queue is too long to be read."""
+    oldest_s: float | None
+    running: int | None = None
+    concurrency: int | None = None
+    per_key: int | None = None
+    per_node: int | None = None
+    starts_per_s: float | None = None
+
+
+class BatchSummary(msgspec.Struct, frozen=True):
+    """How many inputs of a `map` have a result, and how many have failed."""
+
+    batch: str
+    started: float
+    state: str
+    """`being stored`, `running`, `done` or `cancelled`."""
+    done: int
+    failed: int
+    inputs: int
+    progress: str
+    """A bar for a terminal."""
+
+
+class Choice(msgspec.Struct, frozen=True):
+    """What a person can do to a run: `resume`, `cancel`, `terminate`, `retry` or `signal`."""
+
+    action: str
+    effect: str
+    signal: str = ""
+
+
+class RunDetail(RunSummary, frozen=True, kw_only=True):
+    """A run with its steps."""
+
+    story: str
+    """Where it stands: a sentence that continues the name of the run."""
+    choices: list[Choice]
+    problem: str | None
+    """Why this version of the program cannot continue it."""
+    traceback: str | None
+    """The end of the traceback of the error that it has failed with, or else of its last failed step."""
+    would_undo: list[str]
+    steps: list[Step]
+
+
+class RunValues(msgspec.Struct, frozen=True):
+    """The values of a run as JSON, or None if they are withheld: see `values.shown`."""
+
+    arguments: str | None
+    result: str | None
+    queries: str | None
+
+
+def runs_of(runtime: Runtime) -> Runs:
+    """Return the runs of the app, or raise `NotFound` if it has no workflows."""
+    if not runtime.app.declared(Workflow):
+        raise NotFound(
+            f"the app {runtime.app.name!r} declares no tasks or workflows",
+            hint="@app.task or @app.workflow declares one",
+        )
+    return runtime.bindings[Runs]
+
+
+@query("workflows list")
+async def run_counts(runtime: Runtime) -> RunCounts:
+    """Count the runs by status. Counting stops at 1,000 runs for each status."""
+    names = sorted({each.base for each in runtime.app.declared(Workflow).values()})
+    found = {each: await count_runs(runs_of(runtime), each, limit=_MAX_COUNTED) for each in Status if names}
+    counts = {each: found[each].total() if names else 0 for each in Status}
+    shares = {name: {each: found[each][name] for each in Status} for name in names}
+    return RunCounts(counts, _MAX_COUNTED, shares, sorted(runtime.app.declared(Signal)))
+
+
+@query("workflows list", data_if="with_arguments")
+async def list_runs(
+    runtime: Runtime,
+    *,
+    statuses: Statuses = (),
+    workflow: WorkflowName = "",
+    attributes: Attributes = None,
+    search: str = "",
+    queue: str = "",
+    with_arguments: WithArguments = False,
+    limit: Limit = 100,
+) -> RunList:
+    """Return the runs that match. Without `statuses`, those that have not ended, parked ones first."""
+    if not runtime.app.declared(Workflow):
+        return RunList([], more=False)
+    runs, statuses = runs_of(runtime), statuses or Filter().statuses
+    wanted = Filter(
+        statuses=statuses, workflow=workflow, attributes=attributes or {}, search=search, queue=queue
+    )
+    heads = await find_runs(runs, wanted, limit=limit + 1)
+    notes, rows = await notes_of(runs, heads[:limit]), list[RunSummary]()
+    for first in range(0, len(notes), _AT_ONCE):
+        part = heads[first : min(first + _AT_ONCE, limit)]
+        rows += await asyncio.gather(
+            *(_summary(runs, each, notes[each.path], with_arguments) for each in part)
+        )
+    return RunList(rows, len(heads) > limit)
+
+
+@query(
+    "workflows queues",
+    table=Table(
+        "queue waiting more oldest_s running concurrency per_key per_node starts_per_s",
+        "The app declares no tasks or workflows.",
+    ),
+    json="queues",
+)
+async def queues(runtime: Runtime) -> list[QueueSummary]:
+    """Show the queues: how many runs wait in each, how long the oldest has waited, and how many are running.
+
+    `(none)` stands for the runs that wait only for a node. At most 10,000 runs of a queue are looked at.
+
+    Examples:
+        coterie workflows queues shop:app
+    """
+    found, declared = [], runtime.app.declared(Workflow).values()
+    for queue in runtime.app.declared(Queue).values():
+        runs = runs_of(runtime)
+        summary = await _backlog(runs, queue.name, runs.keys.queue(queue.name))
+        summary.running = len(await read_all(runs.store, runs.keys.places(queue.name)))
+        summary.concurrency = queue.concurrency
+        summary.per_key = queue.per_key
+        summary.per_node = queue.per_node
+        summary.starts_per_s = None if queue.rate is None else queue.rate.rate
+        found.append(summary)
+    if any(each.queue is None for each in declared):
+        found.append(await _backlog(runs := runs_of(runtime), "(none)", *runs.keys.ready))
+    return found
+
+
+@query(
+    "workflows batches",
+    table=Table("batch started state done failed inputs progress", "No task was mapped over inputs."),
+    json="batches",
+)
+async def batches(runtime: Runtime, *, limit: Listed = 20) -> list[BatchSummary]:
+    """Show how far the batches of `task.map` are, the latest first. At most 10,000 are looked at.
+
+    Examples:
+        coterie workflows batches shop:app
+    """
+    if not runtime.app.declared(Workflow):
+        return []
+    runs, found = runs_of(runtime), list[BatchSummary]()
+    entries = (await runs.store.scan(runs.keys.batches, limit=_MAX_WAITING)).entries
+    records = {each.key.removeprefix(runs.keys.batches): read_batch(each.value) for each in entries}
+    for path, record in sorted(records.items(), key=lambda each: -each[1].created)[:limit]:
+        done, failed, total = msgspec.structs.astuple(await progress_of(runs, path, record))
+        state = "done" if done + failed == total else "running" if record.is_whole else "being stored"
+        state = "cancelled" if record.is_cancelled else state
+        bar = ("█" * (_BAR * (done + failed) // max(1, record.inputs))).ljust(_BAR, "░")
+        found.append(BatchSummary(path, record.created, state, done, failed, record.inputs, bar))
+    return found
+
+
+async def _backlog(runs: Runs, name: str, *indexes: str) -> QueueSummary:
+    since = await waiting_since(runs, indexes, _MAX_WAITING)
+    oldest_s = max(0.0, runs.clock.time() - min(since)) if since else None
+    return QueueSummary(name, min(len(since), _MAX_WAITING), len(since) >= _MAX_WAITING, oldest_s)
+
+
+@query("workflows show")
+async def show_run(runtime: Runtime, run: str) -> RunDetail:
+    """Return a run with its steps. To find the next ones, this replays its body, but executes no step."""
+    runs, app = runs_of(runtime), runtime.block(ServiceBlock).app
+    head, records = await read_run(runs, run)
+    now = runs.clock.time()
+    replayed = replay(app.declared(Workflow), app.errors, head, records)
+    note = (await notes_of(runs, [head]))[head.path]
+    steps = steps_of(head, records, replayed, now)
+    story, choices = _story(head, note, replayed, steps, now)
+    causes = [head.cause, *(read_detail(each.detail).cause for each in reversed(records.values()))]
+    return RunDetail(
+        **msgspec.structs.asdict(await _summary(runs, head, note)),
+        story=story,
+        choices=choices,
+        problem=redact(replayed.problem) or None,
+        traceback=next((redact(each.traceback) for each in causes if each and each.traceback), None),
+        would_undo=list(replayed.undo),
+        steps=steps,
+    )
+
+
+@query("workflows show", data=True)
+async def run_values(runtime: Runtime, run: str) -> RunValues:
+    """Return the arguments of a run, its result, and its answers to queries."""
+    runs = runs_of(runtime)
+    head, _ = await read_run(runs, run)
+    queries = {name: _plain(value) for name, value in (await queries_of(runs, run)).items()}
+    values = _plain(head.arguments), _plain(head.result) if head.status is Status.DONE else None, queries
+    return RunValues(*(shown(runs.runtime, _json(each)) for each in values))
+
+
+def _arguments(runs: Runs, head: Head) -> str | None:
+    """Return the arguments of a run as they are written in a call, unless they are large or withheld."""
+    if (given := _opened(runs, head.arguments)) is None:
+        return None
+    text = redact(", ".join(f"{name}={_json(value)}" for name, value in _plain(given).items()))
+    return shown(runs.runtime, text[:_MAX_ARGUMENTS] + "…" * (len(text) > _MAX_ARGUMENTS))
+
+
+async def _attempts(runs: Runs, head: Head) -> int | None:
+    if head.has_ended:
+        past = await runs.store.get(runs.keys.past(head.path))
+        if past is None or (records := _opened(runs, past.value)) is None:
+            return None
+        return max((read_detail(each.detail).attempts for _, each in read_past(records)), default=None)
+    if not head.began or head.status is Status.PARKED:  # The count of a step that gives up begins anew.
+        return None
+    prefix, most = runs.keys.journal(head.path, head.turn), 1
+    page = await runs.store.scan(prefix, limit=_MAX_ENTRIES)
+    for entry in page.entries:
+        _, slash, within = entry.key[len(prefix) :].partition("/")
+        if not slash:
+            most = max(most, read_detail(read_record(entry.value).detail).attempts)
+        elif within == TRIES:
+            most = max(most, read_tries(entry.value).failures + 1)
+    return None if page.more else most
+
+
+def _opened(runs: Runs, kept: bytes) -> bytes | None:
+    """Return a value of a run, unless it is large, or its key is missing. A list has to go on without it."""
+    with suppress(CoterieError):
+        return None if pieces_of(kept) else runs.payload_hook.decode(kept)
+    return None
+
+
+async def _summary(runs: Runs, head: Head, note: str, with_arguments: bool = False) -> RunSummary:
+    return RunSummary(
+        run=head.path,
+        workflow=head.workflow.partition("@")[0],
+        version=head.version,
+        status=head.status,
+        node=head.node or None,
+        started=head.created,
+        due=head.due if head.status is Status.DUE else None,
+        ended=head.ended or None,
+        took_s=max(0.0, (head.ended or runs.clock.time()) - head.began) if head.began else None,
+        attempts=await _attempts(runs, head),
+        turn=head.turn,
+        attributes=dict(head.attributes),
+        queue=head.queue or None,
+        signals=head.signals,
+        note=note or None,
+        arguments=_arguments(runs, head) if with_arguments else None,
+    )
+
+
+async def notes_of(runs: Runs, heads: list[Head]) -> dict[str, str]:
+    """Return for each run what holds it up, or why it has ended."""
+    notes = {head.path: _note(runs, head) for head in heads}
+    now = runs.clock.time()
+    slow = [head for head in heads if head.status is Status.RUNNING and now - head.began > _SLOW_S]
+    for first in range(0, len(slow), _AT_ONCE):
+        part = slow[first : first + _AT_ONCE]
+        ended = await asyncio.gather(*(last_step_at(runs, head) for head in part))
+        for head, at in zip(part, ended, strict=True):
+            if now - at > _SLOW_S and not notes[head.path]:
+                notes[head.path] = f"no step has ended for {span(now - at)}"
+    return notes
+
+
+def _note(runs: Runs, head: Head) -> str:
+    if head.error:
+        return redact(head.error)
+    if not head.has_ended and runs.nodes and all(head.workflow not in node.workflows for node in runs.nodes):
+        return f"waits for a node with {head.title}: deploy that version, or terminate the run"
+    if head.queued and head.queue not in runs.queues:
+        return f"waits in the queue {head.queue!r}, which is not declared: declare it, or cancel the run"
+    if head.cause is not None:
+        told = redact(str(head.cause))
+        return told if head.has_ended else f"is being undone: {told}"
+    if head.has_ended:
+        return head.left_unread
+    if head.status is Status.RUNNING:
+        is_gone = all(node.id != head.owner for node in runs.nodes)
+        return f"its node {head.node} is gone: another will take over" if is_gone else ""
+    if head.queued:
+        return f"waits for a place in the queue {head.queue!r}"
+    if head.signals:
+        return f"waits for the signal {' or '.join(map(repr, head.signals))}"
+    return ""
+
+
+def _story(
+    head: Head, note: str, replayed: Replayed, steps: list[Step], now: float
+) -> tuple[str, list[Choice]]:
+    """Return where a run is, and what a person may do."""
+    following = ", ".join(name for _, name in replayed.open)
+    undoes = f"undo {', '.join(replayed.undo)}" if replayed.undo else "end it; there is nothing to undo"
+    if head.status is Status.PARKED:
+        forward = f"undo {replayed.undo[0]}" if head.cause and replayed.undo else following
+        resume = Choice("resume", f"fix the cause, then resume it{forward and f' with {forward}'}")
+        give_up = Choice("terminate", "give up, and undo nothing more")
+        other = give_up if head.cause or head.pivot else Choice("cancel", undoes)
+        return f"is parked, and waits for you: {note}", [resume, other]
+    if head.status is Status.DONE:
+        return f"succeeded after {span(head.ended - head.created)}.", []
+    if head.error:
+        return note, []
+    if head.has_ended:
+        ended = "has failed" if head.status is Status.FAILED else "was cancelled"
+        undone = ", and its steps were undone" if any(each.state == "undone" for each in steps) else ""
+        return f"{ended}{undone}: {note}", [Choice("retry", "start it again")]
+    if head.cause is not None:
+        return note, []
+    signals = [name.removeprefix("signal ") for _, name in replayed.open if name.startswith("signal ")]
+    answers = [Choice("signal", f"give it the signal {name!r}, in JSON", name) for name in signals]
+    if head.status is Status.RUNNING:
+        return note or f"is running on {head.node}: {following}", answers
+    if head.signals or head.ready:
+        return note or "waits for a node.", answers
+    return note or f"sleeps until {moment(head.due)}, for another {span(head.due - now)}.", []
+
+
+def _json(value: object) -> str:
+    return msgspec.json.encode(value).decode()
+
+
+def _plain(encoded: bytes) -> Any:
+    return msgspec.to_builtins(msgspec.msgpack.decode(encoded), str_keys=True)

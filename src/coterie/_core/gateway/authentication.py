@@ -1,0 +1,165 @@
+"""Finds out who sent a request: from a bearer token, an API key, a session or a client certificate."""
+
+from __future__ import annotations
+
+import ssl
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from ..kernel.outcomes import withheld
+from ..errors import InvalidConfiguration, PermissionDenied
+from ..kernel import Runtime
+from coterie.access.rules import Action
+from ..ports.bindings import Bindings
+from ..ports.context import Call, Metadata, Principal
+from ..security.api_keys import ApiKeys
+from ..security.audit import AuditLogger
+from ..security.permission_block import PermissionBlock
+from .access import OPEN_PATHS, Access, check_same_site, unauthorized
+from .config import GatewayConfig
+from .exchange import PEER, Exchange
+from .guard import RequestGuard
+from .login import SESSION, Login
+from .problems import HttpError
+from .request import cookie
+
+if TYPE_CHECKING:
+    from .oidc import Issuer
+
+__all__ = ["AuthenticatingAccess"]
+
+ANONYMOUS = Principal("anonymous", "")
+
+
+class AuthenticatingAccess(Access):
+    """Access by the app's rules. Only the node's own token stands for the app, which may do everything."""
+
+    def __init__(self, config: GatewayConfig, runtime: Runtime, *, mounted: bool = False) -> None:
+        super().__init__(config, runtime, mounted=mounted)
+        self._runtime = runtime
+        self._block = runtime.block(PermissionBlock)
+        self.audit: AuditLogger = self._block.audit
+        self._keys = ApiKeys(runtime) if config.api_keys else None
+        self._issuer: Issuer | None = None
+        if config.oidc is not None:
+            try:
+                from . import oidc
+            except ModuleNotFoundError as error:
+                hint = "pip install 'coterie[security]'"
+                raise InvalidConfiguration(f"[gateway.oidc] needs {error.name}", hint=hint) from None
+            self._issuer = oidc.Issuer(config.oidc, runtime.ports.clock)
+        self._login = Login(runtime, config, self.audit) if config.login else None
+        self._recheck_s = config.heartbeat_s
+
+    async def check(self, exchange: Exchange) -> bool:
+        if self._answers_preflight(exchange):
+            await exchange.respond(204, [], b"")
+            return False
+        if self._login is not None and exchange.path in self._login.routes:
+            try:
+                await self._login.answer(exchange)
+            except PermissionDenied as error:
+                self.denied("log in", "gateway", error.message)
+                raise
+            return False
+        if exchange.path not in OPEN_PATHS:
+            if not self._is_allowed_origin(exchange) and b"authorization" not in exchange.headers:
+                self.require_same_site(exchange, "add its origin to [gateway] origins")
+            await self.authenticate(exchange)
+        return True
+
+    async def authenticate(self, exchange: Exchange) -> None:
+        exchange.principal = ANONYMOUS
+        try:
+            if b"authorization" in exchange.headers:
+                await self._by_header(exchange)
+            elif _is_same_site(exchange):
+                await self._by_browser(exchange)
+        except PermissionDenied as error:
+            self.denied("authenticate", "gateway", error.message)
+            raise unauthorized(withheld(error) or error.message, b'Bearer error="invalid_token"') from None
+
+    async def _by_header(self, exchange: Exchange) -> None:
+        scheme, _, token = exchange.headers[b"authorization"].decode("latin-1").partition(" ")
+        if scheme.lower() != "bearer" or not (token := token.strip()):
+            raise PermissionDenied("the Authorization header holds no bearer token")
+        if self._is_token(token.encode()):
+            exchange.principal = None
+        elif token.startswith("ck_") and self._keys is not None:
+            key = await self._keys.verify(token)
+            exchange.principal, exchange.expires = key.principal, key.expires
+            exchange.credential = self._keys.place(key)
+        elif self._issuer is not None:
+            exchange.principal, exchange.expires = await self._issuer.authenticate(token)
+        else:
+            raise PermissionDenied("the token is not one that this node accepts")
+
+    async def _by_browser(self, exchange: Exchange) -> None:
+        """Use what a browser sends by itself, whichever page makes the request."""
+        if self._login is not None and (text := cookie(exchange.headers, SESSION)):
+            with suppress(PermissionDenied):  # Without a session, the user is asked to log in again.
+                session = await self._login.sessions.verify(text)
+                exchange.principal, exchange.expires = session.principal, session.expires
+                exchange.credential = self._login.sessions.place(session)
+        elif certificate := exchange.scope.get(PEER):
+            exchange.expires = ssl.cert_time_to_seconds(certificate["notAfter"])
+            if self._runtime.ports.clock.time() >= exchange.expires:  # TLS checks that only once.
+                raise PermissionDenied("the client certificate has expired")
+            exchange.principal = Principal("cert", _name_in(certificate))
+
+    def denied(self, action: str, target: str, reason: str) -> None:
+        self._block.denied(ANONYMOUS, action, target, reason)
+
+    def authorize(self, exchange: Exchange, action: Action, target: str, key: str | None = None) -> None:
+        who, permissions = exchange.principal, self._block.permissions
+        try:
+            if who is not None:
+                permissions.check(who, action, target)
+            if key is not None:
+                permissions.authorize(
+                    action, target, key, call=Call("", Bindings(), None, Metadata(principal=who))
+                )
+        except PermissionDenied:
+            if who is not ANONYMOUS:
+                raise
+            if self._login is not None and b"text/html" in exchange.headers.get(b"accept", b""):
+                login = (b"location", f"{exchange.root}/login".encode())
+                raise HttpError(303, "this needs a login", headers=[login]) from None
+            raise unauthorized("this needs a token", b"Bearer") from None
+
+    def admits(self, exchange: Exchange, action: Action, target: str) -> bool:
+        who = exchange.principal
+        return who is None or self._block.permissions.admits(who, action, target)
+
+    def may_browse(self, exchange: Exchange) -> bool:
+        who = exchange.principal
+        return who is None or self._block.permissions.holds(who, "coterie:pages")
+
+    async def _check_revocation(self, exchange: Exchange) -> None:
+        if await self._runtime.ports.store.get(exchange.credential) is None:
+            raise unauthorized("the API key or session was revoked", b'Bearer error="invalid_token"')
+
+    def watch_revocation(self, exchange: Exchange, guard: RequestGuard) -> None:
+        if exchange.credential:
+            guard.keep_checking(partial(self._check_revocation, exchange), self._recheck_s)
+
+    def is_the_app(self, exchange: Exchange) -> bool:
+        return self._has_token(exchange)
+
+
+def _is_same_site(exchange: Exchange) -> bool:
+    try:
+        check_same_site(exchange.method, exchange.headers, "")
+    except PermissionDenied:
+        return False
+    return True
+
+
+def _name_in(certificate: dict[str, Any]) -> str:
+    """Return a certificate's URI (a SPIFFE ID), or else its first DNS name or email address."""
+    for wanted in ("URI", "DNS", "email"):
+        for kind, name in certificate.get("subjectAltName", ()):
+            if kind == wanted and (kind == "URI" or "://" not in name):
+                return str(name)
+    raise PermissionDenied("the client certificate has no URI, DNS name or email address")

@@ -1,0 +1,218 @@
+"""One request and its response."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from http import HTTPStatus
+from typing import ClassVar
+
+from coterie.replicated.merged.session import Session, Sessions
+from ..kernel.telemetry.tracing import Span
+from ..ports.context import Metadata, Principal
+from .problems import HttpError, ResponseHeaders
+from .request import Headers, Scope, Send
+from .sessions import resume_session
+
+__all__ = [
+    "EDGE",
+    "JSON",
+    "NDJSON",
+    "OWN_SERVER",
+    "PEER",
+    "SSE",
+    "WITHOUT_BODY",
+    "Exchange",
+    "WebSocketExchange",
+    "stream_format",
+]
+
+
+JSON: ResponseHeaders = [(b"content-type", b"application/json")]
+EDGE = "/edge"
+OWN_SERVER = "coterie.server"
+"""The ASGI extension that marks requests from the gateway's own server."""
+PEER = "coterie.peer"
+"""Where the gateway's own server puts the verified client certificate in the ASGI scope."""
+WITHOUT_BODY = frozenset({HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED})
+_TRY_AGAIN_LATER = 1013
+"""A close code of WebSocket."""
+
+
+class Exchange:
+    """A request, and how much of its response was sent."""
+
+    __slots__ = (
+        "_lock",
+        "credential",
+        "expires",
+        "extra",
+        "headers",
+        "metadata",
+        "method",
+        "operator",
+        "path",
+        "principal",
+        "root",
+        "scope",
+        "send",
+        "span",
+        "status",
+        "stream",
+    )
+
+    websocket: ClassVar[bool] = False
+
+    def __init__(self, scope: Scope, send: Send) -> None:
+        self.send: Send = send
+        self._lock: asyncio.Lock | None = None
+        self.scope: Scope = scope
+        self.headers: Headers = dict(scope["headers"])
+        self.method: str = scope.get("method", "GET")
+        self.root: str = scope.get("root_path", "")
+        self.path: str = _below(self.root, scope["path"])
+        self.extra: ResponseHeaders = []
+        """Headers for the response, whether it is a result or an error."""
+        self.principal: Principal | None = None
+        """Who sent it, once `Access` has checked it; None for the app itself."""
+        self.operator: bool = False
+        """Whether the console has let it in, so that it may learn about the engine."""
+        self.expires: float = math.inf
+        """When its credential expires, in seconds since 1970."""
+        self.credential: str = ""
+        """Where the Store keeps its API key or session; empty if its credential cannot be revoked."""
+        self.metadata: Metadata | None = None
+        """The trace context and the request id, if the request is a call."""
+        self.span: Span | None = None
+        self.status: int = 0
+        """The status that was sent; 0 before that."""
+        self.stream: StreamFormat | None = None
+
+    @property
+    def is_anonymous(self) -> bool:
+        """Whether it has no credentials, though the gateway knows principals."""
+        return self.principal is not None and not self.principal.name
+
+    async def respond(self, status: int, headers: ResponseHeaders, body: bytes) -> None:
+        """Send a whole response."""
+        length = [] if status in WITHOUT_BODY else [(b"content-length", b"%d" % len(body))]
+        start = {"type": "http.response.start", "status": status, "headers": headers + self.extra + length}
+        await self.send(start)
+        self.status = status
+        # The response to HEAD has the length of the body, but not the body.
+        await self.send({"type": "http.response.body", "body": b"" if self.method == "HEAD" else body})
+
+    def resume(self, sessions: Sessions) -> Session:
+        """Return the client's causal session. The response gets its new token."""
+        session, self.send = resume_session(sessions, self.scope, self.send)
+        return session
+
+    async def answer_other_method(self, allowed: bytes) -> None:
+        """Answer OPTIONS with the `allowed` methods; raise a 405 for any other method."""
+        if self.method != "OPTIONS":
+            raise HttpError(
+                405,
+                f"{self.path} does not take {self.method[:20]}",
+                hint=f"it takes {allowed.decode()}",
+                headers=[(b"allow", allowed)],
+            )
+        await self.respond(204, [(b"allow", allowed)], b"")
+
+    async def start_stream(self, stream: StreamFormat) -> None:
+        """Send the head of a streamed response, unless that was done before."""
+        lock = self._lock = self._lock or asyncio.Lock()
+        async with lock:
+            if self.status:
+                return
+            headers = [
+                (b"content-type", stream.content_type),
+                (b"cache-control", b"no-store"),
+                (b"x-accel-buffering", b"no"),  # Otherwise some proxies hold items back.
+                *self.extra,
+            ]
+            await self.send({"type": "http.response.start", "status": 200, "headers": headers})
+            self.status = 200
+            self.stream = stream
+
+    async def send_part(self, part: bytes, *, more: bool = True) -> None:
+        """Send a part of a streamed response. Waits while the client is slow to read."""
+        await self.send({"type": "http.response.body", "body": part, "more_body": more})
+
+    async def end_stream(self, problem: bytes) -> None:
+        """End a streamed response that has failed, with the `problem` in JSON."""
+        await self.send_part(self.stream.error(problem) if self.stream else b"", more=False)
+
+
+class WebSocketExchange(Exchange):
+    """A WebSocket. A stream is its text messages, and a whole response refuses its handshake."""
+
+    __slots__ = ()
+
+    websocket = True
+
+    async def respond(self, status: int, headers: ResponseHeaders, body: bytes) -> None:
+        self.status: int = status
+        if "websocket.http.response" in self.scope.get("extensions", ()):
+            await self.send({"type": "websocket.http.response.start", "status": status, "headers": headers})
+            await self.send({"type": "websocket.http.response.body", "body": body})
+        else:
+            await self.send({"type": "websocket.close"})  # The server answers 403.
+
+    async def start_stream(self, stream: StreamFormat) -> None:
+        await self.send({"type": "websocket.accept"})
+        self.status = HTTPStatus.SWITCHING_PROTOCOLS.value
+        self.stream: StreamFormat | None = stream
+
+    async def send_part(self, part: bytes, *, more: bool = True) -> None:
+        await self.send({"type": "websocket.send", "text": part.decode()})
+
+    async def end_stream(self, problem: bytes) -> None:
+        await self.send_part(b'{"type":"error","problem":%b}' % problem)
+        await self.send({"type": "websocket.close", "code": _TRY_AGAIN_LATER})
+
+
+class StreamFormat:
+    """How a stream shows its items, its end and an error."""
+
+    __slots__ = ("_end", "_error", "_item", "content_type")
+
+    def __init__(self, content_type: bytes, *, item: bytes, error: bytes, end: bytes) -> None:
+        self.content_type: bytes = content_type
+        self._item = item
+        self._error = error
+        self._end = end
+
+    def item(self, encoded: bytes) -> bytes:
+        return self._item % encoded
+
+    def error(self, problem: bytes) -> bytes:
+        return self._error % problem
+
+    def end(self) -> bytes:
+        return self._end
+
+
+NDJSON = StreamFormat(b"application/x-ndjson", item=b"%b\n", error=b'{"$error":%b}\n', end=b"")
+"""One item on each line. A last line with the key `$error`, which no field can have, is an error."""
+
+SSE = StreamFormat(
+    b"text/event-stream",
+    item=b"data: %b\n\n",
+    error=b"event: error\ndata: %b\n\n",
+    end=b"event: end\ndata: null\n\n",
+)
+"""Server-sent events. The event `end` is for clients that would otherwise connect again."""
+
+
+def stream_format(headers: Headers) -> StreamFormat:
+    """Return the format that a request's Accept header asks for."""
+    return SSE if b"text/event-stream" in headers.get(b"accept", b"").lower() else NDJSON
+
+
+def _below(root: str, path: str) -> str:
+    # A mounted app gets the whole path, and `root`, the part of it under which it is mounted.
+    if root and path.startswith(root):
+        rest = path[len(root) :]
+        if not rest or rest[0] == "/":
+            return rest or "/"
+    return path

@@ -1,0 +1,58 @@
+"""What every block of a node stands on: declarations, operations, and the runtime that joins the blocks."""
+
+from .channels import Channels
+from .contention import Attempts
+from .declarations import Declarations, Startable, checked_function, checked_name
+from coterie.services.resilience.events import Listener, PolicyEvent, PolicyEventKind
+from .executions import (
+    Execution,
+    GlobalTransactions,
+    Journal,
+    Owner,
+    SelfRecording,
+    Step,
+    StepRecord,
+    once,
+    read_record,
+)
+from .leases import StoreLease
+from .operations import Kind, Observer, Operation, Operations
+from .reading import follow, read_all
+from .requirement import Requirement
+from .retention import Retention
+from .runtime import Block, Ports, Runtime
+from .settings.config import NodeConfig
+
+__all__ = [
+    "Attempts",
+    "Block",
+    "Channels",
+    "Declarations",
+    "Execution",
+    "GlobalTransactions",
+    "Journal",
+    "Kind",
+    "Listener",
+    "NodeConfig",
+    "Observer",
+    "Operation",
+    "Operations",
+    "Owner",
+    "PolicyEvent",
+    "PolicyEventKind",
+    "Ports",
+    "Requirement",
+    "Retention",
+    "Runtime",
+    "SelfRecording",
+    "Startable",
+    "Step",
+    "StepRecord",
+    "StoreLease",
+    "checked_function",
+    "checked_name",
+    "follow",
+    "once",
+    "read_all",
+    "read_record",
+]

@@ -1,0 +1,487 @@
+"""The types of `.sync`. Do not edit: `python docs/generate.py` writes this file."""
+
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from datetime import datetime
+from types import TracebackType
+from typing import Any, Generic, NoReturn, ParamSpec, Self, TypeVar, TypeVarTuple, overload
+
+from coterie.services.resilience.shared_rate import RateLimit
+from coterie.events.events import Event
+from coterie.events.positions import Start
+from coterie.events.topic import Subscription, Topic
+from ...gateway.admin.facts import NodeStatus
+from coterie.replicated.merged.session import Session
+from ..settings.config import NodeConfig
+from ...node.node import Node
+from ...ports.external import GivenHeaders
+from coterie.ledger.ledger import Ledger, LedgerEntry, LedgerStatus
+from coterie.ledger.notes import Checkpoint
+from coterie.ledger.receipts import Receipt
+from ...state.coordination.election import Election, Leader
+from ...state.coordination.lease import Lease
+from ...state.coordination.locks import Lock, Lockable, ReadWriteLock, Semaphore
+from coterie.replicated.crdt.kinds import Mergeable
+from coterie.replicated.large.maps import LargeMap
+from coterie.replicated.merged.maps import MergedMap
+from ...state.strong.deadlines import Ttl
+from ...state.strong.fencing import Fencing
+from ...state.strong.maps import MapChange, StrongMap
+from ...state.strong.transactions import Transactional
+from ...state.strong.values import Item
+from ...work.schedules.machine import Run, SchedulePolicy, Unparking
+from ...work.schedules.schedule import Schedule
+from ...work.schedules.stored import Schedules, StoredSchedule
+from ...work.tables.steps import SqlStep
+from ...work.workflows.batch import Batch, Progress
+from ...work.workflows.queries import Query
+from ...work.workflows.queues import Queue
+from ...work.workflows.records import Status
+from ...work.workflows.signals import Signal
+from ...work.workflows.status import RunStatus
+from ...work.workflows.task import Task
+from ...work.workflows.updates import Update
+from ...work.workflows.workflow import Handle, Starter, Workflow
+
+_A = TypeVar("_A")
+_B = TypeVar("_B")
+_D = TypeVar("_D")
+_E = TypeVar("_E")
+_Mergeable = TypeVar("_Mergeable", bound=Mergeable)
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+_Ts = TypeVarTuple("_Ts")
+_V = TypeVar("_V")
+
+class _Form:
+    @property
+    def sync(self) -> Self: ...
+
+class BlockingConnection(_Form):
+    def status(self, *, timeout_s: float = 1.0) -> list[NodeStatus]:
+        """Ask every member how it is; those that do not answer within `timeout_s` are listed as well."""
+
+class BlockingCluster(_Form):
+    @property
+    def nodes(self) -> list[Node]: ...
+    def run_until_idle(self, timeout_s: float = 30.0) -> None:
+        """Wait until no run is under way or due, and all events and rows of outboxes are dealt with."""
+    def started(self, task: Workflow[..., Any], *, timeout_s: float = 30.0) -> list[dict[str, object]]:
+        """Return the arguments, by name, of each run of a task or a workflow, the oldest run first."""
+    def add(self, *, zone: str = "", weight: float = 1.0, queues: str = "") -> Node:
+        """Start one more node and return it. The parameters are the settings of these names."""
+    def restart(self, node: Node) -> Node:
+        """Start a node that was killed or stopped again, with its name and its disk. Return the new node."""
+    def add_edge(self, name: str, sync: str) -> Node:
+        """Start an edge node that syncs `sync`, such as `"hours=hall-7/"`. Use its handles with `on`."""
+    @staticmethod
+    def on(node: Node) -> AbstractContextManager[None]:
+        """Let the app's handles lead to `node` within the `with`."""
+    def stop(self, index: int) -> Node:
+        """End a node as SIGTERM would: it drains, and leaves the cluster."""
+    def kill(self, index: int) -> Node:
+        """End a node as a crash would: its calls are lost, and its lease ends only in its own time."""
+
+class BlockingApp(_Form):
+    def connect(
+        self, engine: str | None = None, *, config: NodeConfig | None = None
+    ) -> AbstractContextManager[BlockingConnection]:
+        """Join as a caller that serves nothing: within the `async with`, the handles work."""
+    def lock(self, name: str, *, wait_s: float | None = 30.0) -> BlockingLock:
+        """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`."""
+    def read_write_lock(self, name: str, *, wait_s: float | None = 30.0) -> BlockingReadWriteLock:
+        """Return the lock `name` that many hold for reading, or one for writing. See `ReadWriteLock`."""
+    def semaphore(self, name: str, places: int, *, wait_s: float | None = 30.0) -> BlockingSemaphore:
+        """Return the lock `name` that up to `places` hold at once. See `Semaphore`."""
+    def election(self, name: str, *, wait_s: float | None = None) -> BlockingElection:
+        """Return the election `name`: `async with election as lease:` waits until this task leads."""
+    def session(
+        self, seen: str | None = None, *, wait_s: float = 1.0, stale: bool = False
+    ) -> AbstractContextManager[Session]:
+        """Run an `async with` block, and all that it calls, in a causal session."""
+    @overload
+    def __call__(
+        self, function: Callable[_P, Awaitable[Handle[_R]]], /
+    ) -> Callable[_P, BlockingHandle[_R]]: ...
+    @overload
+    def __call__(self, function: Callable[_P, Awaitable[_R]], /) -> Callable[_P, _R]: ...
+    @overload
+    def __call__(self, function: Callable[_P, AsyncIterator[_R]], /) -> Callable[_P, Iterator[_R]]: ...
+    @overload
+    def __call__(
+        self, function: Callable[_P, AbstractAsyncContextManager[_R]], /
+    ) -> Callable[_P, AbstractContextManager[_R]]: ...
+    def __enter__(self) -> None: ...
+    def __exit__(self, *details: object) -> None: ...
+
+class BlockingWorkflow(_Form, Generic[_P, _R]):
+    @property
+    def name(self) -> str: ...
+    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Start a run and wait for its result. As a step of another workflow, it is a child of that one."""
+    def options(
+        self,
+        *,
+        id: str | None = None,
+        after_s: float = 0.0,
+        at: datetime | None = None,
+        queue: Queue | None = None,
+        key: str = "",
+        priority: int = 0,
+        attributes: Mapping[str, str] = ...,
+        debounce_s: float = 0.0,
+        longest_s: float = ...,
+        timeout_s: float | None = None,
+        expires: float | datetime | None = None,
+    ) -> BlockingStarter[_P, _R]:
+        """Say how to start a run: `await checkout.options(id=order.id).start(order)`."""
+    def run(self, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Start a run, and wait for its result. `options` gives it an id, a delay or a queue."""
+    def start(self, /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingHandle[_R]:
+        """Start a run, and return its handle. `options` gives it an id, a delay or a queue."""
+    def start_many(
+        self: Callable[[*_Ts], _A],
+        many: Iterable[tuple[*_Ts]],
+        *,
+        id: Callable[[*_Ts], str],
+        after_s: float = 0.0,
+        at: datetime | None = None,
+        queue: Queue | None = None,
+        key: Callable[[*_Ts], str] | None = None,
+        priority: int = 0,
+    ) -> list[BlockingHandle[_A]]:
+        """Start a run for each tuple of arguments, and return the handles."""
+    def handle(self, id: str) -> BlockingHandle[_R]:
+        """Return the handle of an existing run."""
+    def find(
+        self, *statuses: Status | str, attributes: Mapping[str, str] = ..., limit: int = 100
+    ) -> list[RunStatus]:
+        """Return up to `limit` runs (1 to 10,000) of all versions: `await checkout.find("parked", "failed")`."""
+
+class BlockingTask(BlockingWorkflow[_P, _R]):
+    @property
+    def function(self) -> Callable[_P, Any]:
+        """The function as it was written. Calling it involves no node, which suits unit tests."""
+    def local(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Call the function once, here, and store nothing: on the loop, on a thread or in a worker process."""
+    def map(
+        self: Callable[[_A], _B], inputs: Iterable[_A], *, id: str | None = None, chunk: int | None = None
+    ) -> BlockingBatch[_B]:
+        """Call the task with each input, on all nodes. Return the batch once the inputs are stored."""
+    def batch(self, id: str) -> BlockingBatch[_R]:
+        """Return the batch that `map` has started with this id, in any process."""
+
+class BlockingTransactional(_Form, Generic[_P, _R]):
+    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
+
+class BlockingTopic(_Form, Generic[_E]):
+    @property
+    def name(self) -> str: ...
+    @property
+    def dead_letters(self) -> BlockingTopic[_E]:
+        """The events that no attempt could handle. Their `headers` say which group has failed, and why."""
+    def publish(
+        self,
+        event: _E,
+        *,
+        id: str = "",
+        after_s: float = 0.0,
+        key: str | bytes | None = None,
+        headers: GivenHeaders = ...,
+    ) -> None:
+        """Publish `event`. It is stored when this returns."""
+    def publish_many(self, events: Iterable[_E]) -> None:
+        """Publish `events`, as fast as the engine takes them. If this fails, some may be published."""
+    def read(self, *, start: Start = "latest") -> Iterator[Event[_E]]:
+        """Yield events as they are published, without a group: every reader gets all of them."""
+
+class BlockingSubscription(_Form, Generic[_E]):
+    def __call__(self, event: _E | Sequence[_E]) -> None:
+        """Call the handler, for tests: with a transaction, if it takes one."""
+    def lag(self) -> int:
+        """Return how many events the group has yet to handle, about."""
+
+class BlockingStrongMap(_Form, Generic[_V]):
+    @property
+    def name(self) -> str: ...
+    @overload
+    def get(self, key: str) -> _V | None: ...
+    @overload
+    def get(self, key: str, default: _V) -> _V: ...
+    @overload
+    def get(self, key: str, default: _D) -> _V | _D: ...
+    def get_many(self, keys: Iterable[str], *, atomic: bool = False) -> dict[str, _V]:
+        """Return the values of the `keys` that exist, in the given order. Each read is linearizable."""
+    def get_item(self, key: str) -> Item[_V] | None:
+        """Return the value of `key` with its version and when it expires, or None when it is absent."""
+    def put(
+        self,
+        key: str,
+        value: _V,
+        *,
+        expect: int | None = None,
+        fence: Fencing | None = None,
+        ttl_s: Ttl = None,
+    ) -> int:
+        """Write `value` under `key` and return its version."""
+    def put_many(
+        self, items: Mapping[str, _V], *, atomic: bool = True, fence: Fencing | None = None, ttl_s: Ttl = None
+    ) -> None:
+        """Write all `items` or none. Raises `TooLarge` if they do not fit one commit, otherwise as `put`."""
+    def delete(self, key: str, *, expect: int | None = None, fence: Fencing | None = None) -> None:
+        """Remove the entry of `key`, if there is one. With `expect` and `fence`, as `put`."""
+    @overload
+    def update(
+        self,
+        key: str,
+        fn: Callable[[_V | None], _V],
+        *,
+        fence: Fencing | None = None,
+        ttl_s: float | None = None,
+    ) -> _V: ...
+    @overload
+    def update(
+        self,
+        key: str,
+        fn: Callable[[_V], _V],
+        *,
+        default: _V,
+        fence: Fencing | None = None,
+        ttl_s: float | None = None,
+    ) -> _V: ...
+    def scan(self, prefix: str = "", *, limit: int | None = None) -> Generator[Item[_V]]:
+        """Iterate over the entries whose keys start with `prefix`, in the order of their keys."""
+    def watch(self, prefix: str = "", *, initial: bool = True) -> Generator[MapChange[_V]]:
+        """Yield each change of the keys that start with `prefix`, beginning with the entries that exist."""
+
+class BlockingStarter(_Form, Generic[_P, _R]):
+    def with_signal(self, signal: Signal[_A], value: _A, *, id: str = "") -> BlockingStarter[_P, _R]:
+        """Also send the run a signal, in the commit that starts it, or on its own if the run exists."""
+    @property
+    def name(self) -> str:
+        """That of the workflow or task."""
+    def start(self, /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingHandle[_R]:
+        """Start a run, or find the one with this id, and return its handle."""
+    def run(self, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Start a run, or find the one with this id, and wait for its result."""
+
+class BlockingSqlStep(_Form, Generic[_P, _R]):
+    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Run the transaction. In a step, a handler or other code that is repeated, it commits once."""
+
+class BlockingSchedules(_Form, Generic[*_Ts]):
+    def add(
+        self,
+        id: str,
+        *args: *_Ts,
+        cron: str | None = None,
+        tz: str = "UTC",
+        every_s: float | None = None,
+        policy: SchedulePolicy | None = None,
+    ) -> BlockingStoredSchedule:
+        """Start the workflow with `args` at the times of `cron` in the time zone `tz`, or `every_s` seconds."""
+    def get(self, id: str) -> BlockingStoredSchedule:
+        """Return a schedule, to pause it or to see its history. Raises `NotFound` if there is none."""
+    def list(self) -> Sequence[BlockingStoredSchedule]:
+        """Return all schedules that the caller may see."""
+    def remove(self, id: str) -> None:
+        """Remove a schedule, if there is one. The runs that it has started continue."""
+
+class BlockingSchedule(_Form):
+    @property
+    def name(self) -> str: ...
+    def __call__(self, *args: Any) -> object: ...
+    def history(self) -> list[Run]:
+        """Return how the latest ticks ended, the newest last. Those that are parked are always among them."""
+    def pause(self) -> None:
+        """Begin no further tick, on any node, until `resume`. Runs under way continue."""
+    def resume(self) -> None:
+        """Go on with the next tick. Those that were due meanwhile are over; of workflows, see `backfill`."""
+    def trigger(self) -> None:
+        """Have a node begin one extra run now, even while the schedule is paused. Does not wait for it."""
+    def unpark(self, tick: float, how: Unparking = "resume") -> None:
+        """Settle a parked tick, given by its time in seconds since 1970. Does not wait for it."""
+    def backfill(self, since: datetime, until: datetime) -> int:
+        """Start the runs of a workflow for the ticks from `since` to before `until` that have none."""
+
+class BlockingStoredSchedule(BlockingSchedule):
+    @property
+    def id(self) -> str: ...
+    @property
+    def arguments(self) -> dict[str, Any]:
+        """Those of its runs, by name. Raises `InvalidArgument` if the workflow now takes others."""
+
+class BlockingReadWriteLock(_Form):
+    @property
+    def read(self) -> BlockingLockable: ...
+    @property
+    def write(self) -> BlockingLockable: ...
+
+class BlockingRateLimit(_Form):
+    def acquire(self, key: str = "", *, units: int = 1) -> None:
+        """Take `units` for `key`."""
+
+class BlockingQuery(_Form, Generic[_R]):
+    def report(self, value: _R) -> None:
+        """Set the answer from inside a step, and store it now. That costs one commit."""
+    def reported(self) -> _R | None:
+        """Return what the running step has last reported, also in an earlier attempt or on another node."""
+
+class BlockingMergedMap(_Form, Generic[_Mergeable]):
+    @property
+    def name(self) -> str: ...
+    def get(self, key: str, *, fresh: bool = False) -> _Mergeable:
+        """Return a snapshot of the value of `key`."""
+    def update(
+        self, key: str, fn: Callable[[_Mergeable], object], *, durable: bool = False, once: bool = True
+    ) -> _Mergeable:
+        """Call `fn` with a draft of the value, store what it does as one change, and return the new value."""
+    def put(self, key: str, value: object, *, durable: bool = False) -> None:
+        """Make `key` read as `value`: elements for a set, a number for a counter, a dict for a record."""
+    def delete(self, key: str, *, durable: bool = False) -> None:
+        """Remove all that its node has seen of `key`. Concurrent changes survive."""
+    def scan(
+        self, prefix: str = "", *, limit: int | None = None, fresh: bool = False
+    ) -> Generator[Item[_Mergeable]]:
+        """Yield the keys that start with `prefix` and have a value, in order. `version` is always 0."""
+    def watch(self, prefix: str = "", *, initial: bool = True) -> Generator[MapChange[_Mergeable]]:
+        """Yield each change of the keys that start with `prefix`, beginning with the values that exist."""
+
+class BlockingLargeMap(BlockingMergedMap[_Mergeable]):
+    def scan(self, *_: object, **__: object) -> NoReturn:
+        """Raise `Unsupported`."""
+    def watch(self, *_: object, **__: object) -> NoReturn:
+        """Raise `Unsupported`."""
+
+class BlockingLockable(_Form):
+    @property
+    def name(self) -> str: ...
+    def __enter__(self) -> Lease: ...
+    def __exit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
+    ) -> None: ...
+    def acquire(self) -> Lease:
+        """Wait for the lock and return the lease, to be given back with `release(lease)`."""
+    def release(self, lease: Lease) -> None:
+        """Give back what `acquire` returned. Does nothing if the lease is over."""
+
+class BlockingSemaphore(BlockingLockable): ...
+class BlockingLock(BlockingLockable): ...
+
+class BlockingElection(BlockingLockable):
+    def leader(self) -> Leader | None:
+        """Return the present leader, or None."""
+    def candidates(self) -> list[str]:
+        """Return the names of all candidates, the leader first and then in their order."""
+    def watch(self) -> Generator[Leader | None]:
+        """Yield the present leader, then each change. Endless; raises `Unavailable` when the Store does."""
+
+class BlockingLedger(_Form, Generic[_E]):
+    def prove(self, id: str | int, *, wait_s: float = 30.0) -> Receipt:
+        """Return the receipt for the first event with an id, or for the event at a position."""
+    def checkpoint(self) -> Checkpoint | None:
+        """Return the latest checkpoint that the witnesses have cosigned; None before the first."""
+    def status(self) -> LedgerStatus:
+        """Return how far it is, and whether it has raised an alarm."""
+    def entries(self, start: int = 0) -> Iterator[LedgerEntry[_E]]:
+        """Yield the events from the position `start` on, also those that are not sealed yet."""
+    def erase(self, id: str | int, *, reason: str) -> None:
+        """Delete the data of all events with an id, or of the one at a position. The tree stays valid."""
+    def verify(self, *kept: Checkpoint | str) -> int:
+        """Read everything, compute the tree again, and return how many entries were checked."""
+
+class BlockingHandle(_Form, Generic[_R]):
+    @property
+    def id(self) -> str: ...
+    def result(self) -> _R:
+        """Wait for the run to end, and return its result."""
+    def status(self) -> RunStatus:
+        """Return where the run is now, without waiting for it. Raises `NotFound` if there is none."""
+    def cancel(self) -> None:
+        """Cancel the run and undo its steps. Does nothing if it has ended or is already being undone."""
+    def terminate(self) -> None:
+        """End the run without undoing anything: the last resort if it can neither finish nor be cancelled."""
+    def resume(self) -> None:
+        """Continue a parked run from the step where it stopped. Does nothing to other runs."""
+    def signal(self, signal: Signal[_A], value: _A, *, id: str = "") -> None:
+        """Send the run a value of up to 32 KiB, which it receives with `wait_for`, now or later."""
+    def update(self, update: Update[_A, _B], value: _A, *, id: str = "") -> _B:
+        """Send the run a value as `signal` does, and wait for its answer."""
+    def query(self, query: Query[_A]) -> _A | None:
+        """Return the run's latest answer to `query`, or None. This also works after the run has ended."""
+    def follow(self, query: Query[_A]) -> Iterator[_A]:
+        """Yield the run's answer to `query` and each change, until the run ends or is parked."""
+    def retry(self) -> None:
+        """Restart a failed or cancelled run from the beginning. Does nothing to other runs."""
+    def fork(self, step: str, *, id: str = "") -> BlockingHandle[_R]:
+        """Start a new run that reuses this run's results before `step`, which is a name or a number."""
+
+class BlockingBatch(_Form, Generic[_R]):
+    @property
+    def id(self) -> str: ...
+    def progress(self) -> Progress:
+        """Return how far the batch is, without waiting."""
+    def results(self) -> Iterator[_R | Exception]:
+        """Yield the result of each input in their order, as soon as it is there, or else its error."""
+    def reduce(self, function: Callable[[_A, _R], _A], initial: _A) -> _A:
+        """Fold the results in the order of the inputs, in the caller. Raises the first error among them."""
+    def cancel(self) -> None:
+        """Cancel the chunks that have not ended. All their inputs get `Cancelled`, even if they ran."""
+
+class blocking_form:
+    def __init__(self, getter: Callable[[Any], object], /) -> None: ...
+    @overload
+    def __get__(self, handle: Batch[_R], owner: object, /) -> BlockingBatch[_R]: ...
+    @overload
+    def __get__(self, handle: Handle[_R], owner: object, /) -> BlockingHandle[_R]: ...
+    @overload
+    def __get__(self, handle: Ledger[_E], owner: object, /) -> BlockingLedger[_E]: ...
+    @overload
+    def __get__(self, handle: Election, owner: object, /) -> BlockingElection: ...
+    @overload
+    def __get__(self, handle: Lock, owner: object, /) -> BlockingLock: ...
+    @overload
+    def __get__(self, handle: Semaphore, owner: object, /) -> BlockingSemaphore: ...
+    @overload
+    def __get__(self, handle: Lockable, owner: object, /) -> BlockingLockable: ...
+    @overload
+    def __get__(self, handle: LargeMap[_Mergeable], owner: object, /) -> BlockingLargeMap[_Mergeable]: ...
+    @overload
+    def __get__(self, handle: MergedMap[_Mergeable], owner: object, /) -> BlockingMergedMap[_Mergeable]: ...
+    @overload
+    def __get__(self, handle: Query[_R], owner: object, /) -> BlockingQuery[_R]: ...
+    @overload
+    def __get__(self, handle: RateLimit, owner: object, /) -> BlockingRateLimit: ...
+    @overload
+    def __get__(self, handle: ReadWriteLock, owner: object, /) -> BlockingReadWriteLock: ...
+    @overload
+    def __get__(self, handle: StoredSchedule, owner: object, /) -> BlockingStoredSchedule: ...
+    @overload
+    def __get__(self, handle: Schedule, owner: object, /) -> BlockingSchedule: ...
+    @overload
+    def __get__(self, handle: Schedules[*_Ts], owner: object, /) -> BlockingSchedules[*_Ts]: ...
+    @overload
+    def __get__(self, handle: SqlStep[_P, _R], owner: object, /) -> BlockingSqlStep[_P, _R]: ...
+    @overload
+    def __get__(self, handle: Starter[_P, _R], owner: object, /) -> BlockingStarter[_P, _R]: ...
+    @overload
+    def __get__(self, handle: StrongMap[_V], owner: object, /) -> BlockingStrongMap[_V]: ...
+    @overload
+    def __get__(self, handle: Subscription[_E], owner: object, /) -> BlockingSubscription[_E]: ...
+    @overload
+    def __get__(self, handle: Topic[_E], owner: object, /) -> BlockingTopic[_E]: ...
+    @overload
+    def __get__(self, handle: Transactional[_P, _R], owner: object, /) -> BlockingTransactional[_P, _R]: ...
+    @overload
+    def __get__(self, handle: Task[_P, _R], owner: object, /) -> BlockingTask[_P, _R]: ...
+    @overload
+    def __get__(self, handle: Workflow[_P, _R], owner: object, /) -> BlockingWorkflow[_P, _R]: ...

@@ -1,0 +1,199 @@
+"""The `Log` port: durable, partitioned, append-only sequences of records.
+
+Consumer groups, committed offsets, retries and dead letters are not part of it. They are built on the Store,
+so that they work the same on every engine, and an offset can be committed together with other writes.
+
+`lab.conformance.log` checks the contract:
+
+* `append` returns after the records are as durable as `guarantees.durability` says. It appends all records
+  or none, in order and next to each other.
+* The offsets of a partition only rise and are never reused. There may be gaps.
+* `read` returns records in the order of their offsets, and skips no record that was not trimmed.
+* A record never changes, and stays readable until it is trimmed.
+* After `trim` has returned, no client can read the trimmed records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+import msgspec
+
+from ..errors import InvalidArgument, NotFound, TooLarge
+from .guarantees import Durability, Scope
+from .store import validate_key
+
+__all__ = [
+    "Bounds",
+    "Log",
+    "LogGuarantees",
+    "Record",
+    "Segment",
+    "Stored",
+    "clamp_offset",
+    "no_partition",
+    "validate_limit",
+    "validate_partition",
+    "validate_records",
+    "validate_topic",
+]
+
+
+class Record(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """A `value` with an optional partition `key` and optional small `headers`."""
+
+    value: bytes
+    key: str = ""
+    headers: tuple[tuple[str, str], ...] = ()
+
+
+class Stored(msgspec.Struct, frozen=True, gc=False):
+    """A record in a partition. `time` is when it was appended, in seconds since 1970, for people."""
+
+    offset: int
+    record: Record
+    time: float
+
+
+class Segment(msgspec.Struct, frozen=True, gc=False):
+    """The result of a `read`: records, and the offset for the next `read`."""
+
+    records: tuple[Stored, ...]
+    next_offset: int
+
+
+class Bounds(msgspec.Struct, frozen=True, gc=False):
+    """The offset of the oldest record, and the smallest offset that the next record can get."""
+
+    first: int
+    next: int
+
+
+class LogGuarantees(msgspec.Struct, frozen=True, kw_only=True):
+    """What a log guarantees. When a node starts, it compares this with what the app declares."""
+
+    engine: str
+    durability: Durability
+    scope: Scope
+    max_record_bytes: int = 1024 * 1024
+    """The limit for the value, key and headers of one record together."""
+    max_append_records: int = 1000
+    max_partitions: int = 1024
+    notes: tuple[str, ...] = ()
+
+
+class Log(Protocol):
+    """Durable partitioned append; see the module for the contract.
+
+    Every method may raise `Unavailable`, `NotFound` for a topic or partition that does not exist,
+    and `InvalidArgument` or `TooLarge`.
+    """
+
+    @property
+    def guarantees(self) -> LogGuarantees: ...
+
+    async def create(self, topic: str, partitions: int) -> None:
+        """Create `topic` with `partitions` partitions (at least 1), unless it exists.
+
+        Raises `Conflict` if it has another number of partitions.
+        """
+        ...
+
+    async def topics(self) -> dict[str, int]:
+        """Return the number of partitions of each topic."""
+        ...
+
+    async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:
+        """Append `records` (at least one), and return the offset of the last."""
+        ...
+
+    async def read(self, topic: str, partition: int, offset: int, *, limit: int = 1000) -> Segment:
+        """Return up to `limit` records (1 to 10,000) from `offset` on. Does not wait for new ones.
+
+        If the record at `offset` was trimmed, the first is the oldest that there is.
+        """
+        ...
+
+    async def wait(self, topic: str, partition: int, offset: int) -> None:
+        """Return when there is a record at `offset` or after it. There is no timeout."""
+        ...
+
+    async def bounds(self, topic: str, partition: int) -> Bounds:
+        """Return where the partition begins and ends."""
+        ...
+
+    async def trim(self, topic: str, partition: int, before: int) -> None:
+        """Delete the records with offsets below `before`. Their offsets are not used again."""
+        ...
+
+    async def delete(self, topic: str) -> None:
+        """Delete `topic` and all its records. Does nothing if there is no such topic."""
+        ...
+
+    async def close(self) -> None:
+        """Release all resources. Calls under way raise `Unavailable`. Idempotent."""
+        ...
+
+
+def validate_records(records: Sequence[Record], guarantees: LogGuarantees) -> None:
+    """Raise `InvalidArgument` or `TooLarge` unless `records` can be appended in one call."""
+    if not records:
+        raise InvalidArgument("append needs at least one record")
+    if len(records) > guarantees.max_append_records:
+        raise TooLarge(f"{len(records)} records in one append; the limit is {guarantees.max_append_records}")
+    for record in records:
+        if not isinstance(record.value, bytes):
+            raise InvalidArgument(f"a record's value must be bytes, not {type(record.value).__name__}")
+        if type(record.key) is not str:
+            raise InvalidArgument(f"a record's key must be a str, not {record.key!r}")
+        size = len(record.value)
+        if record.key.isascii() and "\0" not in record.key:  # Almost every key, and it needs no call.
+            size += len(record.key)
+        else:
+            validate_key(record.key, guarantees.max_record_bytes)
+            size += len(record.key.encode())
+        for name, text in record.headers:
+            size += len(name.encode()) + len(text.encode())
+        if size > guarantees.max_record_bytes:
+            raise TooLarge(f"a record has {size} bytes; the limit is {guarantees.max_record_bytes}")
+
+
+def validate_topic(topic: str, partitions: int, guarantees: LogGuarantees) -> None:
+    """Raise `InvalidArgument` or `TooLarge` unless there can be such a topic."""
+    validate_key(topic, 255)
+    if type(partitions) is not int or not 1 <= partitions <= guarantees.max_partitions:
+        raise InvalidArgument(
+            f"the topic {topic!r} must have between 1 and {guarantees.max_partitions} partitions, "
+            f"not {partitions!r}"
+        )
+
+
+def validate_limit(limit: int) -> None:
+    """Raise `InvalidArgument` unless `limit` is valid for `Log.read`."""
+    if type(limit) is not int or not 1 <= limit <= 10_000:
+        raise InvalidArgument(f"limit must be between 1 and 10,000, not {limit!r}")
+
+
+def validate_partition(topic: str, partition: int) -> None:
+    """Raise `InvalidArgument` if no topic can have this name, `NotFound` if no partition has this number."""
+    try:
+        topic.encode()
+    except (AttributeError, UnicodeEncodeError):
+        raise InvalidArgument(f"a topic's name must be a str of valid Unicode, not {topic!r}") from None
+    if type(partition) is not int or not 0 <= partition < 2**31:
+        raise NotFound(f"there is no partition {partition!r}: the first is 0")
+
+
+def no_partition(topic: str, partition: int, partitions: int) -> NotFound:
+    """Return the error for a partition that is not there; `partitions` is 0 if there is no such topic."""
+    if not partitions:
+        return NotFound(f"there is no topic {topic!r}", hint="create it first")
+    return NotFound(f"the topic {topic!r} has partitions 0 to {partitions - 1}, not {partition}")
+
+
+def clamp_offset(offset: int) -> int:
+    """Return the nearest offset that every engine can store. No partition has that many records."""
+    if type(offset) is not int:
+        raise InvalidArgument(f"an offset must be an int, not {offset!r}")
+    return max(0, min(offset, 2**52))

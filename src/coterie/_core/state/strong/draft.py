@@ -1,0 +1,276 @@
+"""`Draft`: a commit in the making. Every write to a strong map is drafted in one, alone or in a transaction.
+
+It knows keys and bytes as the Store has them. What they mean is up to `MapBinding`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TypeAlias, TypeVar
+
+import msgspec
+
+from ...errors import Conflict, InvalidArgument, LeaseLost
+from ...kernel import Retention, Step
+from ...kernel.executions import Ask, RecordedStep, RecordKind, digest_of
+from ...kernel.executions.pages import Send
+from ...ports import Entropy
+from ...ports.context import acting
+from ...ports.participant import Branch, HostedCommit
+from ...ports.store import Check, Commit, Entry, Page, Put, Range, Store, version_of
+from .batches import read_many
+from .deadlines import Ttl, without_deadline
+from .fencing import Fencing, all_of, commit_fenced, unapplied
+from coterie.two_phase.coordinator import Decision
+
+__all__ = ["Chore", "Draft", "Rehearsal", "rehearse"]
+
+T = TypeVar("T")
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_reads = msgspec.msgpack.Decoder(tuple[dict[str, tuple[bytes, int] | None], list[str]]).decode
+
+Chore: TypeAlias = Callable[["Draft"], Awaitable[object]]
+"""Work that a write needs before its commit, but that cannot be done when the write is drafted."""
+
+
+class Draft:
+    """What one attempt has read and wants to write. It commits only if what it has read is unchanged."""
+
+    def __init__(self, store: Store) -> None:
+        self.store = store
+        self.reads: dict[str, Entry | None] = {}
+        self.expected: dict[str, int] = {}
+        """The versions that keys must have, whether or not they were read."""
+        self.ranges: list[Range] = []
+        self.fences: list[Fencing] = []
+        self.puts: dict[str, bytes] = {}
+        self.deletes: set[str] = set()
+        self.ttls: dict[str, Ttl] = {}
+        """The time to live that each entry was last put with."""
+        self.leases: dict[str, tuple[int, Retention]] = {}
+        """For the puts that expire: their lease, and where it came from."""
+        self.callbacks: list[Callable[[], None]] = []
+        """What to call when it is committed."""
+        self.events: list[tuple[Put, Callable[[], None]]] = []
+        """The write that publishes each event, and what to call when it is committed."""
+        self.asked: list[object] = []
+        """What the program has asked it to write, without ids and times. A replay knows it by this."""
+        self.ended = False
+        """Whether the function of its transaction has ended."""
+        self._ids: list[str] = []
+        self._chores: dict[object, tuple[Chore, ...]] = {}
+
+    async def fetch(self, stored: str) -> Entry | None:
+        """Return an entry, without adding it to `reads`."""
+        return await unapplied(self.store.get(stored))
+
+    async def scan(self, prefix: str, limit: int) -> Page:
+        """Return the first entries below `prefix`, without adding them to `reads`."""
+        return await unapplied(self.store.scan(prefix, limit=limit))
+
+    def new_id(self, entropy: Entropy) -> str:
+        """Return a random id that the program may see. A rehearsal gets the same one."""
+        self._ids.append(entropy.identifier())
+        return self._ids[-1]
+
+    def ask(self, *what: object) -> None:
+        """Note a write as the program has asked for it."""
+        self.asked.append(what)
+
+    async def read_all(self, keys: Iterable[str]) -> None:
+        """Add keys to `reads`, so that the commit checks them."""
+        unread = [key for key in keys if key not in self.reads]
+        self.reads.update(zip(unread, await read_many(self.store, unread, self.fetch), strict=True))
+
+    async def read(self, stored: str) -> bytes | None:
+        """Return the value that a key has after the writes so far. The commit checks what was read."""
+        if stored in self.puts or stored in self.deletes:
+            return self.puts.get(stored)
+        await self.read_all([stored])
+        return None if (entry := self.reads[stored]) is None else entry.value
+
+    async def retain(self, stored: str, value: bytes, retention: Retention) -> None:
+        """Write a key that expires."""
+        self.leases[stored] = await retention.lease(), retention
+        self.put(stored, value)
+
+    def put(self, stored: str, value: bytes) -> None:
+        """Write a key, in place of an earlier write and its chores."""
+        self.puts[stored] = value
+        self.deletes.discard(stored)
+        self._chores.pop(stored, None)
+
+    def delete(self, stored: str) -> None:
+        """Delete a key, in place of an earlier write and its chores."""
+        self.puts.pop(stored, None)
+        self.deletes.add(stored)
+        self._chores.pop(stored, None)
+
+    def defer(self, subject: object, *chores: Chore) -> None:
+        """Let `prepare` do chores for a subject, in place of its earlier ones."""
+        self._chores[subject] = chores
+
+    def check_open(self) -> None:
+        """Raise `InvalidArgument` if it has ended."""
+        if self.ended:
+            raise InvalidArgument(
+                "the transaction is over: its function has ended, so nothing can be added to its commit",
+                hint="await all that uses `txn` before the function returns",
+            )
+
+    def require_own_commit(self) -> None:
+        """Raise if it shares its commit with other drafts, which only the members of a group do."""
+
+    async def prepare(self) -> None:
+        """Do the chores that were deferred since the last call. Call this when the writes are drafted."""
+        deferred, self._chores = self._chores, {}
+        for chores in deferred.values():
+            for chore in chores:
+                await chore(self)
+
+    def versions(self) -> dict[str, int]:
+        """Return the version of each entry that it has read from the Store."""
+        return {key: version_of(entry) for key, entry in self.reads.items()}
+
+    def checks(self) -> tuple[Check, ...]:
+        """Return the versions on which the commit depends."""
+        versions = self.versions() | self.expected
+        return tuple(map(Check, versions, versions.values()))
+
+    def unchanged(self) -> Commit:
+        """Return a commit that writes nothing, and succeeds while all that was read is unchanged."""
+        return Commit(checks=self.checks(), ranges=tuple(self.ranges))
+
+    async def saw_one_state(self) -> bool:
+        """Return whether all entries that were read existed at one moment. If not, an error means nothing."""
+        if len(self.reads) < 2 and not self.ranges:
+            return True
+        try:
+            await unapplied(self.store.commit(self.unchanged()))
+        except Conflict:
+            return False
+        return True
+
+    def as_commit(self, decision: Decision | None = None) -> Commit:
+        """Return its writes and checks, with the `decision` about other databases if there is one."""
+        leases, checks = self.leases, self.checks()
+        puts = [Put(key, value, leases[key][0] if key in leases else 0) for key, value in self.puts.items()]
+        if decision is not None:
+            puts.append(decision.put)
+            checks += (decision.check,)
+        puts += [put for put, _ in self.events]
+        return Commit(tuple(puts), tuple(sorted(self.deletes)), checks, ranges=tuple(self.ranges))
+
+    async def commit(
+        self,
+        step: Step,
+        result: bytes | None = None,
+        decision: Decision | None = None,
+        *,
+        always: bool = False,
+    ) -> int:
+        """Commit as `step`, and return the revision. Unless `always`, a draft without writes is only checked.
+
+        A replay gets `result`. Without one, it drafts again on what this draft has read: see `rehearse`.
+        """
+        commit, send = self.as_commit(decision), self._send
+        if not (commit.puts or commit.deletes or always or step.is_final):
+            # A single linearizable read needs no check: it was true when it was made.
+            version = await unapplied(send(commit)) if self.fences or len(self.reads) > 1 else 0
+            await self.end_unchanged(step)
+            return version
+        return await self.commit_as(step, result, commit, send, "" if decision is None else decision.id)
+
+    def commit_as(
+        self, step: Step, result: bytes | None, commit: Commit, send: Send, global_id: str = ""
+    ) -> Awaitable[int]:
+        """Let `step` add its record to `commit`, and pass that to `send`."""
+        if result is None and isinstance(step, RecordedStep):
+            reads = step.new_record(RecordKind.READ, self._encoded_reads())
+            writes = step.new_record(RecordKind.EFFECT, ask=_writes(step, self))
+            return step.commit_as((reads, writes), commit, send)
+        return step.commit(commit, send, result or b"", global_id)
+
+    async def commit_within(self, step: Step, result: bytes | None, branch: Branch) -> int:
+        """Commit as `step`, within the transaction of a branch that the Store hosts."""
+
+        def send(commit: Commit) -> Awaitable[int]:
+            return acting(self._send(HostedCommit(*msgspec.structs.astuple(commit), branch=branch)))
+
+        return await step.commit(self.as_commit(), send, result or b"")
+
+    async def _send(self, commit: Commit) -> int:
+        try:
+            return await commit_fenced(self.store, commit, all_of(self.fences))
+        except LeaseLost:
+            for _, retention in self.leases.values():
+                retention.forget()
+            raise
+
+    async def end_unchanged(self, step: Step) -> None:
+        """End `step` without an effect. A replay gets the same result, or error, by drafting again."""
+        if isinstance(step, RecordedStep):
+            await step.saw(self._encoded_reads())
+
+    def _encoded_reads(self) -> bytes:
+        return _encode(
+            ({key: each and (each.value, each.version) for key, each in self.reads.items()}, self._ids)
+        )
+
+    def notify(self) -> None:
+        """Tell the topics, and whoever else has asked, that it is committed."""
+        for callback in self.callbacks:
+            callback()
+        for _, committed in self.events:
+            committed()
+
+
+class _Unrecorded(BaseException):
+    """A rehearsal asks for an entry that the first run has not read. The program must not catch this."""
+
+
+class Rehearsal(Draft):
+    """A draft that reads what an earlier attempt has read, and is never committed."""
+
+    def __init__(self, store: Store, recorded: bytes) -> None:
+        super().__init__(store)
+        reads, ids = _decode_reads(recorded)
+        self._recorded_ids = iter(ids)
+        for key, found in reads.items():
+            self.reads[key] = found and Entry(key, *found)
+
+    def new_id(self, entropy: Entropy) -> str:
+        return next(self._recorded_ids, "")
+
+    async def fetch(self, stored: str) -> Entry | None:
+        raise _Unrecorded
+
+    async def scan(self, prefix: str, limit: int) -> Page:
+        found = (entry for key, entry in sorted(self.reads.items()) if entry and key.startswith(prefix))
+        unexpired = (Entry(each.key, without_deadline(each.value), each.version) for each in found)
+        return Page(tuple(unexpired), 0, more=False)
+
+
+async def rehearse(step: Step, store: Store, run: Callable[[Draft], Awaitable[T]]) -> tuple[T] | None:
+    """Replay a step whose record says what its draft has read: call `run` on that, and match its writes.
+
+    A closure has no digest, so this is how to tell whether it does what it did before (rule 1). Returns the
+    result in a tuple, or None if the step has yet to be done.
+    """
+    if not isinstance(step, RecordedStep) or step.record is None:
+        return None
+    draft = Rehearsal(store, step.answer)
+    try:
+        result = (await run(draft),)
+    except _Unrecorded:
+        draft.ask("something that depends on another entry")
+        result = None
+    if not draft.asked or await step.execution.recall(_writes(step, draft)) is not None:
+        return result
+    step.reopen()
+    return None
+
+
+def _writes(step: RecordedStep, draft: Draft) -> Ask:
+    return Ask(f"the writes of {step.ask.name}", digest_of(draft.asked))

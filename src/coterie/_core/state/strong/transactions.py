@@ -1,0 +1,627 @@
+"""Transactions over strong maps, with optimistic concurrency control.
+
+Kung and Robinson, "On Optimistic Methods for Concurrency Control" (1981): a transaction remembers the
+versions of what it reads, buffers its writes, and commits only if all that it has read is unchanged. The
+store checks and writes in one atomic commit, so committed transactions are strictly serializable.
+Those that want the same key take turns: see `lines`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Set
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from types import ModuleType
+from typing import (
+    Any,
+    Concatenate,
+    Generic,
+    NamedTuple,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    cast,
+    overload,
+)
+
+import msgspec
+
+from ...errors import Conflict, CoterieError, InvalidArgument
+from ...kernel import Attempts, GlobalTransactions, Operation, Operations, SelfRecording
+from ...kernel.executions import (
+    PLAIN,
+    Ask,
+    Captured,
+    NoEffects,
+    RecordedStep,
+    Step,
+    Variables,
+    begin_step,
+    classes_in,
+    digest_of,
+    diverged,
+    is_outage,
+    preserve,
+    recording,
+    revive,
+    within_scope,
+)
+from ...kernel.synchronous import Synchronous
+from ...ports.annotations import signature_of
+from ...ports.codec import UNENCODABLE, Codec, result_codec
+from ...ports.context import Scope, current
+from ...ports.entropy import Entropy
+from ...ports.external import GivenHeaders
+from ...ports.participant import Branch, SqlConnection
+from ...ports.store import Entry, Page, Put, Range, Store
+from .binding import MapBinding, binding_of
+from .contenders import Contender
+from .deadlines import Ttl, expires_at
+from .draft import Draft, rehearse
+from .fencing import Fencing
+from .lines import Lines
+from .maps import StrongMap
+from coterie.two_phase.coordinator import Coordinator, Database, Decision
+from .values import Item, MapValues
+
+__all__ = ["Transaction", "TransactionBinding", "Transactional", "no_effects"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+V = TypeVar("V")
+D = TypeVar("D")
+E = TypeVar("E")
+E_contra = TypeVar("E_contra", contravariant=True)
+H = TypeVar("H")
+H_co = TypeVar("H_co", covariant=True)
+
+
+_encode = msgspec.msgpack.Encoder().encode
+
+_MAX_SCANNED = 10_000
+_CONSTANT = (Database, MapValues, ModuleType, SelfRecording, type)
+
+
+class TransactionBinding(msgspec.Struct, frozen=True, kw_only=True):
+    """Where a node commits transactions."""
+
+    store: Store
+    entropy: Entropy
+    operations: Operations = msgspec.field(default_factory=Operations)
+    coordinator: Coordinator | None = None
+    """What commits other databases together with the Store, if the app declares any."""
+    lines: Lines | None = None
+
+
+class _Ended(msgspec.Struct, omit_defaults=True):
+    """What is recorded of a transaction that a replay does not run again."""
+
+    value: bytes
+    """Its result or its error."""
+    raised: bool = False
+    captured: bytes = b""
+    """If it has used another database, its writes do not say what it did. So this does: see `Captures`."""
+    variables: Variables | None = None
+
+
+_read_record = msgspec.msgpack.Decoder(_Ended | list[msgspec.Raw]).decode
+"""The list has the reads of a transaction that is rehearsed."""
+
+
+class Staged(NamedTuple):
+    """An event of about `size` bytes that is to be published by a commit."""
+
+    size: int
+    write: Callable[[], Awaitable[tuple[Put, Callable[[], None]]]]
+    """Returns the write that publishes it, and what to call when that is committed."""
+
+
+class Publishable(Protocol[E_contra]):
+    """Where a transaction can publish events: a topic."""
+
+    name: str
+
+    def staged(
+        self, event: E_contra, after_s: float, key: str | bytes | None, headers: GivenHeaders
+    ) -> Staged:
+        """Check an event, and return what makes its write."""
+        ...
+
+
+class Startable(Protocol[P, H_co]):
+    """What a transaction can start: a workflow, with or without options."""
+
+    def staged(self, draft: Draft, /, *args: P.args, **kwargs: P.kwargs) -> H_co:
+        """Let the commit of `draft` start a run, and return its handle."""
+        ...
+
+
+class Sendable(Protocol[E_contra, H_co]):
+    """What a transaction can send: a signal."""
+
+    def message(self, value: E_contra, id_: str, /) -> H_co:
+        """Return what the run is given."""
+        ...
+
+
+class Recipient(Protocol[E_contra]):
+    """Where a transaction can send a signal: the handle of a run."""
+
+    def staged(self, draft: Draft, message: E_contra, /) -> None:
+        """Let the commit of `draft` deliver a message."""
+        ...
+
+
+class Transaction:
+    """What a transactional function reads and writes through.
+
+    It sees its own writes, and the same value for a key however often it reads it. Others see its writes only
+    after the commit. It ends when the function does: a task that outlives the function cannot use it.
+    """
+
+    def __init__(self, draft: Draft, branches: _Branches | None = None) -> None:
+        self.draft = draft
+        """For Coterie's own use: what it has read and written, as the Store sees it."""
+        self._branches = branches or _Branches(None)
+
+    @overload
+    async def get(self, mapping: StrongMap[V], key: str) -> V | None: ...
+    @overload
+    async def get(self, mapping: StrongMap[V], key: str, default: V) -> V: ...
+    @overload
+    async def get(self, mapping: StrongMap[V], key: str, default: D) -> V | D: ...
+    async def get(self, mapping: StrongMap[Any], key: str, default: Any = None) -> Any:
+        """Return the value of `key`, or `default`. The commit fails if it changes before then."""
+        draft, binding = self.draft, self._binding(mapping)
+        stored = binding.locate(key)
+        if stored in draft.puts:
+            return mapping.codec.decode(mapping.payload_of(Entry(stored, draft.puts[stored], 0)))
+        entry = None if stored in draft.deletes else await binding.read(draft, stored)
+        return default if entry is None else mapping.decode(entry)
+
+    async def scan(self, mapping: StrongMap[V], prefix: str = "", *, limit: int = 1) -> list[Item[V]]:
+        """Return the first `limit` entries whose keys start with `prefix`, in the order of their keys.
+
+        The commit fails if one of them changes before then, and also if an entry is added among them: so it
+        is safe to take the first of a waiting list. Entries that the transaction has put have the version 0,
+        and no `expires_at` yet.
+        """
+        draft, binding = self._own_draft(), self._binding(mapping)
+        start = binding.locate_prefix(prefix)
+        # Entries that it has deleted do not count, nor those that it cannot read: so read as many more.
+        wanted = limit + len(draft.deletes)
+        while True:
+            page = await draft.scan(start, wanted)
+            if await binding.all_unexpired(page.entries) != list(page.entries):
+                continue  # It has deleted expired entries.
+            last = page.entries[-1].key if page.more else ""
+            items = self._items(binding, page, start, last)
+            if len(items) >= limit or not page.more or wanted >= _MAX_SCANNED:
+                break
+            wanted = min(2 * wanted, _MAX_SCANNED)
+        draft.ranges.append(Range(start, last, len(page.entries), page.revision))
+        return items[:limit]
+
+    def _items(self, binding: MapBinding[V], page: Page, start: str, last: str) -> list[Item[V]]:
+        """Return the entries of a page with the transaction's own writes, up to the key `last`."""
+        found: dict[str, Entry] = {}
+        for entry in page.entries:
+            known = self.draft.reads.setdefault(entry.key, entry)
+            if known is not None:
+                found[entry.key] = known
+        for key, value in self.draft.puts.items():
+            if key.startswith(start) and (not last or key <= last):
+                found[key] = Entry(key, value, 0)
+        seen = (found[key] for key in sorted(found.keys() - self.draft.deletes))
+        return [
+            Item(entry.key[len(binding.prefix) :], value, entry.version, expires_at(entry))
+            for entry, value in binding.values.readable(seen)
+        ]
+
+    def put(self, mapping: StrongMap[V], key: str, value: V, *, ttl_s: Ttl = None) -> None:
+        """Write `value` under `key` at the commit. Unless `get` has read the key, overwrite any value.
+
+        Of an entry that was read, also before the transaction, the fields are kept that only a later version
+        of the program knows. `ttl_s` is as for `StrongMap.put`.
+        """
+        binding = self._binding(mapping)
+        binding.draft_put(self.draft, stored := binding.locate(key, "write"), value, ttl_s)
+        self.draft.ask("put", stored, value, ttl_s)
+
+    def delete(self, mapping: StrongMap[Any], key: str) -> None:
+        """Remove the entry of `key` at the commit, if there is one."""
+        self.draft.delete(stored := self._binding(mapping).locate(key, "write"))
+        self.draft.ask("delete", stored)
+
+    def publish(
+        self,
+        topic: Publishable[E],
+        event: E,
+        *,
+        after_s: float = 0.0,
+        key: str | bytes | None = None,
+        headers: GivenHeaders = (),
+    ) -> None:
+        """Publish `event` if the transaction commits, and only then: once, and `after_s` seconds later.
+
+        Events of one transaction, or of one after the other, come in their order if they have the same key.
+        `key` and `headers` are as for `Topic.publish`.
+        """
+        self.draft.check_open()
+        staged = topic.staged(event, after_s, key, headers)
+
+        async def add(draft: Draft) -> None:
+            draft.events.append(await staged.write())
+
+        self.draft.defer(object(), add)
+        self.draft.ask("publish", topic.name, event, after_s, key, dict(headers))
+
+    def start(self, workflow: Startable[P, H], /, *args: P.args, **kwargs: P.kwargs) -> H:
+        """Start a run if the transaction commits, and only then. Return its handle, for after the commit.
+
+        `workflow` may have options: `txn.start(ship.options(id=order.id), order)`. The transaction raises
+        what `Workflow.start` would. The arguments may have 32,000 bytes, and the run cannot be debounced.
+        """
+        self.draft.check_open()
+        return workflow.staged(self.draft, *args, **kwargs)
+
+    def signal(self, run: Recipient[H], signal: Sendable[E, H], value: E, *, id: str = "") -> None:  # noqa: A002
+        """Send a run a signal if the transaction commits, and only then.
+
+        The transaction raises what `Handle.signal` would, so it does not commit if the run has ended.
+        """
+        self.draft.check_open()
+        run.staged(self.draft, signal.message(value, id))
+
+    def fence(self, fence: Fencing) -> None:
+        """Commit only if the lease is still held and no later holder has committed; otherwise `Fenced`."""
+        self._own_draft().fences.append(fence)
+
+    async def connection(self, database: Database) -> SqlConnection:
+        """Return a connection to another database, in a transaction that commits together with this one.
+
+        Either both commit, or neither. So leave the end of that transaction to Coterie. If this one has to
+        run again, the other one is rolled back before.
+        """
+        return await self._branches.connection(database, self._own_draft())
+
+    @property
+    def reads(self) -> Mapping[str, int]:
+        """The version of each entry that it has read, by its key in the Store; 0 for one that is absent."""
+        return self.draft.versions()
+
+    @property
+    def writes(self) -> Set[str]:
+        """The keys in the Store that it writes or deletes."""
+        return self.draft.puts.keys() | self.draft.deletes
+
+    def _own_draft(self) -> Draft:
+        """Return the draft, for something that cannot share its commit with other transactions."""
+        self.draft.check_open()
+        self.draft.require_own_commit()
+        return self.draft
+
+    def _binding(self, mapping: MapValues[V]) -> MapBinding[V]:
+        binding = binding_of(mapping)
+        self.draft.check_open()
+        if binding.store is not self.draft.store:
+            raise InvalidArgument(f"the map {mapping.name!r} lives in another store than this transaction")
+        return binding
+
+
+class _Branches:
+    """What one attempt of a transaction does in other databases."""
+
+    def __init__(self, coordinator: Coordinator | None) -> None:
+        self._begun: dict[str, Branch] = {}
+        """By the names of the databases."""
+        self._coordinator = coordinator
+
+    async def connection(self, database: Database, draft: Draft) -> SqlConnection:
+        """Implement `Transaction.connection`."""
+        if self._coordinator is None:
+            raise InvalidArgument(f"{database!r} is not declared by the app that runs here")
+        if database.name not in self._begun:
+            branch = await self._coordinator.begin(database)
+            if draft.ended or self._begun.setdefault(database.name, branch) is not branch:
+                await branch.close()
+                draft.check_open()
+        return self._begun[database.name].connection
+
+    @property
+    def are_used(self) -> bool:
+        """Whether the transaction has used another database."""
+        return bool(self._begun)
+
+    async def commit(self, name: str, draft: Draft, step: Step, result: bytes | None) -> None:
+        """Commit together with `draft`, whose commit decides what becomes of the other databases."""
+
+        async def decide(decision: Decision | None) -> int:
+            if (
+                decision is None
+                and isinstance(step, RecordedStep)
+                and not draft.as_commit().puts
+                and not draft.deletes
+            ):
+                version = await draft.commit(PLAIN)
+                await step.saw(result or b"")  # A mere read, which code that polls makes anew.
+                return version
+            return await draft.commit(step, result, decision)
+
+        if self._coordinator is None or not self._begun:
+            await draft.commit(step, result)
+            return
+        with _to_the_end(step):
+            within = partial(draft.commit_within, step, result)
+            await self._coordinator.commit(name, self._begun, draft.unchanged(), decide, within)
+
+    def meaning(self, error: Exception) -> Exception:
+        """Return the error of Coterie that an error of a database stands for, or else `error` itself."""
+        meanings = (branch.meaning(error) for branch in self._begun.values())
+        return next((each for each in meanings if each is not error), error)
+
+    async def close(self) -> None:
+        """Roll back what has not committed."""
+        for branch in self._begun.values():
+            await branch.close()
+
+
+@contextmanager
+def _to_the_end(step: Step) -> Iterator[None]:
+    """End the attempt if the code stops waiting for a transaction that may be decided."""
+    try:
+        yield
+    except asyncio.CancelledError:
+        if isinstance(step, RecordedStep):
+            step.execution.abandon(step.ask)
+        raise
+
+
+def no_effects(after: Scope | None = None) -> NoEffects:
+    """Return the scope for the function of a transaction."""
+    return NoEffects(
+        "a transaction has no effects but its commit, since it may run again or fail",
+        "use txn.put, txn.publish, txn.start or txn.signal; or do this after the transaction",
+        after,
+    )
+
+
+def _captured(function: object) -> list[str] | None:
+    """Return the names of the handles and functions that a function has captured.
+
+    None if it depends on anything but those, its arguments, and what a module holds.
+    """
+    function = inspect.unwrap(cast("Callable[..., object]", function))
+    if not inspect.isfunction(function):
+        return None
+    try:
+        held = [cell.cell_contents for cell in function.__closure__ or ()]
+    except ValueError:  # A cell is still empty.
+        return None
+    if not all(
+        isinstance(each, _CONSTANT) or (hasattr(each, "staged") and hasattr(each, "name")) for each in held
+    ):
+        return None
+    return [str(getattr(each, "name", None) or getattr(each, "__qualname__", "")) for each in held]
+
+
+def _is_same(argument: object, default: object) -> bool:
+    return type(argument) is type(default) and argument == default
+
+
+async def _drafted(step: Step, txn: Transaction, run: Callable[[Transaction], Awaitable[R]]) -> R:
+    """Run the function of a transaction. It may have no effects but through `txn`, which ends with it."""
+    scope = no_effects(None if step.is_final else current().execution)
+    try:
+        with within_scope(scope):
+            return await run(txn)
+    finally:
+        txn.draft.ended = scope.is_over = True
+
+
+def _ended(value: bytes, captured: Captured | None, *, raised: bool = False) -> bytes:
+    known_by = (b"", None) if captured is None else (captured.digest, captured.held.variables)
+    return _encode(_Ended(value, raised, *known_by))
+
+
+class Transactional(SelfRecording, Synchronous, Generic[P, R]):
+    """An `async def fn(txn, ...)` that runs again until it commits; call it without the transaction.
+
+    It runs until the commit finds that nothing it read has changed, so it must have no effect but through
+    `txn`. It commits at most once: when the store cannot say whether it did, `Unavailable` with the outcome
+    `unknown` is raised and the function does not run again.
+    """
+
+    def __init__(self, function: Callable[Concatenate[Transaction, P], Awaitable[R]]) -> None:
+        self.function = function
+        self.name: str = getattr(function, "__qualname__", repr(function))
+        self._codec: Codec[Any] | None = None
+        self._signature: inspect.Signature | None = None
+        functools.update_wrapper(self, function)
+
+    def __repr__(self) -> str:
+        return f"<transactional {self.name}>"
+
+    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        bound = current().bindings[TransactionBinding]
+        identity = self._identity(args, kwargs)
+        step = begin_step(f"transaction {self.name}", *identity)
+
+        def run(txn: Transaction) -> Awaitable[R]:
+            return self.function(txn, *args, **kwargs)
+
+        def is_replayable(result: R) -> bool:
+            """Return whether a replay can trust the recorded result, and need not rehearse the function."""
+            if (
+                not isinstance(step, RecordedStep)
+                or identity[-1] is None
+                or not (digest := digest_of(identity))
+            ):
+                return False
+            codec, is_unchanged = self._results(), Ask("", digest).digest == step.ask.digest
+            return is_unchanged and (codec.type is not Any or codec.decode(self._encode(result)) == result)
+
+        execution = bound.coordinator and recording()
+        call = partial(cast("Callable[..., object]", self.function), *args, **kwargs)
+        with execution.running(call) if execution else nullcontext() as captured:
+            async with step:
+                if step.record is not None and (replayed := await self._replay(bound, step, run, captured)):
+                    return replayed[0]
+                with (
+                    bound.operations.begin("transaction", self.name, self) as operation,
+                    Contender(bound.store, bound.entropy, bound.lines, step) as contender,
+                ):
+                    return await self._run(bound, operation, contender, run, is_replayable, captured=captured)
+
+    def _identity(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[object, ...]:
+        """Return what tells this call from others.
+
+        A later version may add a parameter, so an argument that equals its default is left out. But within
+        another function, a loop may have captured a value in a default.
+        """
+        if recording() is None:
+            return ()
+        self._signature = self._signature or signature_of(self.function)
+        given = self._signature.bind(None, *args, **kwargs).arguments
+        defaults = {name: each.default for name, each in self._signature.parameters.items()}
+        if "<locals>" in self.name:
+            given = {
+                name: each for name, each in defaults.items() if each is not inspect.Parameter.empty
+            } | given
+        else:
+            given = {name: each for name, each in given.items() if not _is_same(each, defaults[name])}
+        # Nothing says which types they have, so `Deposit(5)` would be the same as `Withdraw(5)`.
+        return given, [*map(classes_in, given.values())], _captured(self.function)
+
+    async def _replay(
+        self,
+        bound: TransactionBinding,
+        step: Step,
+        run: Callable[[Transaction], Awaitable[R]],
+        captured: Captured | None,
+    ) -> tuple[R] | None:
+        """Return the result of an earlier attempt in a tuple, or raise its error.
+
+        None if there is neither.
+        """
+        if isinstance(step, RecordedStep) and isinstance(ended := _read_record(step.answer), _Ended):
+            if step.record is not None and step.record.global_id:
+                with _to_the_end(step):
+                    await current().bindings[GlobalTransactions].conclude(step.record.global_id)
+            if captured and (
+                ended.captured not in {b"", captured.digest} or captured.held.difference(ended.variables)
+            ):
+                raise diverged(f"the code repeats {self!r} of an earlier attempt, but with other values")
+            if ended.raised:
+                raise revive(ended.value, step.execution)
+            return (self._results().decode(ended.value),)
+        branches = _Branches(bound.coordinator)
+        try:
+            return await rehearse(
+                step, bound.store, lambda draft: _drafted(step, Transaction(draft, branches), run)
+            )
+        finally:
+            await branches.close()
+
+    def _results(self) -> Codec[Any]:
+        """Return how results are recorded in the journal of an execution: by the annotation."""
+        if self._codec is None:
+            self._codec = result_codec(self.function)
+        return self._codec
+
+    def _encode(self, result: R) -> bytes:
+        try:
+            return self._results().encode(result)
+        except UNENCODABLE as error:
+            raise InvalidArgument(
+                f"the result of {self!r} cannot be recorded, so a replay could not return it: {error}"
+            ) from error
+
+    async def _run(
+        self,
+        bound: TransactionBinding,
+        operation: Operation,
+        contender: Contender,
+        run: Callable[[Transaction], Awaitable[R]],
+        is_replayable: Callable[[R], bool],
+        *,
+        captured: Captured | None,
+    ) -> R:
+        step = contender.step
+        while draft := await contender.next_draft():
+            branches = _Branches(bound.coordinator)
+            txn = Transaction(draft, branches)
+            try:
+                if returned := await self._draft(step, txn, run, branches):
+                    operation.progress(txn)
+                    # What it did in another database cannot be rehearsed.
+                    by_writes = isinstance(step, RecordedStep) and not (
+                        branches.are_used or is_replayable(returned[0])
+                    )
+                    recorded = None if by_writes else self._recorded(step, branches, returned[0], captured)
+                    if await self._commit(draft, branches, step, recorded):
+                        return returned[0]
+            except Exception as error:
+                if (
+                    branches.are_used
+                    and isinstance(step, RecordedStep)
+                    and not isinstance(error, CoterieError)
+                ):
+                    await step.saw(_ended(preserve(error), captured, raised=True))
+                raise
+            finally:
+                await branches.close()
+        raise Conflict(
+            f"{self!r} lost each of {Attempts.MAX} races for what it reads",
+            hint="read fewer shared keys, or spread the writes over several keys",
+        )
+
+    async def _draft(
+        self, step: Step, txn: Transaction, run: Callable[[Transaction], Awaitable[R]], branches: _Branches
+    ) -> tuple[R] | None:
+        """Run the function, and return its result in a tuple. None if it has to run again."""
+        returned = None
+        try:
+            returned = (await _drafted(step, txn, run),)
+            await txn.draft.prepare()
+        except Exception as error:
+            # The function may have raised because it read a mix of two states, which never existed
+            # (Guerraoui and Kapałka, "On the Correctness of Transactional Memory", 2008).
+            if not await txn.draft.saw_one_state():
+                return None
+            if (meaning := branches.meaning(error)) is not error:
+                if isinstance(meaning, Conflict):
+                    return None
+                raise meaning from error
+            if not (returned or branches.are_used or is_outage(error)):
+                await txn.draft.end_unchanged(step)
+            raise
+        return returned
+
+    def _recorded(
+        self, step: Step, branches: _Branches, result: R, captured: Captured | None
+    ) -> bytes | None:
+        """Return what a step keeps of a result."""
+        if not isinstance(step, RecordedStep):
+            return self._encode(result) if step.keeps_answers else None
+        encoded, codec = self._encode(result), self._results()
+        if branches.are_used and codec.type is Any and codec.decode(encoded) != result:
+            raise InvalidArgument(
+                f"the {type(result).__name__} of {self!r} would come back changed in another attempt",
+                hint="annotate the function's result",
+            )
+        return _ended(encoded, captured if branches.are_used else None)
+
+    async def _commit(self, draft: Draft, branches: _Branches, step: Step, recorded: bytes | None) -> bool:
+        """Commit with what the step keeps. Return false if the function has to run again."""
+        try:
+            await branches.commit(self.name, draft, step, recorded)
+        except Conflict as error:
+            if error.code != Conflict.code:
+                raise  # Such as `Fenced`: no later attempt can succeed.
+            return False
+        draft.notify()
+        return True

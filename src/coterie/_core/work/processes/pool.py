@@ -1,0 +1,272 @@
+"""`Workers`: the worker processes of one node."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Awaitable
+from contextlib import suppress
+from contextvars import Context
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+
+from ...errors import InvalidConfiguration, Outcome, Overloaded, RemoteError, TooLarge
+from ...kernel.telemetry.tracing import forwarded_metadata
+from ...ports.context import current
+from ...ports.threads import aside
+from ...ports.usage import Usage
+from ...ports.wire import Failure
+from .jobs import MAX_BYTES, NUMBER, Job, Program, Reply, Request, WorkerStep, framed
+
+__all__ = ["Workers"]
+
+T = TypeVar("T")
+
+_IDLE_S = 60.0
+"""After this time without calls, all the processes end."""
+_IMPORT_S = 120.0
+_MAX_WAITING = 10_000
+_MAX_LEFTOVER = 0.1
+"""The share of a task's `memory_mb` that earlier calls may have left behind in its worker."""
+_STATM = "/proc/{}/statm"
+_MAIN = "import sys; sys.path.insert(0, {!r}); from coterie._core.work.processes.template import main; main()"
+_PACKAGES = __file__.removesuffix(f"/{__name__.replace('.', '/')}.py")
+_read_reply = msgspec.msgpack.Decoder(Reply).decode
+
+
+class _Worker(asyncio.Protocol):
+    """The node's end of the socket to one worker."""
+
+    def __init__(self, template: _Template, pid: int) -> None:
+        self.template, self.pid = template, pid
+        self.transport: asyncio.Transport
+        self._reply: asyncio.Future[Reply | None] | None = None
+        self._buffer = bytearray()
+        self._fresh_mb = _data_mb(pid)
+
+    def can_take(self, job: Job) -> bool:
+        """Return whether it is alive, and earlier calls have not used up the memory that `job` may have."""
+        if self.transport.is_closing():
+            return False
+        if not job.memory_mb or self._reply is None:
+            return True
+        if self._fresh_mb is None or (now_mb := _data_mb(self.pid)) is None:
+            return False  # Without a measurement, only an unused worker is safe.
+        return now_mb - self._fresh_mb <= _MAX_LEFTOVER * job.memory_mb
+
+    def call(self, request: Request) -> Awaitable[Reply | None]:
+        """Return the reply, or None if the worker dies."""
+        self._reply = asyncio.get_running_loop().create_future()
+        self.transport.write(framed(request))
+        return self._reply
+
+    def data_received(self, data: bytes) -> None:
+        buffer = self._buffer
+        buffer += data
+        if len(buffer) >= NUMBER.size and len(buffer) - NUMBER.size >= NUMBER.unpack_from(buffer)[0]:
+            self._tell(_read_reply(buffer[NUMBER.size :]))
+            buffer.clear()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._tell(None)
+
+    def _tell(self, reply: Reply | None) -> None:
+        if self._reply is not None and not self._reply.done():
+            self._reply.set_result(reply)
+
+
+class _Template:
+    """A template process. Its methods block, and are for one thread at a time."""
+
+    def __init__(self, program: Program) -> None:
+        self._control, theirs = socket.socketpair()
+        command = sys.executable, "-c", _MAIN.format(_PACKAGES), msgspec.json.encode(program).decode()
+        with theirs:  # In a session of its own, so that Ctrl-C lets the node drain.
+            self.process = subprocess.Popen(command, stdin=theirs.fileno(), start_new_session=True)  # noqa: S603
+        self._control.settimeout(_IMPORT_S)
+
+    def wait_ready(self) -> None:
+        """Return once it has imported the program; raise `InvalidConfiguration` if it cannot."""
+        try:
+            with self._control.makefile("rb") as reader:
+                size = NUMBER.unpack(reader.read(NUMBER.size).ljust(NUMBER.size, b"\0"))[0]
+                problem = msgspec.msgpack.decode(reader.read(size)) if size else "it has ended meanwhile"
+        except TimeoutError:
+            problem = f"that took more than {_IMPORT_S:g} s"
+        if problem:
+            self.process.kill()
+            self.close()
+            raise InvalidConfiguration(f"a worker process cannot import the program: {problem}")
+
+    def ask(self, number: int, *descriptors: int) -> int | None:
+        """Return its answer, or None if it has died."""
+        with suppress(OSError):
+            socket.send_fds(self._control, [NUMBER.pack(number)], descriptors)
+            if answer := self._control.recv(NUMBER.size):
+                return int(NUMBER.unpack(answer)[0])
+        return None
+
+    def close(self) -> None:
+        """Let it kill its workers, and wait for its end."""
+        with self._control, suppress(OSError):
+            self._control.shutdown(socket.SHUT_RDWR)
+        try:
+            self.process.wait(1.0)
+        except subprocess.TimeoutExpired:  # It is still importing.
+            self.process.kill()
+            self.process.wait()
+
+
+class Workers:
+    """Runs up to `size` calls at a time. `program` says what the workers import, and how they log."""
+
+    def __init__(self, size: int, program: Program) -> None:
+        self.size: int = size
+        self._program = program
+        self._places = asyncio.Semaphore(size)
+        self._calls = 0
+        self._idle: list[_Worker] = []
+        self._template: _Template | None = None
+        self._asking = asyncio.Lock()
+        self._errands: set[asyncio.Task[Any]] = set()
+        self._last_used = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def usage(self) -> Usage:
+        """How many workers are busy, and how many may be."""
+        return Usage("workflows", "workers", min(self._calls, self.size), self.size)
+
+    async def run(
+        self, job: Job, arguments: bytes, step: WorkerStep | None, first: int | None = None
+    ) -> bytes:
+        """Return the result of a `Request`, or raise its error. Cancelling this kills the worker."""
+        if len(arguments) > MAX_BYTES:
+            raise TooLarge(f"the arguments of {job.declared.name} have more than {MAX_BYTES >> 20} MiB")
+        if self._calls >= self.size + _MAX_WAITING:
+            raise Overloaded(f"{_MAX_WAITING:,} calls wait for a worker process", outcome=Outcome.NOT_APPLIED)
+        loop = asyncio.get_running_loop()
+        request = Request(job.id, arguments, step, current().node, forwarded_metadata(), first)
+        self._calls += 1
+        try:
+            async with self._places:
+                reply = await self._call(job, request)
+        finally:
+            self._calls, self._last_used = self._calls - 1, loop.time()
+            self._timer = self._timer or loop.call_later(_IDLE_S, self._end_if_idle, context=Context())
+        if reply.failure is None:
+            return reply.value
+        code, message, hint, outcome, trace = reply.failure
+        if reply.is_last and job.memory_mb:
+            message = f"{job.declared.name} needs more than its memory_mb of {job.memory_mb}"
+        raise job.declared.errors.from_failure(
+            Failure(code, message, hint=hint, outcome=outcome, detail=reply.value, traceback=trace)
+        )
+
+    async def _call(self, job: Job, request: Request) -> Reply:
+        worker = await self._free_worker(job)
+        try:
+            reply = await worker.call(request)
+        except BaseException:
+            self._kill(worker)
+            raise
+        if reply is None:
+            raise RemoteError(
+                f"the worker process of {job.declared.name} {_how(await self._kill(worker))}",
+                outcome=Outcome.UNKNOWN,
+            )
+        if reply.is_last:
+            self._kill(worker)
+        else:
+            self._idle.append(worker)
+        return reply
+
+    async def _free_worker(self, job: Job) -> _Worker:
+        while not self._idle or not self._idle[-1].can_take(job):
+            await (self._kill(self._idle.pop()) if self._idle else self._errand(self._fork()))
+        return self._idle.pop()
+
+    def _errand(self, work: Awaitable[T]) -> asyncio.Future[T]:
+        """Run `work` while nothing else uses the template. It finishes even if the caller is cancelled."""
+
+        async def run() -> T:
+            async with self._asking:
+                return await work
+
+        task = asyncio.create_task(run(), context=Context())
+        self._errands.add(task)
+        task.add_done_callback(self._errands.discard)
+        return asyncio.shield(task)
+
+    async def _fork(self) -> None:
+        if self._idle:  # One whose caller was cancelled, or one that has finished meanwhile.
+            return
+        if self._template is None or self._template.process.poll() is not None:
+            await self._end()
+            self._template = await aside(_Template, self._program)
+            await aside(self._template.wait_ready)
+        template, (ours, theirs) = self._template, socket.socketpair()
+        with theirs:
+            pid = await aside(template.ask, 0, theirs.fileno())
+        if pid is None:
+            ours.close()
+            raise RemoteError("the process that starts workers has died", outcome=Outcome.NOT_APPLIED)
+        worker, loop = _Worker(template, pid), asyncio.get_running_loop()
+        worker.transport, _ = await loop.create_unix_connection(lambda: worker, sock=ours)
+        self._idle.append(worker)
+
+    def _kill(self, worker: _Worker) -> asyncio.Future[int | None]:
+        """Stop a worker and its children at once. The future has its exit code."""
+
+        async def reap() -> int | None:
+            return await aside(worker.template.ask, worker.pid)
+
+        with suppress(ProcessLookupError, PermissionError):  # The id stays its own until it is reaped.
+            os.killpg(worker.pid, signal.SIGKILL)
+        worker.transport.abort()
+        return self._errand(reap())
+
+    def _end_if_idle(self) -> None:
+        loop, self._timer = asyncio.get_running_loop(), None
+        if self._calls or loop.time() < self._last_used + _IDLE_S:
+            self._timer = loop.call_later(_IDLE_S, self._end_if_idle)
+        else:
+            self._errand(self._end(if_idle=True))
+
+    async def _end(self, *, if_idle: bool = False) -> None:
+        if (template := self._template) is not None and not (if_idle and self._calls):
+            self._template = None
+            while self._idle:
+                self._idle.pop().transport.abort()
+            await aside(template.close)
+
+    async def close(self) -> None:
+        """End all the processes. Idempotent."""
+        if self._timer is not None:
+            self._timer.cancel()
+        await self._end()  # First, since an errand may be waiting for an import.
+        await self._errand(self._end())
+
+
+def _data_mb(pid: int) -> float | None:
+    """Return the memory of a process that counts against `memory_mb`, or None where there is no /proc."""
+    try:
+        pages = int(Path(_STATM.format(pid)).read_bytes().split()[5])
+    except OSError:
+        return None
+    return pages * os.sysconf("SC_PAGE_SIZE") / (1 << 20) or None  # Some sandboxes always report 0.
+
+
+def _how(code: int | None) -> str:
+    if code is None:
+        return "was killed together with the process that had started it"
+    if code >= 0:
+        return f"has ended with the exit code {code}"
+    why = ", perhaps because the machine ran out of memory" if code == -signal.SIGKILL else ""
+    return f"was ended by the signal {signal.strsignal(-code)!r}{why}"

@@ -1,0 +1,361 @@
+"""`app.schedules`: schedules that code adds and removes at run time. Each starts runs of a workflow.
+
+The definition of such a `Schedule` is a part of its record. So the commit that removes it also ends
+its ticks, and a node follows all schedules of a workflow with one watch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import cached_property, partial
+from typing import Any, Generic, NamedTuple, TypeVarTuple, cast
+from zlib import crc32
+
+import msgspec
+
+from ...errors import (
+    AlreadyExists,
+    Conflict,
+    CoterieError,
+    InvalidArgument,
+    InvalidConfiguration,
+    NotFound,
+    TooLarge,
+)
+from ...kernel import Attempts, follow
+from ...kernel.clock import ClusterClock
+from ...kernel.commits import joined
+from ...kernel.executions import Step, begin_step, recorded
+from ...kernel.names import quoted, unquoted
+from ...kernel.reading import pages
+from coterie.access.rules import acting_as
+from ...kernel.synchronous import Presence, Synchronous
+from ...kernel.table import Table
+from ...ports.background import Background
+from ...ports.codec import ENCODER, record_decoder
+from ...ports.context import Principal, current
+from ...ports.store import ABSENT, Batch, Change, Commit
+from ...state.coordination.coordination import Coordination, bound
+from ..workflows import Handle, Workflow
+from ..workflows.options import Options
+from .cron import Cron, Every
+from .machine import SchedulePolicy, ScheduleRecord, default_policy, read_record
+from .runner import ScheduleRunner
+from .schedule import Schedule, Tick, send_with
+
+__all__ = ["Schedules", "StoredRunners", "StoredSchedule"]
+
+_log = logging.getLogger("coterie.schedules")
+
+Ts = TypeVarTuple("Ts")
+
+_MAX_ID = 100
+_MAX_ARGUMENT_BYTES = 4096
+"""Each tick writes them again, and each node keeps them in memory."""
+_AT_ONCE = 16
+"""How many ticks of these schedules a node decides at the same time."""
+_COUNTS = 64
+"""Over how many entries the number of schedules is spread, so that changes seldom conflict."""
+_MAX_SLEEP_S = 600.0
+"""How often a node looks at the clock for each of them. There may be tens of thousands."""
+
+
+class _Definition(msgspec.Struct, frozen=True):
+    when: float | tuple[str, str]
+    """An interval in seconds, or a cron expression and its time zone."""
+    policy: SchedulePolicy
+    arguments: bytes
+    """As the payload codec has encoded them."""
+    owner: Principal | None
+
+
+_read_definition = record_decoder(_Definition, "a stored schedule")
+
+
+class StoredSchedule(Schedule):
+    """A `Schedule` that code has added. It is called `WORKFLOW:ID`."""
+
+    def __init__(self, workflow: Workflow[..., Any], id_: str, definition: bytes) -> None:
+        stored = _read_definition(definition)
+        schedule = Cron(*stored.when) if isinstance(stored.when, tuple) else Every(stored.when)
+        super().__init__(f"{workflow.base}:{id_}", workflow, schedule, stored.policy, start=self._start_at)
+        self.id: str = id_
+        self.owner: Principal | None = stored.owner
+        """Who has added it, and whom its runs act for. None for the app itself."""
+        self.presence: Presence = workflow.presence
+        self._workflow = workflow
+        self._arguments = stored.arguments
+
+    @property
+    def arguments(self) -> dict[str, Any]:
+        """Those of its runs, by name. Raises `InvalidArgument` if the workflow now takes others."""
+        self._workflow.check(self._encoded)
+        return msgspec.structs.asdict(self._workflow.arguments.decode(self._encoded))
+
+    @cached_property
+    def _encoded(self) -> bytes:
+        """The arguments, decoded only once."""
+        return self._workflow.payload_hook.decode(self._arguments)
+
+    @property
+    def label(self) -> str:
+        return self._workflow.base
+
+    async def run(self, tick: Tick) -> object:
+        with acting_as(self.owner):
+            return await super().run(tick)
+
+    def prefix(self, here: Coordination) -> str:
+        return f"{_prefix_of(self._workflow, here.app)}{quoted(self.id)}/"
+
+    def first_record(self, now: float) -> ScheduleRecord:
+        raise NotFound(f"the schedule {self.name!r} was removed")
+
+    async def _start_at(self, tick: float) -> Handle[Any]:
+        time = datetime.fromtimestamp(tick, UTC).isoformat().replace("+00:00", "Z")
+        with acting_as(self.owner):
+            return await self._workflow.options(id=f"{self.id}@{time}").start(**self.arguments)
+
+
+class Schedules(Synchronous, Generic[*Ts]):
+    """The stored schedules of one workflow, declared with `app.schedules(workflow)`.
+
+    The workflow's rules apply: `allow` says who may add one, and `manage` who else may see or remove it.
+    """
+
+    def __init__(self, workflow: Workflow[..., Any], limit: int) -> None:
+        self.name: str = workflow.base
+        self.workflow: Workflow[..., Any] = workflow
+        self._limit = limit
+
+    def __repr__(self) -> str:
+        return f"Schedules({self.name!r})"
+
+    async def add(
+        self,
+        id: str,  # noqa: A002
+        *args: *Ts,
+        cron: str | None = None,
+        tz: str = "UTC",
+        every_s: float | None = None,
+        policy: SchedulePolicy | None = None,
+    ) -> StoredSchedule:
+        """Start the workflow with `args` at the times of `cron` in the time zone `tz`, or `every_s` seconds.
+
+        `id` has 1 to 100 bytes. The runs have the ids `ID@TIME`, and act for the caller. Adding the same
+        schedule again does nothing. Raises `AlreadyExists` if the id has another one, `InvalidArgument`, and
+        `TooLarge` for arguments of more than 4 KiB, or if the workflow has its `limit` of schedules.
+        """
+        _check_id(id)
+        workflow, timing = self.workflow, _timing(cron, tz, every_s)
+        start = workflow.to_start(args, {}, Options(id=id), None, id)
+        if len(start.arguments) > _MAX_ARGUMENT_BYTES:
+            raise TooLarge(
+                f"the arguments of a schedule may have at most {_MAX_ARGUMENT_BYTES:,} bytes",
+                hint="put them into a map, and pass their key",
+            )
+        if not isinstance(cast("object", policy), SchedulePolicy | None):
+            raise InvalidArgument(f"policy must be a SchedulePolicy, not {policy!r:.60}")
+        when = timing.seconds if isinstance(timing, Every) else (timing.expression, timing.zone)
+        policy, arguments = policy or default_policy(timing), workflow.payload_hook.encode(start.arguments)
+        definition = ENCODER.encode(_Definition(when, policy, arguments, current().principal))
+        schedule = StoredSchedule(workflow, id, definition)
+        async with begin_step(f"add {schedule.name}", when, policy, start.digest) as step:
+            if step.record is None:
+                now = await current().bindings[ClusterClock].after(0)
+                await self._insert(schedule, ScheduleRecord(tick=now, definition=definition), step)
+        return schedule
+
+    async def get(self, id: str) -> StoredSchedule:  # noqa: A002
+        """Return a schedule, to pause it or to see its history. Raises `NotFound` if there is none."""
+        _check_id(id)
+        definition = await recorded(f"get {self.name}:{id}", partial(self.definition_of, id), bytes)
+        if not definition or not self._may_access(schedule := StoredSchedule(self.workflow, id, definition)):
+            raise NotFound(f"the {self.workflow.kind} {self.name} has no schedule {id!r}")
+        return schedule
+
+    async def list(self) -> Sequence[StoredSchedule]:
+        """Return all schedules that the caller may see."""
+
+        async def read() -> dict[str, bytes]:
+            return {id_: record.definition async for id_, record in self.records()}
+
+        found = await recorded(f"list {self.name}", read, dict[str, bytes])
+        return [*filter(self._may_access, (StoredSchedule(self.workflow, *each) for each in found.items()))]
+
+    async def remove(self, id: str) -> None:  # noqa: A002
+        """Remove a schedule, if there is one. The runs that it has started continue."""
+        _check_id(id)
+        table = self._table()
+        async with begin_step(f"remove {self.name}:{id}") as step:
+            if step.record is not None:
+                return
+            async for _ in Attempts(bound().entropy):
+                row = await table.get(_record_key(id))
+                if row is None or not self._may_access(
+                    schedule := StoredSchedule(self.workflow, id, row.value.definition)
+                ):
+                    await step.saw(b"")
+                    return
+                with suppress(Conflict):
+                    await send_with(
+                        step,
+                        joined(table.delete(row.key, expect=row.version), await self._count(schedule, -1)),
+                    )
+                    return
+            raise Conflict(f"the schedule {id!r} changed during each attempt to remove it", hint="try again")
+
+    # For operators.
+
+    async def definition_of(self, id_: str) -> bytes:
+        """Return what a `StoredSchedule` is made of; empty if there is no such schedule."""
+        row = await self._table().get(_record_key(id_))
+        return b"" if row is None else row.value.definition
+
+    async def records(self) -> AsyncGenerator[tuple[str, ScheduleRecord], None]:
+        """Yield the id and record of each schedule, whoever owns it."""
+        table = self._table()
+        async for page in pages(bound().store, table.prefix):
+            for row in (table.row(entry) for entry in page if entry.key.endswith("/record")):
+                yield unquoted(row.key.removesuffix("/record")), row.value
+
+    async def failing(self, limit: int) -> Sequence[StoredSchedule]:
+        """Return up to `limit` schedules: those with a parked tick, then those whose last run has failed."""
+        found = [(id_, record) async for id_, record in self.records() if record.parked or record.failed]
+        found.sort(key=lambda each: not each[1].parked)
+        return [StoredSchedule(self.workflow, id_, record.definition) for id_, record in found[:limit]]
+
+    async def _insert(self, schedule: StoredSchedule, record: ScheduleRecord, step: Step) -> None:
+        put = self._table().put(_record_key(schedule.id), record, expect=ABSENT)
+        async for _ in Attempts(bound().entropy):
+            is_full = sum((await self._counts().all()).values()) >= self._limit
+            if definition := await self.definition_of(schedule.id):
+                if _essence(StoredSchedule(self.workflow, schedule.id, definition)) != _essence(schedule):
+                    raise AlreadyExists(
+                        f"the {self.workflow.kind} {self.name} has another schedule {schedule.id!r}",
+                        hint="remove that one first",
+                    )
+                await step.saw(b"")
+                return
+            if is_full:
+                raise TooLarge(
+                    f"the {self.workflow.kind} {self.name} may have at most {self._limit:,} schedules",
+                    hint="remove some, or let one schedule serve many. Or raise app.schedules(..., limit=): "
+                    "each takes some kilobytes of memory on every node",
+                )
+            with suppress(Conflict):
+                await send_with(step, joined(put, await self._count(schedule, 1)))
+                return
+        raise Conflict(
+            f"other schedules changed during each attempt to add {schedule.id!r}", hint="try again"
+        )
+
+    async def _count(self, schedule: StoredSchedule, change: int) -> Commit:
+        """Return the commit that changes the number of schedules."""
+        counts, key = self._counts(), str(crc32(schedule.id.encode()) % _COUNTS)
+        _, count, version = await counts.get(key) or (key, 0, ABSENT)
+        if count + change > 0:
+            return counts.put(key, count + change, expect=version)
+        return counts.delete(key, expect=version)
+
+    def _counts(self) -> Table[int]:
+        """Return the counters whose sum is the number of schedules."""
+        prefix = f"{bound().app}/schedule-counts/{quoted(self.name)}/"
+        return Table(bound().store, prefix, int, "a number of schedules")
+
+    def _may_access(self, schedule: StoredSchedule) -> bool:
+        return self.workflow.runs().may_access(self.workflow.name, schedule.id, schedule.owner)
+
+    def _table(self) -> Table[ScheduleRecord]:
+        return Table(bound().store, _prefix_of(self.workflow, bound().app), ScheduleRecord, "a schedule")
+
+
+class _Running(NamedTuple):
+    definition: bytes
+    runner: ScheduleRunner
+    task: asyncio.Task[None]
+
+
+class StoredRunners:
+    """Keeps a `ScheduleRunner` for each stored schedule of a workflow, and feeds all from one watch."""
+
+    def __init__(self, workflow: Workflow[..., Any], here: Coordination, clock: ClusterClock) -> None:
+        self._workflow = workflow
+        self._here = here
+        self._prefix = _prefix_of(workflow, here.app)
+        turn = asyncio.Semaphore(_AT_ONCE)
+        self._runner = partial(
+            ScheduleRunner, here=here, clock=clock, longest_sleep_s=_MAX_SLEEP_S, turn=turn
+        )
+        self._running: dict[str, _Running] = {}
+        self._background = Background(here.entropy.random, longest_pause_s=10.0)
+
+    async def run(self) -> None:
+        """Run the schedules until it is cancelled."""
+        watch = partial(follow, self._here.store, self._prefix, self._apply)
+        try:
+            await self._background.run(f"the schedules of {self._workflow.base}", watch)
+        finally:
+            await self._background.stop()
+
+    def _apply(self, batch: Batch) -> None:
+        by_id: dict[str, list[Change]] = {id_: [] for id_ in self._running} if batch.snapshot else {}
+        for change in batch.changes:
+            id_ = unquoted(change.key[len(self._prefix) :].partition("/")[0])
+            by_id.setdefault(id_, []).append(change)
+        for id_, changes in by_id.items():
+            records = [change.value for change in changes if change.key.endswith("/record")]
+            if records or batch.snapshot:
+                self._define(id_, records[-1] if records else None)
+            if (running := self._running.get(id_)) is not None:
+                running.runner.apply(Batch(batch.revision, tuple(changes), batch.snapshot))
+
+    def _define(self, id_: str, record: bytes | None) -> None:
+        """Start, replace or stop the runner of a schedule."""
+        running = self._running.pop(id_, None)
+        try:
+            definition = b"" if record is None else read_record(record).definition
+            if definition and running is not None and running.definition == definition:
+                self._running[id_], running = running, None
+            elif definition:
+                schedule = StoredSchedule(self._workflow, id_, definition)
+                schedule.arguments  # noqa: B018 - it raises if they are for another version of the program
+                runner = self._runner(schedule)
+                task = self._background.run(f"the schedule of {schedule.name!r}", runner.compete)
+                self._running[id_] = _Running(definition, runner, task)
+        except CoterieError as error:
+            _log.error("this node cannot run the schedule %r of %s: %s", id_, self._workflow.base, error)
+        if running is not None:
+            running.task.cancel()
+
+
+def _timing(cron: str | None, tz: str, every_s: float | None) -> Cron | Every:
+    try:
+        if isinstance(cron, str) and every_s is None:
+            return Cron(cron, tz)
+        if cron is None and every_s is not None:
+            return Every(every_s)
+    except InvalidConfiguration as error:  # It may come from a user.
+        raise InvalidArgument(error.message, hint=error.hint) from None
+    raise InvalidArgument("a schedule takes either cron, such as '0 8 * * mon', or every_s")
+
+
+def _essence(schedule: StoredSchedule) -> tuple[object, ...]:
+    return schedule.timing, schedule.policy, schedule.arguments, schedule.owner and schedule.owner.identity
+
+
+def _prefix_of(workflow: Workflow[..., Any], app: str) -> str:
+    return f"{app}/schedules/{quoted(workflow.base)}/"
+
+
+def _check_id(id_: str) -> None:
+    if type(id_) is not str or not id_.isprintable() or not 0 < len(id_.encode()) <= _MAX_ID:
+        raise InvalidArgument(f"the id of a schedule has 1 to {_MAX_ID} printable bytes, unlike {id_!r:.60}")
+
+
+def _record_key(id_: str) -> str:
+    return f"{quoted(id_)}/record"

@@ -1,0 +1,141 @@
+"""`TablesBinding`: how one node or connection reaches the team's database."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Literal, NamedTuple, TypeVar
+
+from coterie.services import ErrorRegistry, ServiceBlock
+from ...errors import Unavailable
+from ...kernel import Runtime
+from ...kernel.executions import PLAIN
+from ...ports.threads import Threads
+from ...state.strong.draft import Draft
+from ..workflows import Runs
+from .connector import Connector, Dialect, Result
+from .letters import is_plain_start, lane_of, stage
+from .schema import listed
+
+__all__ = ["HELD_LANES", "StuckRow", "TablesBinding"]
+
+T = TypeVar("T")
+
+HELD_LANES = "SELECT lane FROM coterie_outbox WHERE retry_at > 0"
+"""The query for the lanes that have a row which could not be applied."""
+_ANSWER_S = 60.0
+_CLOSE_S = 1.0
+_LOOKS = 20
+_KEPT_S = 86_400
+"""A record stays at least this long, for the attempt of a node that was frozen before its transaction."""
+
+
+class StuckRow(NamedTuple):
+    """A row of the outbox that could not be applied."""
+
+    id: int
+    subject: str
+    error: str
+
+
+class TablesBinding:
+    """Runs Coterie's own statements. `source` tells its rows from those of other apps."""
+
+    def __init__(self, runtime: Runtime, connector: Connector, source: str) -> None:
+        self.runtime = runtime
+        self.connector = connector
+        self.source = source
+        self.errors: ErrorRegistry = runtime.block(ServiceBlock).app.errors
+        self._threads = Threads(4, "coterie-tables")
+
+    async def call(self, work: Callable[[], T]) -> T:
+        """Run blocking code, on threads that the program cannot occupy. Raises `Unavailable` if it hangs."""
+        try:
+            async with asyncio.timeout(_ANSWER_S):
+                if self.connector.is_async:
+                    return await self.connector.bridged(work)
+                return await asyncio.get_running_loop().run_in_executor(self._threads, work)
+        except TimeoutError:
+            raise Unavailable(f"the database has not answered within {_ANSWER_S:g} s") from None
+
+    async def execute(self, *statements: str, **parameters: object) -> Result:
+        """Commit statements one by one, and return the result of the last. They may use `:source`."""
+
+        def execute() -> Result:
+            with self.connector.connected() as sql, self.connector.needing_tables():
+                return [sql.execute(each, source=self.source, **parameters) for each in statements][-1]
+
+        return await self.call(execute)
+
+    async def has_pending(self, path: str = "") -> bool:
+        """Return whether the outbox has a row for a run; without `path`, any row that is not held up."""
+        which = "lane = :lane" if path else f"lane NOT IN ({HELD_LANES})"
+        statement = f"SELECT 1 FROM coterie_outbox WHERE source = :source AND {which} LIMIT 1"
+        return bool((await self.execute(statement, lane=lane_of(path))).rows)
+
+    async def apply_start(self, path: str) -> None:
+        """Store the run with this path now, if a row starts it.
+
+        The row stays. The relay finds that the run exists, and deletes it. A start with a signal is left to
+        the relay, since its signal would be sent twice.
+        """
+        first = "SELECT body FROM coterie_outbox WHERE source = :source AND lane = :lane ORDER BY id LIMIT 1"
+        for (body,) in (await self.execute(first, lane=lane_of(path))).rows:
+            if is_plain_start(self.runtime.app.payload_hook, bytes(body)):
+                stage(self.runtime, draft := Draft(self.runtime.ports.store), bytes(body))
+                await draft.prepare()
+                await self.runtime.bindings[Runs].commit(draft, PLAIN)  # It fails if the relay was faster.
+
+    def by_key(self, verb: Literal["DELETE", "UPDATE"], table: str) -> str:
+        """Return the beginning of a statement that changes rows by their primary keys.
+
+        MySQL would rather scan a small table, and then waits for each row of an open transaction.
+        """
+        is_mysql = self.connector.dialect is Dialect.MYSQL
+        target, hint = (f" {table}", " FORCE INDEX (PRIMARY)") if is_mysql else ("", "")
+        return f"DELETE{target} FROM {table}{hint}" if verb == "DELETE" else f"UPDATE {table}{hint}"
+
+    async def stuck(self, limit: int = 100) -> list[StuckRow]:
+        """Return the first rows of the outbox that could not be applied."""
+        found = await self.execute(
+            "SELECT id, subject, error FROM coterie_outbox WHERE source = :source AND retry_at > 0 "
+            f"ORDER BY id LIMIT {limit:d}"
+        )
+        return [StuckRow(*row) for row in found.rows]
+
+    async def stalled(self, wait_s: float) -> str | None:
+        """Return the subject of the first row that is not held up, if it is still there after `wait_s`."""
+        first = (
+            "SELECT token, subject FROM coterie_outbox WHERE source = :source "
+            f"AND lane NOT IN ({HELD_LANES}) ORDER BY id LIMIT 1"
+        )
+        rows = (await self.execute(first)).rows
+        for _ in range(_LOOKS if rows else 0):
+            await asyncio.sleep(wait_s / _LOOKS)
+            if (await self.execute(first)).rows != rows:
+                return None
+        return str(rows[0][1]) if rows else None
+
+    def next_check(self, needed_s: float = 0.0) -> int:
+        """Return when to look whether a record is still needed, if it is for at least `needed_s`."""
+        return int(self.runtime.ports.clock.time() + needed_s) + _KEPT_S
+
+    async def clean(self) -> None:
+        """Delete the records of steps whose work is gone. Age is no reason: a parked run may resume."""
+        store, now = self.runtime.ports.store, int(self.runtime.ports.clock.time())
+        due = "SELECT step_key, owner FROM coterie_step WHERE check_at < :now AND source = :source LIMIT 500"
+        delete, update = self.by_key("DELETE", "coterie_step"), self.by_key("UPDATE", "coterie_step")
+        while rows := (await self.execute(due, now=now)).rows:
+            gone = [key for key, owner in rows if not (await store.scan(owner, limit=1)).entries]
+            await self.execute(
+                f"{delete} WHERE step_key IN {listed(gone)}",
+                f"{update} SET check_at = :at WHERE step_key IN {listed([k for k, _ in rows])}",
+                at=self.next_check(),
+            )
+
+    async def close(self) -> None:
+        """End its threads. They get a moment to return their connections, before a lifespan ends the pool."""
+        self._threads.close()
+        for _ in range(_LOOKS):
+            if self._threads.busy:
+                await asyncio.sleep(_CLOSE_S / _LOOKS)

@@ -1,0 +1,242 @@
+"""`Tables`: the handle of the team's own database."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import (
+    Any,
+    Concatenate,
+    Generic,
+    NoReturn,
+    ParamSpec,
+    Protocol,
+    TypeAlias,
+    TypeVar,
+    get_args,
+    overload,
+)
+
+from ...errors import InvalidArgument, InvalidConfiguration
+from coterie.events.topic import Topic
+from ...kernel import Declarations, Operations, checked_name
+from coterie.access.rules import Action
+from ...kernel.synchronous import Presence, forms, unwrapped
+from ...ports.context import CURRENT, Call, bound
+from ...ports.ranges import Range
+from ...ports.system import SystemClock
+from ...state.coordination.leaders import LeaderFunction
+from ..workflows import Handle, Signal, Starter, Workflow
+from ..workflows.updates import message_of
+from .binding import TablesBinding
+from .connector import Connector, Dialect, Isolation
+from .letters import Row, of_event, of_signal, of_start
+from .relay import CHANNEL, Relay
+from .steps import SqlStep
+
+__all__ = ["AnyHandle", "AnyTopic", "AsyncTables", "BaseTables", "Startable", "Tables"]
+
+A = TypeVar("A")
+P = ParamSpec("P")
+R = TypeVar("R")
+S = TypeVar("S")
+S_co = TypeVar("S_co", covariant=True)
+
+Startable: TypeAlias = (
+    "Workflow[P, R] | Starter[P, R] | forms.BlockingWorkflow[P, R] | forms.BlockingStarter[P, R]"
+)
+AnyTopic: TypeAlias = "Topic[A] | forms.BlockingTopic[A]"
+AnyHandle: TypeAlias = "Handle[Any] | forms.BlockingHandle[Any]"
+
+_log = logging.getLogger("coterie.tables")
+
+_INSERT = (
+    "INSERT INTO coterie_outbox (source, token, lane, subject, body, retry_at) "
+    "VALUES (:source, :token, :lane, :subject, :body, 0)"
+)
+_QUIET_S = 0.02
+"""After a notification, a process sends no other for this long."""
+
+
+class BaseTables:
+    """A database of the team, whichever library reaches it. Making one declares it in `app`."""
+
+    def __init__(self, app: Declarations, name: str, connector: Connector) -> None:
+        self.name: str = checked_name("a database", name)
+        self.connector: Connector = connector
+        self.source: str = f"{app.name}/{name}"
+        """What its rows in Coterie's tables are marked with."""
+        self._app = app
+        self._wakers: set[Callable[[], object]] = set()
+        self._clock = SystemClock()
+        self._notified = -math.inf
+        app.declare("own tables", self, BaseTables)
+        app.declare("leader", LeaderFunction(checked_name("its relay", f"outbox-{name}"), self._relay))
+        app.features.add("tables")
+
+    def __repr__(self) -> str:
+        return f"<tables {self.name}>"
+
+    async def _relay(self, _lease: object) -> NoReturn:
+        await Relay(bound(TablesBinding, self.connector), self._wakers).run()
+
+    def _transaction(self, function: Any, isolation: Isolation | None, idle_s: float) -> Any:
+        if isolation not in {None, *get_args(Isolation)}:
+            raise InvalidConfiguration(f"isolation must be one of {get_args(Isolation)}, not {isolation!r}")
+        Range(1, 86_400).number("idle_s of a transaction", idle_s)
+
+        def declare(function: Callable[..., Any]) -> SqlStep[..., Any]:
+            return self._app.adopt(SqlStep(self.connector, function, isolation, idle_s))
+
+        return declare if function is None else declare(function)
+
+    def _start(self, session: Any, run: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Handle[Any]:
+        starter = run.options() if isinstance(run := unwrapped(run), Workflow) else run
+        if not isinstance(starter, Starter):
+            raise InvalidArgument(
+                f"start takes a task or a workflow, and then its arguments; not {run!r:.60}"
+            )
+        row, handle = of_start(self._authorize, starter, args, kwargs)
+        self._add(session, row, starter.workflow)
+        return handle
+
+    def _authorize(
+        self,
+        action: Action,
+        target: str,
+        key: str = "",
+        arguments: Callable[[], Mapping[str, object]] = dict,
+        call: Call | None = None,
+    ) -> None:
+        """Check a rule before the row is written. The relay's check would come too late for a rollback."""
+        if (call := call or CURRENT.get(None)) is None or call.principal is None:
+            return
+        is_on_a_node = call.bindings.get(Presence) is self._app.presence  # It is not in a worker process.
+        authorize = call.bindings[Operations].authorize if is_on_a_node else self._app.authorizer()
+        authorize(action, target, key, arguments, call)
+
+    def _publish(self, session: Any, topic: AnyTopic[A], event: A, key: str | None) -> None:
+        target: Topic[A] = unwrapped(topic)
+        self._add(session, of_event(self._authorize, self._app.payload_hook, target, event, key), target)
+
+    def _signal(self, session: Any, run: AnyHandle, signal: Signal[A], value: A, id_: str) -> None:
+        handle: Handle[Any] = unwrapped(run)
+        self._add(session, of_signal(handle, message_of(signal, value, id_)), handle.workflow)
+
+    def _add(self, session: Any, row: Row, target: Workflow[..., Any] | Topic[Any]) -> None:
+        if target.presence is not self._app.presence:
+            raise InvalidArgument(f"{target!r} is not declared by the app {self._app.name!r}")
+        with self.connector.needing_tables():
+            self.connector.joined(session, self._tell_relay).execute(
+                _INSERT, source=self.source, **row._asdict()
+            )
+
+    def _tell_relay(self) -> None:
+        """Shorten the relay's wait. Within the transaction, `NOTIFY` would make all commits take turns."""
+        for wake in (wakers := tuple(self._wakers)):
+            with suppress(RuntimeError):  # Its loop has ended.
+                wake()
+        now = self._clock.monotonic()
+        if self.connector.dialect is Dialect.POSTGRESQL and not wakers and now > self._notified + _QUIET_S:
+            self._notified = now
+            try:
+                with self.connector.connect() as sql:
+                    sql.execute(
+                        f"SELECT set_config('synchronous_commit', 'off', true), pg_notify('{CHANNEL}', '')"
+                    )
+            except Exception as error:  # noqa: BLE001 - the caller has committed, and the relay also polls
+                _log.info("the relay could not be notified: %s", error)
+
+
+class _Declaring(Protocol[S_co]):
+    def __call__(self, function: Callable[Concatenate[S_co, P], R], /) -> SqlStep[P, R]: ...
+
+
+class _DeclaringAsync(Protocol[S_co]):
+    def __call__(self, function: Callable[Concatenate[S_co, P], Awaitable[R]], /) -> SqlStep[P, R]: ...
+
+
+class Tables(BaseTables, Generic[S]):
+    """The team's own tables, for synchronous code with sessions of the type `S`. See `App.sqlalchemy`."""
+
+    @overload
+    def transaction(self, function: Callable[Concatenate[S, P], R], /) -> SqlStep[P, R]: ...
+    @overload
+    def transaction(self, *, isolation: Isolation | None = None, idle_s: float = 30.0) -> _Declaring[S]: ...
+    def transaction(
+        self, function: Any = None, *, isolation: Isolation | None = None, idle_s: float = 30.0
+    ) -> Any:
+        """Declare a function that gets a session, and whose changes to the tables commit exactly once.
+
+        Use it as a step, an undo, a task or a handler, or await it in one of those. Callers leave out the
+        session. It commits when it returns, and rolls back when it raises; after a deadlock or a failure to
+        serialize, it runs again. A step that has failed has certainly not committed, and never will.
+
+        The server ends the transaction after `idle_s` without a statement, so that a frozen node gives up its
+        locks. Effects outside of the transaction may happen several times.
+        """
+        return self._transaction(function, isolation, idle_s)
+
+    def start(self, session: S, run: Startable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+        """Start a task or a workflow if the session's transaction commits, and only then.
+
+        This inserts a row, and does not contact the engine. Options come from `run.options(...)`. The handle
+        works once the transaction has committed. Raises `InvalidArgument` for a wrong argument or a session
+        of another database, and `PermissionDenied` or `TooLarge` as a direct start would.
+        """
+        return self._start(session, run, args, kwargs)
+
+    def publish(self, session: S, topic: AnyTopic[A], event: A, *, key: str | None = None) -> None:
+        """Publish an event once if the session's transaction commits, and only then.
+
+        Events with the same key keep their order, within a transaction and from one to the next.
+        """
+        self._publish(session, topic, event, key)
+
+    def signal(self, session: S, run: AnyHandle, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
+        """Send a run a signal once if the session's transaction commits, and only then.
+
+        If the run has ended by then, the row stays in the outbox, and `coterie doctor` reports it.
+        """
+        self._signal(session, run, signal, value, id)
+
+
+class AsyncTables(BaseTables, Generic[S]):
+    """The team's own tables, for asynchronous code. `Tables` describes the methods."""
+
+    @overload
+    def transaction(self, function: Callable[Concatenate[S, P], Awaitable[R]], /) -> SqlStep[P, R]: ...
+    @overload
+    def transaction(
+        self, *, isolation: Isolation | None = None, idle_s: float = 30.0
+    ) -> _DeclaringAsync[S]: ...
+    def transaction(
+        self, function: Any = None, *, isolation: Isolation | None = None, idle_s: float = 30.0
+    ) -> Any:
+        """Declare an `async def` that gets a session, and whose changes to the tables commit exactly once."""
+        return self._transaction(function, isolation, idle_s)
+
+    async def start(
+        self, session: S, run: Startable[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Handle[R]:
+        """Start a task or a workflow if the session's transaction commits, and only then."""
+        return await self.connector.bridged(partial(self._start, session, run, args, kwargs))
+
+    async def publish(self, session: S, topic: AnyTopic[A], event: A, *, key: str | None = None) -> None:
+        """Publish an event once if the session's transaction commits, and only then."""
+        await self.connector.bridged(partial(self._publish, session, topic, event, key))
+
+    async def signal(
+        self,
+        session: S,
+        run: AnyHandle,
+        signal: Signal[A],
+        value: A,
+        *,
+        id: str = "",  # noqa: A002
+    ) -> None:
+        """Send a run a signal once if the session's transaction commits, and only then."""
+        await self.connector.bridged(partial(self._signal, session, run, signal, value, id))

@@ -1,0 +1,328 @@
+"""Find runs, read their history, fork them, and terminate them."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
+from contextlib import aclosing, suppress
+
+import msgspec
+
+from ...ports.stepping import within
+from ...errors import Cancelled, Conflict, DeadlineExceeded, InvalidArgument
+from ...kernel import Attempts, StepRecord, read_all, read_record
+from ...kernel.claims import Lost
+from ...kernel.commits import erase, in_parts
+from ...kernel.reading import pages
+from ...ports.store import ABSENT, Check, Commit, Entry, Put
+from ...ports.wire import to_failure
+from .keys import path_in_index, waits_since
+from .ownership import OwnedRun
+from .records import (
+    CHILD,
+    FOREVER_S,
+    UNDO,
+    UNTIL,
+    Cause,
+    Head,
+    Status,
+    encode,
+    past_records,
+    path_of,
+    read_answers,
+    read_detail,
+    read_head,
+    read_past,
+)
+from .runs import Runs
+
+__all__ = [
+    "Filter",
+    "count_runs",
+    "find_runs",
+    "fork",
+    "last_step_at",
+    "queries_of",
+    "read_run",
+    "restart",
+    "runs_in_pages",
+    "terminate",
+    "waiting_since",
+]
+
+_PAGE = 500
+_TERMINATE_S = 60.0
+_MAX_COPIED = 30
+"""How many records one commit writes: etcd takes up to 1.5 MiB, and each may have 32 KiB and be encoded."""
+
+
+class Filter(msgspec.Struct, frozen=True, kw_only=True):
+    """Which runs are wanted."""
+
+    statuses: tuple[Status, ...] = (Status.PARKED, Status.RUNNING, Status.DUE)
+    workflow: str = ""
+    """A workflow, or one version of it: `checkout@1`."""
+    attributes: Mapping[str, str] = {}
+    """What they were started with."""
+    search: str = ""
+    """Text that the name of the run contains."""
+    queue: str = ""
+
+    def takes(self, head: Head) -> bool:
+        """Return whether a run is wanted."""
+        name, _, version = self.workflow.partition("@")
+        return (
+            head.status in self.statuses
+            and (not name or head.workflow.partition("@")[0] == name)
+            and (not version or str(head.version) == version)
+            and self.search in head.path
+            and self.queue in {"", head.queue}
+            and self.attributes.items() <= head.attributes.items()
+        )
+
+
+async def find_runs(
+    runs: Runs, wanted: Filter, *, limit: int = 100, may: Callable[[Head], bool] = lambda _head: True
+) -> list[Head]:
+    """Return at most `limit` runs for which `may` holds. Of those that have ended, the latest come first."""
+    found: list[Head] = []
+    async with aclosing(runs_in_pages(runs, wanted)) as parts:
+        async for page in parts:
+            found += filter(may, page)
+            if len(found) >= limit:
+                break
+    return found[:limit]
+
+
+async def runs_in_pages(runs: Runs, wanted: Filter) -> AsyncGenerator[list[Head], None]:
+    """Yield the runs in parts of up to 500, each run once, whatever becomes of it meanwhile.
+
+    An index leads to those with a status or an attribute, without a look at all others.
+    """
+    keys = runs.keys
+    indexes = [prefix for status in wanted.statuses for prefix in _indexes(runs, status, wanted.queue)]
+    if wanted.attributes:  # One index is enough: the filter looks at the others.
+        indexes = [keys.attribute(*next(iter(wanted.attributes.items())))]
+    beginning = f"{name}/" if (name := wanted.workflow.partition("@")[0]) else ""
+    seen: set[str] = set()
+    for prefix in indexes:
+        async for entries in _index_pages(runs, prefix):
+            paths = [path for entry in entries if wanted.search in (path := path_in_index(entry.key))]
+            new = [path for path in paths if path.startswith(beginning) and path not in seen]
+            heads = await asyncio.gather(*(runs.store.get(keys.head(path)) for path in new))
+            found = [read_head(entry.value) for entry in heads if entry is not None]
+            if page := [head for head in found if wanted.takes(head)]:
+                seen.update(head.path for head in page)
+                yield page
+
+
+async def count_runs(runs: Runs, status: Status, *, limit: int) -> Counter[str]:
+    """Count the runs with a status by workflow, up to `limit` in all. This reads only their index."""
+    counts: Counter[str] = Counter()
+    for prefix in _indexes(runs, status):
+        async for entries in _index_pages(runs, prefix):
+            wanted = entries[: limit - counts.total()]
+            counts.update(path_in_index(entry.key).partition("/")[0] for entry in wanted)
+            if counts.total() == limit:
+                return counts
+    return counts
+
+
+def _indexes(runs: Runs, status: Status, queue: str = "") -> tuple[str, ...]:
+    keys = runs.keys
+    if status is Status.DUE:
+        return keys.due, keys.queue(queue) if queue else keys.queues
+    return ({Status.PARKED: keys.parked, Status.RUNNING: keys.owned}.get(status, keys.ended(status)),)
+
+
+async def _index_pages(runs: Runs, prefix: str) -> AsyncIterator[list[Entry]]:
+    """Yield the index entries under a prefix, one for each run."""
+    async for entries in pages(runs.store, prefix, size=_PAGE):
+        yield [entry for entry in entries if not runs.keys.is_timeout(entry.key)]
+        await asyncio.sleep(0)  # An embedded engine never waits, and a node has calls to answer.
+
+
+async def read_run(runs: Runs, path: str) -> tuple[Head, dict[str, StepRecord]]:
+    """Return a run with its arguments and its result, and the records of its last turn by position."""
+    payloads = runs.payloads(path)
+    async for _ in Attempts(runs.entropy):
+        head = await runs.read(path)
+        records = dict(await _past_of(runs, head))
+        after = await runs.read(path)
+        if (after.turn, after.has_ended) == (head.turn, head.has_ended):
+            arguments, result = await payloads.read(after.arguments), await payloads.read(after.result)
+            return msgspec.structs.replace(after, arguments=arguments, result=result), records
+    raise Conflict(f"the run {path} changed during each attempt to read it", hint="try again")
+
+
+async def _past_of(runs: Runs, head: Head) -> list[tuple[str, StepRecord]]:
+    """Return the records of a run, or of its last turn, with their positions, in the order of its calls."""
+    payloads = runs.payloads(head.path)
+    if head.has_ended:
+        entry = await runs.store.get(runs.keys.past(head.path))
+        return [] if entry is None else read_past(await payloads.read(entry.value))
+    prefix, records = runs.keys.journal(head.path, head.turn), {}
+    for entry in await read_all(runs.store, prefix):
+        if "/" in entry.key[len(prefix) :]:
+            continue  # A page of a step's execution.
+        record = read_record(entry.value)
+        result = await payloads.read(record.result)
+        records[entry.key[len(prefix) :]] = msgspec.structs.replace(record, result=result)
+    return past_records(records)
+
+
+async def queries_of(runs: Runs, path: str) -> dict[str, bytes]:
+    """Return a run's answers to queries, by name."""
+    entry = await runs.store.get(runs.keys.answers(path))
+    answers = {} if entry is None else read_answers(entry.value)
+    return {name: await runs.payloads(path).read(value) for name, value in answers.items()}
+
+
+async def last_step_at(runs: Runs, head: Head) -> float:
+    """Return when a run that is in progress has ended its last step, or when it began."""
+    last = max(head.began, head.created)  # A fork has begun before it was created.
+    prefix = runs.keys.journal(head.path, head.turn)
+    async for entries in pages(runs.store, prefix, size=_PAGE):
+        details = (
+            read_record(entry.value).detail for entry in entries if "/" not in entry.key[len(prefix) :]
+        )
+        last = max([last, *(read_detail(detail).at for detail in details if detail)])
+    return last
+
+
+async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
+    """Start a run that begins with what the run `path` has recorded before a step; return its path.
+
+    `step` is its name, or its number if the run has several of that name. The new run never undoes what the
+    other one has done. Raises `InvalidArgument` if there is no such step, and `Conflict` if something before
+    it was undone.
+    """
+    head, records = await read_run(runs, path)
+    if head.chunk is not None:
+        raise InvalidArgument(f"the run {path} is a chunk of a batch", hint="map its inputs with a new id")
+    details = {position: read_detail(record.detail) for position, record in records.items()}
+    steps = {at: record.name for at, record in records.items() if at.isdigit() and not details[at].is_start}
+    found = [position for position, name in steps.items() if step in {name, str(int(position))}]
+    if len(found) != 1:
+        there = ", ".join(f"{int(position)} {name}" for position, name in steps.items())
+        raise InvalidArgument(
+            f"the run {path} has {len(found) or 'no'} steps {step!r}",
+            hint=f"name one by its number: {there or 'it has done none'}",
+        )
+    before = [each for each in records.items() if each[0][:6] < found[0] and not details[each[0]].until]
+    fork_at = details[found[0]].number or math.inf  # What `first` has undone before that is part of the past.
+    if undone := [
+        record.name
+        for position, record in before
+        if position.endswith(UNDO) and details[position].number > fork_at
+    ]:
+        raise Conflict(
+            f"the run {path} has undone a step before {step!r}: {undone[0]}",
+            hint="retry it from the beginning",
+        )
+    new_id = id_ or runs.entropy.identifier()
+    to = path_of(head.workflow, new_id)
+    payloads = runs.payloads(to)
+    now = runs.clock.time()
+    new = Head(
+        workflow=head.workflow,
+        id=new_id,
+        status=Status.PARKED,
+        arguments=await payloads.keep(head.arguments),
+        digest=head.digest,
+        created=now,
+        salt=now,
+        timeout_s=head.timeout_s,
+        deadline=head.timeout_s and await runs.clock.after(head.timeout_s),
+        began=head.began,  # What `now()` returned before the first step.
+        patches=head.patches,
+        queue=head.queue,
+        pool=head.pool,
+        key=head.key,
+        priority=head.priority,
+        attributes=head.attributes,
+        principal=head.principal,
+        error=f"the steps of {path} were not copied to the end: cancel this run, and fork again",
+    )
+    try:
+        version = await runs.store.commit(runs.keys.change(None, ABSENT, new))
+    except Conflict:
+        raise Conflict(f"the run {to} already exists", hint="give the new one another id") from None
+    prefix = runs.keys.journal(to, 0)
+    puts = []
+    for position, record in before:
+        detail = msgspec.structs.replace(details[position], copied=True)
+        copy = StepRecord(record.name, await payloads.keep(record.result), encode(detail))
+        puts.append(Put(f"{prefix}{position}", encode(copy)))
+    unchanged = (Check(runs.keys.head(to), version),)
+    for first in range(0, len(puts), _MAX_COPIED):
+        for part in in_parts(runs.store, Commit(tuple(puts[first : first + _MAX_COPIED]), (), unchanged)):
+            await runs.store.commit(part)
+    await runs.resume(to)
+    return to
+
+
+async def restart(runs: Runs, path: str) -> bool:
+    """Resume a parked run with empty journals for its unfinished steps; return whether it was parked.
+
+    If it was parked for a `Head.mismatch`, only the start of that step is erased. A child stays as it is.
+    """
+    head, version = await runs.find(path)
+    if head.status is not Status.PARKED:
+        return False
+    prefix = runs.keys.journal(path, head.turn)
+    names = {entry.key[len(prefix) :] for entry in await read_all(runs.store, prefix)}
+    if head.mismatch:
+        stale = [] if head.mismatch + CHILD in names else [head.mismatch + UNTIL]
+    else:
+        stale = [name for name in names if name.partition("/")[0] not in names and not name.endswith(CHILD)]
+    # From the end, so that an interruption leaves no gap.
+    keys = [prefix + name for name in sorted(stale, reverse=True)]
+    await erase(runs.store, keys, (Check(runs.keys.head(path), version),))
+    return await runs.resume(path)
+
+
+async def terminate(runs: Runs, path: str) -> bool:
+    """End a run without undoing anything, and return False if it had already ended. Needs no node."""
+    return await within(
+        _terminate(runs, path),
+        asyncio.get_running_loop().time() + _TERMINATE_S,
+        lambda: DeadlineExceeded(f"the run {path} was not terminated in time", hint="try again"),
+    )
+
+
+async def _terminate(runs: Runs, path: str) -> bool:
+    cause = Cause.of(to_failure(Cancelled(f"the run {path} was terminated")))
+    async for _ in Attempts(runs.entropy):
+        head, version = await runs.find(path)
+        if head.has_ended:
+            return False
+        run = OwnedRun(runs, head, version, adopted=True)
+        # First fence the owner and keep other nodes away, so that the journal stops growing.
+        frozen = msgspec.structs.replace(
+            head.released(runs.clock.time() + FOREVER_S),
+            ready=False,
+            queued=False,
+            error="is being terminated; if this lasts, terminate it again",
+        )
+        with suppress(Lost):
+            if await run.replace(frozen, Commit()):
+                await run.load_answers()
+                await run.end(
+                    status=Status.CANCELLED, cause=cause, error="was terminated without being undone"
+                )
+                return True
+    raise Conflict(f"the run {path} changed during each attempt to terminate it")
+
+
+async def waiting_since(runs: Runs, prefixes: Iterable[str], limit: int) -> list[float]:
+    """Return since when each run in these indexes has waited. Reading an index stops after `limit` runs."""
+    since: list[float] = []
+    for prefix in prefixes:
+        async for entries in pages(runs.store, prefix, size=1000):
+            since += (waits_since(entry.key) for entry in entries)
+            if len(since) >= limit:
+                break
+    return since

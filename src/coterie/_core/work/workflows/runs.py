@@ -1,0 +1,703 @@
+"""`Runs`: what any program that is connected can do with the runs of workflows.
+
+A start and a signal are written into a `Draft`. So they can share a commit with each other, and with all else
+that a transaction does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping
+from contextlib import aclosing, suppress
+from datetime import datetime
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+import msgspec
+
+from ...ports.stepping import within
+from coterie.services import ErrorRegistry, ServiceBlock
+from ...errors import (
+    Cancelled,
+    Conflict,
+    CoterieError,
+    DeadlineExceeded,
+    Fenced,
+    KeyReused,
+    LeaseLost,
+    NotFound,
+    Outcome,
+    Overloaded,
+    Parked,
+    PermissionDenied,
+    TimedOut,
+    Unavailable,
+)
+from ...kernel import Attempts, Operations, Retention, Runtime, Step
+from ...kernel.chores import Chore
+from ...kernel.clock import ClusterClock
+from ...kernel.executions import OUTAGES, PLAIN
+from ...kernel.membership import Member, MembershipBlock, MemberState
+from ...kernel.questions import Question
+from ...kernel.telemetry.logs import request_id
+from ...ports import Entropy, Store
+from ...ports.background import Background, backoff_s, wait_at_most
+from ...ports.codec import PayloadHook
+from ...ports.context import CURRENT, Principal, current, save_session
+from ...ports.store import ABSENT, Change
+from ...ports.wire import to_failure
+from ...state.strong.draft import Draft
+from .definition import WorkflowDefinition
+from .keys import Keys
+from .options import Options
+from .payloads import INLINE_BYTES, Payloads, pieces_of
+from .queries import Query
+from .queues import DEFAULT, Queue
+from .records import (
+    SEEN,
+    Cause,
+    Chunk,
+    Head,
+    Parent,
+    Receipt,
+    Status,
+    encode,
+    path_of,
+    read_answers,
+    read_head,
+    read_receipt,
+    read_signals,
+)
+from .signals import Message
+from .steps import Coro, RunningStep
+from .tracing import starting
+
+__all__ = ["POLL_S", "WAKE", "Runs", "Start", "in_time", "lenders_here"]
+
+T = TypeVar("T")
+
+WAKE: Question[tuple[str, str], bool] = Question[tuple[str, str], bool]("workflows")
+"""Tells a node that a run of a workflow is due in a queue. The answer is whether the node has room for it."""
+_MAX_WOKEN = 8
+"""How many nodes are asked for one run. The others look for work when they have finished some."""
+_ALL_BUSY_S = 0.05
+"""How long to pause after no node has had room."""
+POLL_S = 5.0
+"""How often a node looks for work, if nobody tells it of some."""
+_EXPIRED = "has expired before any node began it"
+_ARRIVAL_S = 60.0
+_MAX_WATCHES = 20
+"""How many callers may wait for a run with a watch. Any others poll."""
+_MAX_POLLS_PER_S = 1000
+_MAILBOX_BYTES = 512 * 1024
+_ENVELOPE_BYTES = 16 * 1024
+"""Room in a mailbox for the name of the last signal, and for what its sender has seen."""
+_MAX_SIGNALS = 100
+"""How many signals of one kind wait for a run."""
+
+
+class Start(msgspec.Struct, frozen=True):
+    """A run that is to be started."""
+
+    workflow: WorkflowDefinition[..., Any]
+    id: str
+    arguments: bytes
+    digest: bytes
+    """Of the arguments."""
+    options: Options
+    message: Message | None = None
+    """A signal for the run, whether it is new or not."""
+    awaited: bool = False
+    """Whether the caller goes on to wait for the run."""
+    is_unique: bool = False
+    """Whether no earlier run can have had this id."""
+    parent: Parent | None = None
+    chunk: Chunk | None = None
+
+
+class Outbox(Protocol):
+    """A table with starts that have committed in SQL, and that a node has yet to apply."""
+
+    async def has_pending(self, path: str) -> bool:
+        """Return whether it has a row for the run with this path."""
+        ...
+
+    async def apply_start(self, path: str) -> None:
+        """Store the run with this path now, if a row starts it."""
+        ...
+
+
+class Runs:
+    """The runs of an app: to start them, to wait for them, and to change their state."""
+
+    def __init__(self, runtime: Runtime, workflows: Mapping[str, WorkflowDefinition[..., Any]]) -> None:
+        ports = runtime.ports
+        self.store: Store = ports.store
+        self.clock: ClusterClock = runtime.bindings[ClusterClock]
+        self.entropy: Entropy = ports.entropy
+        self.keys: Keys = Keys(runtime.app.name)
+        self.workflows: Mapping[str, WorkflowDefinition[..., Any]] = workflows
+        self.queries: Collection[str] = runtime.app.declared(Query)
+        self.queues: Mapping[str, Queue] = runtime.app.declared(Queue)
+        self.errors: ErrorRegistry = runtime.block(ServiceBlock).app.errors
+        self.retention: Retention = Retention(ports.store, runtime.config.runs_s)
+        self.operations: Operations = runtime.operations
+        self.runtime: Runtime = runtime
+        self.outboxes: list[Outbox] = []
+        """One for each database of the team."""
+        self._watches = 0
+        """How many callers wait for the end of a run by a watch."""
+        self._looking: dict[str, asyncio.Event] = {}
+        """Events that wake polling callers early if their run ends on this node, by path."""
+        self._unannounced: dict[tuple[str, str, bool], None] = {}
+        """What no node was told of yet: the workflow and queue of a run, and whether it waits for a timer."""
+        self._timekeeping = Chore(runtime, lambda node: (node.workflows, node.queues))
+        """Only its owners wake for timers. They tell the other nodes of their shares."""
+        self._announcing: asyncio.Task[None] | None = None
+        self._background = Background(ports.entropy.random)
+        self._membership = runtime.block(MembershipBlock)
+        self.payload_hook: PayloadHook = runtime.app.payload_hook
+
+    def payloads(self, path: str) -> Payloads:
+        """Return how the values of a run are kept."""
+        return Payloads(self.store, self.keys, path, self.payload_hook)
+
+    async def close(self) -> None:
+        """Return once the nodes were told of the runs that this program has made due."""
+        if self._announcing is not None:
+            await self._announcing
+
+    # Starts and signals.
+
+    async def start(self, start: Start, step: Step = PLAIN) -> str:
+        """Start a run unless there is one with this id, and return its id. The same commit records `step`."""
+        path, is_small = path_of(start.workflow.name, start.id), len(start.arguments) <= INLINE_BYTES
+        async for failed in Attempts(self.entropy):
+            draft = Draft(self.store)
+            if not failed and is_small and start.message is None and not start.options.debounce_s:
+                # Most ids are new, so spare the read. If this one is not, the commit fails.
+                draft.reads[self.keys.head(path)] = None
+            head = await self.draft_start(draft, start, claim=True)
+            if await self._commit_start(draft, step, head):
+                return head.id
+        raise Conflict(f"the run {path} changed during each attempt to start it")
+
+    async def signal(self, path: str, message: Message, step: Step = PLAIN) -> None:
+        """Send a run a signal. The same commit records `step`."""
+        async for _ in Attempts(self.entropy):
+            draft = Draft(self.store)
+            await self.draft_signal(draft, path, message)
+            if await self.commit(draft, step, message.id.encode()) is not None:
+                return
+        raise Conflict(f"the run {path} changed during each attempt to give it a signal")
+
+    async def answer(self, path: str, update: str, id_: str, answer: bytes) -> None:
+        """Put a run's answer to an update into the receipt, unless that has one."""
+        async for _ in Attempts(self.entropy):
+            draft, key = Draft(self.store), self.keys.receipt(await self.read(path), update, id_)
+            receipt = read_receipt(found) if (found := await draft.read(key)) else Receipt(b"")
+            if not receipt.answer:
+                answered = Receipt(receipt.digest, self.payload_hook.encode(answer))
+                await draft.retain(key, encode(answered), self.retention)
+            if await self.commit(draft, PLAIN) is not None:
+                return
+        raise Conflict(f"the update {id_!r} to {path} changed during each attempt to answer it")
+
+    async def _commit_start(self, draft: Draft, step: Step, head: Head) -> bool:
+        return await self.commit(draft, step, head.id.encode()) is not None
+
+    async def commit(self, draft: Draft, step: Step, result: bytes = b"") -> int | None:
+        """Commit a draft and return the revision, or None if it has to be drafted again."""
+        try:
+            version = await draft.commit(step, result, always=step.keeps_answers)
+        except (Conflict, LeaseLost) as error:
+            if isinstance(error, Fenced):
+                raise
+            return None
+        draft.notify()
+        return version
+
+    async def draft_start(self, draft: Draft, start: Start, *, claim: bool = False) -> Head:
+        """Add a start to `draft`, and return the run: a new one, or the one that has this id already.
+
+        With `claim`, this node may name itself as the owner. Raises `KeyReused` if the id is taken by a run
+        with other arguments, or of somebody else.
+        """
+        options = start.options
+        if options.debounce_s:
+            head = await self._draft_debounced(draft, start)
+        elif found := await self._drafted(draft, path_of(start.workflow.name, start.id)):
+            self._check_same(head := found, start)
+        else:
+            now = await self.clock.now()
+            due = options.due(await self.clock.after(0) if options.after_s else now)
+            head = await self._new(start, start.id, now, due)
+            head = self._claimed_at_start(head) if claim else head
+            self._draft_head(draft, None, head)
+        if start.message is not None:
+            await self.draft_signal(draft, head.path, start.message)
+        return head
+
+    async def _new(self, start: Start, id_: str, now: float, due: float) -> Head:
+        """Return the head of a run that has yet to begin."""
+        workflow, options, queue = start.workflow, start.options, start.options.queue
+        payloads = self.payloads(path_of(workflow.name, id_))
+        timeout_s = options.timeout_s or 0.0
+        return Head(
+            workflow=workflow.name,
+            patches=workflow.patches,
+            id=id_,
+            status=Status.DUE,
+            arguments=await payloads.keep(start.arguments),
+            digest=start.digest,
+            created=now,
+            salt=0.0 if start.is_unique else now,
+            parent=start.parent,
+            chunk=start.chunk,
+            due=max(due, now),
+            timeout_s=timeout_s,
+            deadline=timeout_s and await self.clock.after(max(0.0, due - now) + timeout_s),
+            expires=await self._expiry(options, max(0.0, due - now)),
+            pool=workflow.pool,
+            ready=due <= now,
+            idle=True,
+            queue="" if queue is None else queue.name,
+            key=options.key,
+            priority=options.priority,
+            queued=queue is not None and due <= now,
+            lenders=lenders_here() if start.awaited else {},
+            attributes=options.attributes,
+            principal=_caller(),
+            seen=save_session(),
+            trace=starting(workflow.name, id_),
+            request_id=request_id() or None,
+        )
+
+    async def _expiry(self, options: Options, delay_s: float) -> float:
+        if isinstance(options.expires, datetime):
+            return max(1.0, options.expires.timestamp())
+        return 0.0 if options.expires is None else await self.clock.after(delay_s + options.expires)
+
+    def _claimed_at_start(self, head: Head) -> Head:
+        """Return a new run with this program as its owner, if it can begin here at once."""
+        return head
+
+    async def _draft_debounced(self, draft: Draft, start: Start) -> Head:
+        """Postpone the latest run for the id of `start` and replace its arguments, or start a new one."""
+        workflow, options, now = start.workflow.name, start.options, await self.clock.after(0)
+        key = self.keys.latest(path_of(workflow, start.id))
+        latest = await draft.read(key)
+        before = latest and await self._drafted(draft, path_of(workflow, latest.decode()))
+        if before and before.is_untouched and _same(before.principal, _caller()):
+            id_, first = before.id, before.created
+        else:
+            before, id_, first = None, f"{start.id}/{self.entropy.identifier()}", now
+            await draft.retain(key, id_.encode(), self.retention)
+        head = await self._new(start, id_, now, min(now + options.debounce_s, first + options.longest_s))
+        head = msgspec.structs.replace(head, created=first)
+        self._draft_head(draft, before, head)
+        return head
+
+    def _check_same(self, head: Head, start: Start) -> None:
+        """Raise `KeyReused` unless `start` repeats the start of this run."""
+        if (who := _caller()) is not None and not _same(head.principal, who):
+            raise KeyReused(f"the id of the run {head.path} is taken", hint="put the user into the id")
+        if head.digest != start.digest:
+            raise KeyReused(
+                f"the run {head.path} was started with other arguments",
+                hint="use a new id for each piece of work",
+            )
+
+    async def draft_signal(self, draft: Draft, path: str, message: Message) -> None:
+        """Add a signal to `draft`. It wakes the run if that waits for it."""
+        name, mailbox = message.name, self.keys.mail(path)
+        if (head := await self._drafted(draft, path)) is None:
+            raise _no_run(path)
+        if message.id and not await self._draft_receipt(draft, head, message):
+            return
+        if head.has_ended:
+            raise Conflict(f"the run {path} has ended, so it takes no signals: it is {head.status}")
+        mail, encoded = await draft.read(mailbox) or b"", self.payload_hook.encode(message.value)
+        pending = read_signals(mail) if mail else []
+        room = min(_MAILBOX_BYTES, self.store.guarantees.max_value_bytes - _ENVELOPE_BYTES)
+        if sum(kind == name for kind, _ in pending) >= _MAX_SIGNALS or len(mail + encoded) > room:
+            raise Overloaded(
+                f"the run {path} has yet to take {len(pending)} signals", hint=f"send {name!r} again later"
+            )
+        if (sessions := self.runtime.sessions) is not None:
+            seen = sessions.start(save_session(), dict(pending).get(SEEN, b"").decode()).save()
+            pending = [(SEEN, seen.encode()), *(each for each in pending if each[0] != SEEN)]
+        draft.put(mailbox, encode([*pending, (name, encoded)]))
+        if name in head.signals:
+            self._draft_head(draft, head, head.released(self.clock.time()))
+
+    async def _draft_receipt(self, draft: Draft, head: Head, message: Message) -> bool:
+        """Note that a run is given the signal with an id; return False if it was given that before."""
+        key = self.keys.receipt(head, message.name, message.id)
+        if (receipt := await draft.read(key)) is None:
+            await draft.retain(key, encode(Receipt(message.digest)), self.retention)
+        elif read_receipt(receipt).digest not in {b"", message.digest}:
+            raise KeyReused(
+                f"the run {head.path} was given the signal {message.id!r} before, with another value",
+                hint="use a new id for each signal",
+            )
+        return receipt is None
+
+    async def _drafted(self, draft: Draft, path: str) -> Head | None:
+        """Return a run as it is once `draft` commits."""
+        value = await draft.read(self.keys.head(path))
+        return None if value is None else read_head(value)
+
+    def _draft_head(self, draft: Draft, before: Head | None, after: Head) -> None:
+        """Replace a head that `draft` has read, and its indexes."""
+        change, key = self.keys.change(before, ABSENT, after), self.keys.head(after.path)
+        if before is None:
+            draft.reads.setdefault(key, None)
+            draft.callbacks.append(partial(self._started, after))
+        for put in change.puts:
+            draft.put(put.key, put.value)
+        for index in change.deletes:
+            draft.delete(index)
+        draft.callbacks.append(partial(self._announce, after))
+
+    def _started(self, head: Head) -> None:
+        """Note that this program has started a run."""
+
+    # Reading and waiting.
+
+    @property
+    def nodes(self) -> list[Member]:
+        """The nodes of the cluster, without those that only call."""
+        return [each for each in self._membership.members if each.address]
+
+    async def check_access(self, workflow: str, path: str, id_: str, draft: Draft | None = None) -> None:
+        """Raise `NotFound`, as for a run that does not exist, unless the caller may reach it."""
+        if _caller() is not None:
+            head = await (self.read(path) if draft is None else self._drafted(draft, path))
+            if head is None or not self.may_access(workflow, id_, head.principal):
+                raise _no_run(path)
+
+    def may_access(self, workflow: str, id_: str, owner: Principal | None) -> bool:
+        """Return whether the caller owns a run, or may manage it."""
+        if (who := _caller()) is None or _same(owner, who):
+            return True
+        if ("manage", workflow) in self.runtime.app.rules:
+            with suppress(PermissionDenied):
+                self.operations.authorize("manage", workflow, id_)
+                return True
+        return False
+
+    def error_of(self, cause: Cause) -> Exception:
+        """Return the error that a run has ended with."""
+        error = self.errors.from_failure(cause.failure)
+        if isinstance(error, OUTAGES) and self.errors.find(error) is None:  # Only a timeout ends a run so.
+            return self.errors.from_failure(msgspec.structs.replace(cause, code=TimedOut.code).failure)
+        return error
+
+    async def is_on_its_way(self, path: str) -> bool:
+        """Return whether a run does not exist yet, because its start is still in an outbox."""
+        if not self.outboxes or await self.store.get(self.keys.head(path)) is not None:
+            return False
+        return any([await outbox.has_pending(path) for outbox in self.outboxes])
+
+    async def fetch_from_outbox(self, path: str) -> None:
+        """Store a run whose start is still in an outbox, so that it can be cancelled while no node runs."""
+        if await self.is_on_its_way(path):
+            for outbox in self.outboxes:
+                await outbox.apply_start(path)
+
+    async def arrival(self, path: str) -> None:
+        """Wait while the start of a run is in an outbox. Raises `DeadlineExceeded` if it stays there."""
+
+        async def poll() -> None:
+            polls = 0
+            while await self.is_on_its_way(path):  # noqa: ASYNC110
+                await asyncio.sleep(backoff_s(polls := polls + 1, first_s=0.002, longest_s=0.5))
+
+        until = min(current().deadline or math.inf, asyncio.get_running_loop().time() + _ARRIVAL_S)
+        hint = "is a node running? `coterie doctor` shows rows that cannot be applied"
+        await within(
+            poll(), until, partial(DeadlineExceeded, f"the run {path} is still in the outbox", hint=hint)
+        )
+
+    async def read(self, path: str) -> Head:
+        """Return the state of a run; raise `NotFound` if there is none."""
+        head, _ = await self.find(path)
+        return head
+
+    async def find(self, path: str) -> tuple[Head, int]:
+        """Return the state of a run, and its version."""
+        entry = await self.store.get(self.keys.head(path))
+        if entry is None:
+            raise _no_run(path)
+        return read_head(entry.value), entry.version
+
+    async def wait(self, path: str) -> Head:
+        """Wait until a run has ended or is parked, within the deadline of the calling code."""
+        with self.runtime.threads.lending():
+            return await in_time(self._settled(path), f"the run {path} has not ended in time")
+
+    async def answer_to(self, path: str, update: str, id_: str) -> bytes:
+        """Wait for a run's answer to an update, within the deadline of the calling code."""
+        return await in_time(self._answered(path, update, id_), f"the run {path} has not answered in time")
+
+    async def _answered(self, path: str, update: str, id_: str) -> bytes:
+        for polls in itertools.count():
+            await asyncio.sleep(backoff_s(polls, first_s=0.005, longest_s=1.0))
+            with suppress(Unavailable):
+                head = await self.read(path)  # First: a run answers before it ends.
+                entry = await self.store.get(self.keys.receipt(head, update, id_))
+                if entry is not None and (answer := read_receipt(entry.value).answer):
+                    return self.payload_hook.decode_result(answer)
+                if head.has_ended:
+                    raise Conflict(
+                        f"the run {path} has ended without answering {update!r}: it is {head.status}",
+                        outcome=Outcome.UNKNOWN,
+                    )
+                if head.is_settled:
+                    hint = f"resume it, and send the update again with id={id_!r} to get the answer"
+                    raise Parked(f"the run {path} is parked: {head.error}", hint=hint)
+        raise AssertionError("the count never ends")
+
+    async def _settled(self, path: str) -> Head:
+        """Return the state of a run once it has ended or is parked."""
+        while self._watches >= _MAX_WATCHES:  # Thousands of them would keep any engine busy.
+            news = self._looking.setdefault(path, asyncio.Event())
+            news.clear()
+            try:
+                with suppress(Unavailable):
+                    head = await self.read(path)
+                    if head.is_settled:
+                        return head
+                pause_s = max(1.0, len(self._looking) / _MAX_POLLS_PER_S)
+                await wait_at_most(news, pause_s * (0.5 + self.entropy.random()))
+            finally:
+                self._looking.pop(path, None)
+        self._watches += 1
+        try:
+            return await self._watch_end(path)
+        finally:
+            self._watches -= 1
+
+    async def _watch_end(self, path: str) -> Head:
+        async with aclosing(self.heads(path)) as heads:
+            async for head in heads:
+                if head.is_settled:
+                    return head
+        raise AssertionError("changes never end")
+
+    async def _changes(self, path: str) -> AsyncGenerator[Change, None]:
+        """Yield the current head and answers of a run, and then every change to them."""
+        key, failures = self.keys.head(path), 0
+        while True:
+            with suppress(Unavailable):
+                async with aclosing(self.store.watch(key)) as batches:
+                    async for batch in batches:
+                        failures = 0
+                        if batch.snapshot and not any(change.key == key for change in batch.changes):
+                            raise _no_run(path)
+                        for change in sorted(batch.changes, key=lambda change: change.key, reverse=True):
+                            yield change  # The last answer comes before the end.
+            failures += 1
+            await asyncio.sleep(backoff_s(failures, first_s=0.05, longest_s=1.0))
+
+    async def query(self, path: str, query: str) -> bytes | None:
+        """Return a run's latest answer to a query, or None."""
+        entry = await self.store.get(self.keys.answers(path))
+        if entry is None:
+            await self.read(path)
+            return None
+        return await self._answer(path, entry.value, query)
+
+    async def _answer(self, path: str, value: bytes, query: str) -> bytes | None:
+        answer = read_answers(value).get(query)
+        return None if answer is None else await self.payloads(path).read(answer)
+
+    async def follow(self, path: str, query: str) -> AsyncIterator[bytes]:
+        """Yield a run's answers to a query, until it ends or is parked."""
+        last = None
+        async with aclosing(self._changes(path)) as changes:
+            async for change in changes:
+                if change.value is None:
+                    continue
+                if change.key == self.keys.answers(path):
+                    answer = await self._answer(path, change.value, query)
+                    if answer is not None and answer != last:
+                        last = answer
+                        yield answer
+                elif read_head(change.value).is_settled:
+                    return
+
+    async def heads(self, path: str) -> AsyncGenerator[Head, None]:
+        """Yield the state of a run and each change, until it ends or is parked."""
+        async with aclosing(self._changes(path)) as changes:
+            async for change in changes:
+                if change.value is not None and change.key == self.keys.head(path):
+                    yield (head := read_head(change.value))
+                    if head.is_settled:
+                        return
+
+    # Changes of state.
+
+    async def cancel(self, path: str, step: Step = PLAIN) -> bool:
+        """Let a run be undone by whichever node takes it. Its owner can write nothing more.
+
+        Returns false if it has ended, or is being undone already. Raises `Conflict` after its pivot.
+        """
+
+        cause = Cause.of(to_failure(Cancelled(f"the run {path} was cancelled")))
+
+        def cancelled(head: Head) -> Head | None:
+            if head.has_ended or head.cause is not None:
+                return None
+            if head.pivot:
+                raise Conflict(
+                    f"the run {path} cannot be cancelled after its pivot {head.pivot!r}",
+                    hint="it can only go forward: if it is parked, fix the cause and resume it",
+                )
+            return msgspec.structs.replace(head, cause=cause)
+
+        return await self._hand_over(path, cancelled, step)
+
+    async def time_out(self, path: str) -> None:
+        """Cancel a run if its deadline has passed."""
+        now = await self.clock.now()
+
+        def timed_out(head: Head) -> Head | None:
+            if not head.can_time_out or now < head.ends_at:
+                return None
+            why = f"did not end within {head.timeout_s:g} s"
+            error = DeadlineExceeded(f"the run {path} {why if head.ends_at == head.deadline else _EXPIRED}")
+            return msgspec.structs.replace(head, cause=Cause.of(to_failure(error)))
+
+        await self._hand_over(path, timed_out)
+
+    async def resume(self, path: str, step: Step = PLAIN) -> bool:
+        """Continue a parked run, and return whether it was parked."""
+        return await self._hand_over(path, lambda head: head if head.status is Status.PARKED else None, step)
+
+    async def retry(self, path: str, step: Step = PLAIN) -> bool:
+        """Start a run again with its arguments, and return whether it had failed or was cancelled."""
+        before, payloads = await self.read(path), self.payloads(path)
+        arguments = before.arguments
+        if before.has_ended and pieces_of(arguments):  # They would vanish a week after its end.
+            arguments = await payloads.keep(await payloads.read(arguments))
+        deadline = before.timeout_s and await self.clock.after(before.timeout_s)
+
+        def again(head: Head) -> Head | None:
+            if not head.has_ended or head.status is Status.DONE:
+                return None
+            if head.chunk is not None and head.began:
+                raise Conflict(
+                    f"the run {path} is a chunk of a batch, so a retry would repeat its effects",
+                    hint="map the inputs that you still need, with a new id",
+                )
+            if head.error:
+                raise Conflict(
+                    f"the run {path} {head.error}, so a retry would repeat its effects",
+                    hint="fork it at the step where it has stopped, or start a run with a new id",
+                )
+            # A new turn gives new keys to its steps: what was done under the old ones was undone.
+            return msgspec.structs.replace(
+                head,
+                cause=None,
+                began=0.0,
+                ended=0.0,
+                pivot="",
+                idle=True,
+                recorded=0,
+                unread={},
+                deadline=deadline,
+                expires=0.0,
+                turn=head.turn + 1,
+                retries=head.retries + 1,
+                arguments=arguments,
+            )
+
+        return await self._hand_over(path, again, step)
+
+    async def _hand_over(self, path: str, change: Callable[[Head], Head | None], step: Step = PLAIN) -> bool:
+        """Change a run and make it due now, unless `change` returns None; return whether it was changed."""
+        async for _ in Attempts(self.entropy):
+            head, version = await self.find(path)
+            changed = change(head)
+            if changed is None:
+                await step.saw(b"")
+                return False
+            changed = changed.released(self.clock.time())
+            if head.has_ended:  # As long as its last owner deletes the journal, that one has the index.
+                index = self.keys.index(msgspec.structs.replace(head, status=Status.RUNNING))
+                if await self.store.get(index) is not None:
+                    raise Conflict(
+                        f"the journal of {path} is still being deleted", hint="try again in a moment"
+                    )
+            with suppress(Conflict):
+                await step.commit(self.keys.change(head, version, changed), self.store.commit)
+                # The owner goes first, so that it interrupts its step before the undo starts.
+                if not await self._wake([node for node in self.nodes if node.id == head.owner]):
+                    self._announce(changed)
+                return True
+        raise Conflict(f"the run {path} changed during each attempt to change its state")
+
+    def _announce(self, head: Head) -> None:
+        """Tell a node of a run that is due before its next poll, where it would find the run in any case."""
+        if head.due - self.clock.time() < POLL_S:
+            self._tell_of(head.workflow, head.queue, timer=not (head.ready or head.queued))
+
+    def _tell_of(self, workflow: str, queue: str, *, timer: bool = False) -> None:
+        self._unannounced[workflow, queue, timer] = None
+        if self._announcing is None or self._announcing.done():
+            self._announcing = self._background.run("announcing runs", self._wake_nodes)
+
+    async def _wake_nodes(self) -> None:
+        while self._unannounced:
+            workflow, queue, timer = next(iter(self._unannounced))
+            del self._unannounced[workflow, queue, timer]
+            nodes = [*self._timekeeping.owners] if timer else self.nodes
+            nodes = [node for node in nodes if not node.queues or (queue or DEFAULT) in node.queues]
+            nodes = [node for node in nodes if not workflow or workflow in node.workflows]
+            if nodes and not await self._wake(nodes, (workflow, queue)):
+                await asyncio.sleep(_ALL_BUSY_S)
+
+    async def _wake(self, nodes: list[Member], wanted: tuple[str, str] = ("", "")) -> bool:
+        """Tell some of `nodes` to look for work, until one has room. Return whether one had."""
+        serving = [node for node in nodes if node.state is MemberState.SERVING]
+        for _ in range(min(len(serving), _MAX_WOKEN)):
+            node = serving.pop(self.entropy.randbelow(len(serving)))
+            with suppress(CoterieError):
+                if await WAKE.ask(self.runtime.channels[node.address], wanted, timeout_s=1.0):
+                    return True
+        return False
+
+
+def lenders_here() -> Mapping[str, str]:
+    """Return by queue the runs whose places are idle while the calling code waits, if that is a step."""
+    if not isinstance(running := current().work, RunningStep):
+        return {}
+    head = running.run.head
+    return {**head.lenders, head.queue: head.path} if head.place else head.lenders
+
+
+def _caller() -> Principal | None:
+    call = CURRENT.get(None)
+    return None if call is None else call.principal
+
+
+def _same(one: Principal | None, other: Principal | None) -> bool:
+    return (one and one.identity) == (other and other.identity)
+
+
+async def in_time(waiting: Coro[T], late: str) -> T:
+    """Await something within the deadline of the calling code; `late` is the message otherwise."""
+    if (deadline := current().deadline) is None:
+        return await waiting
+    return await within(waiting, deadline, lambda: DeadlineExceeded(late, hint="it is still running"))
+
+
+def _no_run(path: str) -> NotFound:
+    return NotFound(
+        f"there is no run {path}",
+        hint="it exists from the commit that starts it, and by default until a week after it ends",
+    )

@@ -1,0 +1,229 @@
+"""`@app.task`: one durable job. It is a workflow whose only step is the function."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable
+from datetime import datetime
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, cast, get_args
+
+from msgspec.structs import replace
+
+from coterie.services.resilience import Retry
+from ...ports.stepping import within
+from coterie.services import ErrorRegistry
+from ...errors import InvalidArgument, InvalidConfiguration, TimedOut
+from ...kernel.synchronous import as_async, forms, is_plain
+from ...ports.annotations import type_of
+from ...ports.codec import PLAIN_PAYLOADS, Codec, PayloadHook, codec_for
+from ...ports.context import current
+from ...ports.ranges import Range
+from ...ports.threads import ProgramThreads
+from ..processes import Job, Workers
+from .batch import MAX_CHUNK, Batch
+from .chunks import Chunks
+from .definition import WorkflowDefinition
+from .queues import Queue
+from .records import FOREVER_S, Head, checked_id
+from .steps import Arguments, Coro, RecordedElsewhere, StepCall, ask, body_here, worker_step
+from .workflow import Workflow, in_several_commits
+from .workload import THREADS, WORKERS
+
+__all__ = ["Task"]
+
+A = TypeVar("A")
+B = TypeVar("B")
+P = ParamSpec("P")
+R = TypeVar("R")
+
+_NO_DIGEST = (b"",)
+"""The arguments of the step are those of the run, so a replay has nothing to compare."""
+
+
+class Task(Workflow[P, R]):
+    """A function that runs on some node, until it succeeds or has used up its attempts. See `App.task`."""
+
+    kind = "task"
+
+    def __init__(
+        self,
+        name: str,
+        function: Callable[P, Any],
+        version: int = 1,
+        *,
+        retry: Retry | None = None,
+        timeout_s: float | None = None,
+        expires: float | datetime | None = None,
+        repeatable: bool = False,
+        process: bool = False,
+        memory_mb: int | None = None,
+        payload_hook: PayloadHook = PLAIN_PAYLOADS,
+        queue: Queue | None = None,
+    ) -> None:
+        super().__init__(name, function, version, payload_hook=payload_hook, queue=queue)
+        self.expires = expires
+        if not isinstance(retry, Retry | None):
+            raise InvalidConfiguration(f"retry= takes a Retry, not {retry!r}", hint="write Retry(attempts=5)")
+        if timeout_s is not None:
+            Range(above=0, most=FOREVER_S).number(f"timeout_s of the task {name}", timeout_s)
+        if memory_mb is not None:
+            Range(16, 1 << 24, unit="MiB").whole(f"memory_mb of the task {name}", memory_mb)
+            if not process:
+                raise InvalidConfiguration("memory_mb limits a worker process", hint="add process=True")
+        self.retry: Retry | None = retry
+        self.errors: ErrorRegistry = ErrorRegistry()
+        """The errors that its app declares. The app sets this when it declares the task."""
+        self._version = version
+        self.timeout_s: float | None = timeout_s
+        self.repeatable: bool = repeatable
+        self.job: Job | None = Job(self, function, memory_mb or 0) if process else None
+        """What a worker process knows it by, if it runs in one."""
+        if isinstance(function, RecordedElsewhere):
+            self.pool = THREADS if function.is_plain else ""
+        else:
+            self.pool = WORKERS if process else THREADS if is_plain(function) else ""
+        self._here: Callable[..., Any] = as_async(function)
+
+    @property
+    def function(self) -> Callable[P, Any]:
+        """The function as it was written. Calling it involves no node, which suits unit tests."""
+        return self._function
+
+    @property
+    def delay(self) -> NoReturn:
+        """What Celery calls `start`. This raises an error that says so."""
+        raise AttributeError(
+            f"write {self.base}.sync.start(...), or in async code, await {self.base}.start(...). "
+            "In Django, or within a SQL transaction, use db.start, which waits for the commit"
+        )
+
+    apply_async = delay
+
+    if TYPE_CHECKING:  # If `P` or `R` contains `Any`, mypy could not choose between this and a workflow's.
+
+        @property
+        def sync(self) -> forms.BlockingTask[P, R]: ...
+
+    def _check_function(self) -> None:
+        function = self._function
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise InvalidConfiguration(f"the task {self.name} is a generator", hint="let it return a list")
+        if isinstance(function, Workflow):
+            raise InvalidConfiguration(f"{function!r} cannot be a task as well", hint="keep one decorator")
+
+    def of(self, head: Head) -> WorkflowDefinition[..., Any]:
+        return self if head.chunk is None else self._chunks
+
+    async def _played(self, arguments: dict[str, Any]) -> R:
+        function = self._here if self.job is None else self._with_keywords
+        result: R = await self.as_step(function, Arguments((), arguments))
+        return result
+
+    def as_step(self, function: Callable[..., Any], given: Arguments, **changes: Any) -> Coro[Any]:
+        """Return a step of the running body that has the options of the task, with `changes` to them."""
+        body = body_here("a task")
+        call = StepCall(
+            body=body,
+            position=body.number(self.base),
+            name=self.base,
+            function=function,
+            arguments=given,
+            digests=_NO_DIGEST,
+            result=self.result,
+            undo=None,
+            undo_arguments=given,
+            retry=self.retry,
+            timeout_s=self.timeout_s,
+            pivot=False,
+            repeatable=self.repeatable,
+            is_of_a_task=True,
+        )
+        return ask(replace(call, **changes) if changes else call)
+
+    async def local(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call the function once, here, and store nothing: on the loop, on a thread or in a worker process.
+
+        Raises what it raises, or `TimedOut` after `timeout_s`. `step(task.local, ...)` makes it a step that
+        runs on the workflow's own node, whereas `step(task, ...)` starts a run that any node may take.
+        """
+        working = self.call(self._bind(args, kwargs))
+        if self.timeout_s is not None:
+            late = partial(TimedOut, f"the task {self.name} took longer than {self.timeout_s:g} s")
+            working = within(working, current().bindings[ProgramThreads].loop.time() + self.timeout_s, late)
+        result: R = await working
+        return result
+
+    async def _with_keywords(self, /, **arguments: Any) -> R:
+        return await self.call(arguments)
+
+    async def call(self, arguments: dict[str, Any], key: str = "") -> R:
+        """Call the function here, or in a worker process, where `key` may replace that of the step."""
+        if self.job is None or not (workers := current().bindings[Workers]).size:
+            result: R = await self._here(**arguments)
+            return result
+        return self.result.decode(await workers.run(self.job, self._encode(arguments), worker_step(key)))
+
+    # Batches.
+
+    async def map(
+        self: Callable[[A], Coro[B]],
+        inputs: Iterable[A],
+        *,
+        id: str | None = None,  # noqa: A002
+        chunk: int | None = None,
+    ) -> Batch[B]:
+        """Call the task with each input, on all nodes. Return the batch once the inputs are stored.
+
+            batch = await count_words.map(urls, id="december")
+            total = await batch.reduce(operator.add, 0)
+
+        There is one batch for each `id`. To map the same inputs again repeats no work, and completes a batch
+        whose sender has died. Other inputs raise `KeyReused`. `inputs` may be a generator of any length.
+
+        A node takes a `chunk` of 1 to 5,000 inputs at a time, and goes through it in order. By default there
+        are a few hundred chunks. An input fails alone, after the task's `retry`, or else three attempts.
+        """
+        task = cast("Task[..., B]", self)
+        return await task._map(inputs, id if id is None else checked_id("a batch", id), chunk)  # noqa: SLF001
+
+    async def _map(self, inputs: Iterable[Any], id_: str | None, size: int | None) -> Batch[R]:
+        if isinstance(inputs, str | bytes) or not isinstance(cast("object", inputs), Iterable):
+            raise InvalidArgument(f"map takes a list or a generator of inputs, not {inputs!r:.60}")
+        if size is not None and (type(size) is not int or not 1 <= size <= MAX_CHUNK):
+            raise InvalidArgument(f"a chunk has 1 to {MAX_CHUNK:,} inputs, not {size!r}")
+        if self.queue is not None and self.queue.rate is not None:  # It counts runs.
+            size = 1
+        chunks, codec = self._chunks, codec_for(get_args(self.inputs.type)[0])
+        is_sent = False
+
+        async def send(key: str, _resent: bool) -> None:
+            nonlocal is_sent
+            is_sent = True
+            await self.batch(id_ or key).submit(chunks, codec, inputs, size, is_replay=False)
+
+        key = await in_several_commits(f"map {self.name} as {id_!r}", send)
+        if not is_sent:  # An earlier attempt has sent inputs, perhaps other ones.
+            await self.batch(id_ or key).submit(chunks, codec, inputs, size, is_replay=True)
+        return self.batch(id_ or key)
+
+    def batch(self, id: str) -> Batch[R]:  # noqa: A002
+        """Return the batch that `map` has started with this id, in any process."""
+        return Batch(self, id)
+
+    @cached_property
+    def inputs(self) -> Codec[list[Any]]:
+        """For a list of values of the first parameter. Raises `InvalidArgument` if that is not enough."""
+        if isinstance(self._function, RecordedElsewhere):
+            raise InvalidArgument(f"the task {self.name} is a SQL transaction", hint="use start_many")
+        try:
+            (first,) = self._bind((None,), {})
+        except InvalidArgument as error:
+            error.hint = "map passes one argument: give the others defaults, or take a dataclass"
+            raise
+        each: Any = type_of(self._function, first)
+        return codec_for(list[each])
+
+    @cached_property
+    def _chunks(self) -> Chunks:
+        return Chunks(self, self._version, next(iter(self._defaults), ""))

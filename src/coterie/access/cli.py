@@ -1,0 +1,81 @@
+"""`coterie security can`: what a principal may do, and why."""
+
+from __future__ import annotations
+
+import sys
+from typing import Annotated
+
+from coterie.errors import InvalidArgument, most_similar
+from coterie._core.gateway.admin.registry import Cli
+from .rules import Action
+from coterie._core.node import App
+from coterie._core.ports.context import Principal
+from .permissions import Permissions
+from coterie.replicated.large.maps import LargeMap
+from coterie.replicated.merged.maps import MergedMap
+from coterie._core.cli.api_keys import Roles, checked_roles
+from coterie._core.cli.generator import Program, command
+from coterie._core.cli.options import as_json
+from coterie._core.cli.output import echo, print_json, print_table
+
+__all__ = ["can"]
+
+
+@command("security can", (as_json,))
+def can(
+    program: Program,
+    principal: str,
+    what: tuple[str, ...] = (),
+    *,
+    groups: Annotated[tuple[str, ...], Cli("--group")] = (),
+    roles: Roles = (),
+) -> None:
+    """Say whether PRINCIPAL may do WHAT, and why. Exits with 1 if not. No node has to run.
+
+    WHAT is a method, or an action and a name: read or write MAP, publish or subscribe TOPIC, start or manage
+    WORKFLOW. Without WHAT, it lists everything.
+
+    Options:
+        --group: A group that its token names. Repeatable.
+
+    Examples:
+        coterie security can shop:app user:ada@example.org Shop.buy
+        coterie security can shop:app user:ada write stock --group staff
+        coterie security can shop:app anonymous
+    """
+    app = program.app
+    kind, _, name = principal.partition(":")
+    if principal != "anonymous" and not (name and kind in {"user", "service", "cert", "app"}):
+        hint = "write user:NAME, service:NAME, cert:NAME, app:NAME or anonymous"
+        raise InvalidArgument(f"{principal!r} is not a principal", hint=hint)
+    who, permissions = Principal(kind, name, groups, checked_roles(app, roles)), Permissions(app)
+    operations = {" ".join(each): each for each in _operations(app)}
+    asked = " ".join(("call", *what) if len(what) == 1 else what)
+    if asked and asked not in operations:
+        near = most_similar(asked, operations)
+        hint = f"did you mean {near!r}?" if near else "leave it out to list everything"
+        raise InvalidArgument(f"the app has no operation {asked!r}", hint=hint)
+    answers = {
+        each: permissions.explain(who, *operations[each]) for each in ([asked] if asked else operations)
+    }
+    if program.json:
+        print_json({each: {"answer": answer, "reasons": why} for each, (answer, why) in answers.items()})
+    elif asked:
+        echo("\n  ".join((answers[asked][0], *answers[asked][1])))
+    else:
+        rows = [(each, answer, why[-1]) for each, (answer, why) in answers.items()]
+        print_table(("operation", "allowed", "why"), rows)
+    if asked and answers[asked][0] == "no":
+        sys.exit(1)
+
+
+def _operations(app: App) -> list[tuple[Action, str]]:
+    methods = [method.target for service in app.services.values() for method in service.methods.values()]
+    targets: dict[tuple[Action, ...], list[str]] = {
+        ("call",): methods,
+        ("read", "write"): [*app.maps, *app.declared(MergedMap), *app.declared(LargeMap)],
+        ("publish", "subscribe"): [*app.topics],
+        ("start", "manage"): [*app.workflows],
+        ("view",): ["pages", "metrics"],
+    }
+    return [(action, name) for actions, names in targets.items() for name in names for action in actions]

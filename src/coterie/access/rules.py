@@ -1,0 +1,179 @@
+"""How a program says who may do what. `coterie.access.permissions` enforces it."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, Literal, TypeAlias, TypeVar
+
+import msgspec
+
+from coterie.errors import InvalidConfiguration
+from coterie._core.ports.context import Call, Metadata, Principal, current, enter, leave
+
+__all__ = [
+    "ANYONE",
+    "MEMBERS",
+    "Action",
+    "Grant",
+    "Question",
+    "Role",
+    "Rule",
+    "Who",
+    "acting_as",
+    "allow",
+    "principal",
+]
+
+F = TypeVar("F", bound=Callable[..., Any])
+Action: TypeAlias = Literal[
+    "call", "read", "write", "publish", "subscribe", "start", "manage", "view", "connect"
+]
+
+_KINDS = ("user", "group", "service", "cert", "app")
+
+
+class Role:
+    """A named set of permissions, such as `"orders:write"`, and of other roles."""
+
+    def __init__(self, name: str, *holds: str | Role) -> None:
+        if not re.fullmatch(r"[\w-]{1,64}", name):
+            raise InvalidConfiguration(f"the name of a role must be letters, digits, _ or -, not {name!r}")
+        self.name: str = name
+        self.holds: tuple[str | Role, ...] = _checked(holds)
+
+    def __str__(self) -> str:
+        return self.name
+
+    def expanded(self) -> Iterator[str | Role]:
+        """Yield this role and everything that it holds, directly or through other roles."""
+        yield self
+        for each in self.holds:
+            yield from each.expanded() if isinstance(each, Role) else (each,)
+
+
+def _checked(given: tuple[Any, ...]) -> tuple[str | Role, ...]:
+    for each in given:
+        if not isinstance(each, Role) and not (isinstance(each, str) and ":" in each):
+            raise InvalidConfiguration(
+                f"{each!r} is neither a Role nor a permission",
+                hint='a permission has a colon: "orders:write"',
+            )
+    return given
+
+
+ANYONE: Role = Role("anyone")
+"""Every caller has this role, even without credentials."""
+MEMBERS: Role = Role("members")
+"""Only the app's own code, whoever it runs for. This is the default."""
+
+
+class Question(msgspec.Struct, frozen=True):
+    """What the `when` of a rule decides on."""
+
+    who: Principal
+    action: Action
+    target: str
+    """`Shop.buy`, or the name of a map, a topic or a workflow."""
+    key: str | None
+    """The key of an entry or an event, or the id of a run. None if the operation has none, or covers many.
+
+    It is never empty, so it cannot equal the name of an anonymous caller.
+    """
+    arguments: Mapping[str, Any]
+    """Those of a method or a workflow, by name. For a scan or a watch of a map: its `prefix`."""
+
+
+class Rule(msgspec.Struct, frozen=True):
+    """What `allow` returns."""
+
+    who: tuple[str | Role, ...]
+    when: Callable[[Question], bool] | None
+    where: str
+
+    def __str__(self) -> str:
+        return " or ".join(map(str, self.who))
+
+    def __call__(self, function: F) -> F:
+        marked: Any = function
+        if not inspect.isfunction(marked) or hasattr(marked, "__coterie_allow__"):
+            raise InvalidConfiguration(
+                f"@allow cannot decorate {function!r}",
+                hint="put one @allow directly above the `async def`; for a class use @app.service(allow=...)",
+            )
+        vars(marked)["__coterie_allow__"] = self
+        return function
+
+
+Who: TypeAlias = str | Role | Rule
+
+
+def allow(*who: str | Role, when: Callable[[Question], bool] | None = None) -> Rule:
+    """Allow the principals that have any of these permissions or roles.
+
+    Use it to decorate a method or a workflow, or pass it as `allow=`, `read=`, `write=` and so on.
+    `when` narrows the rule: it must be quick, and anything but `True` denies, as does an exception.
+    """
+    if not who:
+        raise InvalidConfiguration("allow() needs a permission or a role", hint="or ANYONE")
+    if MEMBERS in who and len(who) > 1:
+        raise InvalidConfiguration("MEMBERS cannot be combined with others in one rule")
+    if inspect.iscoroutinefunction(when):
+        raise InvalidConfiguration("`when` must be a plain function, not `async def`")
+    return Rule(_checked(who), when, _caller())
+
+
+class Grant:
+    """Gives a role to the principals that match one of the patterns."""
+
+    def __init__(self, role: Role, to: Iterable[str]) -> None:
+        if type(role) is not Role or MEMBERS in role.expanded():
+            raise InvalidConfiguration(f"{role} cannot be granted", hint='use Role("clerk", "orders:write")')
+        self.role: Role = role
+        self.patterns: tuple[str, ...] = (to,) if isinstance(to, str) else tuple(to)
+        self.where: str = _caller()
+        for pattern in self.patterns:
+            kind, _, name = pattern.partition(":")
+            if kind not in _KINDS or not name:
+                raise InvalidConfiguration(
+                    f"{pattern!r} matches nobody", hint=f"write KIND:NAME; the kinds are {', '.join(_KINDS)}"
+                )
+
+
+def _caller() -> str:
+    """Return the file and line of the program that is declaring something."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("coterie."):
+        frame = frame.f_back
+    return "" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
+
+
+def _call() -> Call:
+    """Return the running call. Like any handle, this raises in the body of a workflow, which has none."""
+    call = current()
+    call.bindings.get(Principal)
+    return call
+
+
+def principal() -> Principal:
+    """Return who the running code acts for. Its kind is `node` if that is the app itself."""
+    call = _call()
+    return call.principal or Principal("node", call.node)
+
+
+@contextmanager
+def acting_as(who: Principal | None) -> Iterator[None]:
+    """Act for `who` within the `with`; with None, as the app itself, which may do everything.
+
+    Use it in tests, and in endpoints of your own web framework after they have authenticated a user.
+    """
+    _call()  # Around `app.connect()` or in a workflow's body, it would silently have no effect.
+    inner, token = enter()
+    who = None if who is None or who.kind == "node" else who
+    inner.metadata = msgspec.structs.replace(inner.metadata or Metadata(), principal=who)
+    try:
+        yield
+    finally:
+        leave(inner, token)

@@ -1,0 +1,460 @@
+"""`Activation`: an actor in the memory of a node, with its mailbox.
+
+A message runs in the task that delivered it. If the actor is free and the message changes nothing, it needs
+neither another task nor the Store. Whenever memory and the Store may disagree, the activation is dropped, and
+clients resend their messages to a new one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+from msgspec.structs import replace
+
+from coterie.errors import CallCycle, CoterieError, InvalidArgument, KeyReused, Outcome, Overloaded, outcome_of
+from coterie._core.kernel.executions import EFFECT, StepRecord, is_cancelled, is_outage, is_panic, read_record
+from coterie.replicated.merged.session import Sessions
+from coterie._core.kernel.telemetry.tracing import resumed_span
+from coterie._core.ports.context import CURRENT, Call, Metadata, Principal, load_session, save_session
+from coterie._core.ports.store import ABSENT, Entry, Put, version_of
+from coterie._core.ports.threads import outlasting
+from coterie._core.ports.wire import Failure
+from .detector import DeadlockDetector
+from .effects import Timer
+from .mailbox import Mailbox
+from .records import REPLY, Interrupted, Moved, Reply, encode, read_reply
+from .recovery import Unfinished, count_failure, find_unfinished
+from .saving import Saver
+from .stored import StoredActor
+from .turns import Turn
+
+__all__ = ["Activation"]
+
+_HOOK_S = 5.0
+
+
+class Activation:
+    """One actor on the node that owns its partition. It calls `on_ended` when it leaves memory."""
+
+    __slots__ = (
+        "_detector", "_ended", "_instance", "_newer", "_on_ended", "_outdated", "_ready", "_resources",
+        "_saver", "_state", "_timers", "actor", "idle_s", "mailbox", "messages", "pending", "rate",
+    )  # fmt: skip
+
+    def __init__(
+        self, actor: StoredActor, detector: DeadlockDetector, on_ended: Callable[[Activation], None]
+    ) -> None:
+        self.actor: StoredActor = actor
+        self.mailbox: Mailbox = Mailbox()
+        self.pending: int = 0
+        """How many messages are unanswered."""
+        self.messages: int = 0
+        """How many have arrived since the last sweep."""
+        self.rate: float = 0.0
+        self.idle_s: float = 0.0
+        self._resources = actor.resources
+        self._detector = detector
+        self._on_ended = on_ended
+        self._instance: Any = None
+        self._saver: Saver | None = None
+        self._state = b""
+        """The state after the last turn, which may not be saved yet."""
+        self._newer: Entry | None = None
+        """The stored state, if it has fields that only a later version of the program knows."""
+        self._ready = self._ended = self._outdated = False
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+
+    @property
+    def busy(self) -> bool:
+        """Whether a message is unanswered, or a change is not saved yet."""
+        return self.pending > 0 or self._saver is not None
+
+    async def run_observed(self, turn: Turn, here: Call) -> bytes:
+        """Run a turn as an operation."""
+        with self._resources.runtime.operations.begin("message", turn.method.spec.target, turn):
+            return await self.run(turn, here)
+
+    async def run(self, turn: Turn, here: Call) -> bytes:
+        """Handle a message, and return its encoded reply once its effects are saved."""
+        if self.pending >= self._resources.spec.mailbox and self.mailbox.holder is not turn:
+            raise self._full()
+        self.pending += 1
+        try:
+            if turn.method.reentrant:
+                return await self._run_reentrant(turn, here)
+            if not self.mailbox.take(turn) and (recorded := await self._queue(turn)) is not None:
+                return recorded
+            if not self.actor.partition.is_certain():
+                await self.actor.partition.confirm()
+            if self._must_prepare(turn) and (recorded := await self._prepare(turn, here)) is not None:
+                return recorded
+            return await self._execute(turn, here)
+        finally:
+            self.pending -= 1
+            if not turn.resumed:
+                self.mailbox.release(turn)
+
+    async def _execute(self, turn: Turn, here: Call) -> bytes:
+        if self._ended or not self.actor.partition.is_owned():
+            raise self._moved()
+        method, instance, reply, failure = turn.method, self._instance, b"", None
+        codec = self._resources.spec.states.codec
+        here.execution, here.work, turn.instance = turn, turn, instance
+        if method.awaits:
+            _join_chain(turn, here)
+            turn.prepare_intent(here)
+        try:
+            calling = method.call(instance, *turn.arguments)
+            reply = method.spec.result.encode(await (outlasting(calling) if method.awaits else calling))
+            if turn.execution is not None:
+                await turn.execution.end()
+            state = codec.encode(instance.state)
+            here.execution = turn.execution
+            if state != self._state or not turn.first or turn.effects or method.awaits:
+                self._stage(turn, state, reply)
+        except BaseException as error:  # noqa: BLE001 - the program's own
+            instance.state = codec.decode(self._state)
+            self._state = codec.encode(instance.state)  # A set may have another order now.
+            here.execution = turn.execution  # A task that the method has left must not act unrecorded.
+            failure = await self._failed(turn, error)
+            if reply and here.acted and isinstance(failure, CoterieError):
+                failure.outcome = Outcome.UNKNOWN  # Its state was refused, but it has done other things.
+        finally:
+            turn.instance = None
+        if self._saver is None:
+            turn.read = self.actor.version
+        else:  # A read or an error waits too: it may be based on changes that are not saved yet.
+            self.mailbox.release(turn)
+            turn.read = await self._saver.saved()
+        if failure is not None:
+            raise failure
+        return reply
+
+    async def _run_reentrant(self, turn: Turn, here: Call) -> bytes:
+        if not self.actor.partition.is_certain():
+            await self.actor.partition.confirm()
+        if not self._ready or (self._outdated and self.mailbox.holder is None):
+            await self._wait(turn)
+            if self.mailbox.holder is turn:
+                await self._prepare(turn, here)
+            self.mailbox.release(turn)
+        if self._ended or not self.actor.partition.is_owned():
+            raise self._moved()
+        codec, reader = self._resources.spec.states.codec, copy.copy(self._instance)
+        reader.state, turn.read = codec.decode(self.actor.saved), self.actor.version
+        before, here.execution = codec.encode(reader.state), turn.refusal
+        _join_chain(turn, here)
+        result = await turn.method.call(reader, *turn.arguments)
+        if codec.encode(reader.state) != before:
+            raise InvalidArgument(f"{turn.method.spec.target} is @reentrant, so it must not change the state")
+        return turn.method.spec.result.encode(result)
+
+    # The mailbox.
+
+    async def _queue(self, turn: Turn) -> bytes | None:
+        """Like `_wait`. But a duplicate that would deadlock gets its recorded reply, and not an error."""
+        try:
+            await self._wait(turn)
+        except CallCycle:
+            if (recorded := await self._recorded(turn)) is None:
+                raise
+            return recorded
+        return None
+
+    async def _wait(self, turn: Turn) -> None:
+        """Return when `turn` has the actor to itself. A reentrant one waits only for the activation."""
+        if not self.mailbox.take(turn):
+            await (self._detector.wait(turn, self.mailbox) if turn.callers else self.mailbox.wait(turn))
+
+    def _full(self) -> Overloaded:
+        self._resources.count("overloaded")
+        return Overloaded(
+            f"the mailbox of {self.actor.name} is full: {self.pending} messages are unanswered",
+            hint="spread the work over more keys, or raise @app.actor(mailbox=...)",
+            retry_after_s=0.05,
+        )
+
+    def _moved(self) -> Moved:
+        return Moved(f"{self.actor.name} is no longer active on {self._resources.runtime.name}")
+
+    # Before a turn.
+
+    def _must_prepare(self, turn: Turn) -> bool:
+        return not self._ready or self._outdated or not turn.first or self._would_leak(turn)
+
+    def _would_leak(self, turn: Turn) -> bool:
+        """Return whether a turn could pass unsaved state to others, through the calls that it makes."""
+        return turn.method.awaits and self._saver is not None
+
+    async def _prepare(self, turn: Turn, here: Call) -> bytes | None:
+        """Activate the actor if necessary. Return the reply if the message has been handled already."""
+        if self._outdated:
+            if self._saver is not None:
+                await self._saver.saved()
+            self.passivate("evicted")
+            raise self._moved()
+        if not self._ready:
+            try:
+                await self._activate(turn, here)
+            except BaseException as error:
+                self.passivate("failed")
+                # A duplicate must not fail for good if the original has taken effect.
+                final = isinstance(error, Exception) and not isinstance(error, Interrupted | Moved)
+                if final and not turn.first and (recorded := await self._recorded(turn)) is not None:
+                    return recorded
+                raise
+            if turn.method.reentrant:
+                return None
+            if self.mailbox.holder is not turn and (recorded := await self._queue(turn)) is not None:
+                return recorded
+        if self._saver is not None:
+            await self._saver.saved()
+        if turn.effects is not None and (check := turn.effects.check) is not None:
+            return None if version_of(await self.actor.get(check.key)) == check.version else b""
+        return None if turn.first else await self._recorded(turn)
+
+    async def _recorded(self, turn: Turn) -> bytes | None:
+        if not turn.replies:
+            return None
+        entry = await self.actor.get(self._resources.spec.keys.replies + turn.id)
+        kept = None if entry is None else entry.value
+        if kept is None and turn.caller is not None and turn.caller.resent:  # The caller keeps its own copy.
+            entry = await self.actor.get(turn.caller.prefix + REPLY)
+            kept = None if entry is None else read_record(entry.value).result
+        return (
+            None
+            if kept is None
+            else self._replay(turn, read_reply(self._resources.payload_hook.decode_result(kept)))
+        )
+
+    async def _activate(self, turn: Turn, here: Call) -> None:
+        resources, spec, unfinished = self._resources, self._resources.spec, None
+        if self.actor.partition.may_be_unfinished(self.actor.key):
+            record = await self.actor.get(self.actor.unfinished_key)
+            unfinished = None if self._ended else await find_unfinished(self.actor, record, turn.id)
+        entry = await self.actor.get(self.actor.state_key)
+        if self._ended:
+            raise self._moved()
+        instance = self._instance = spec.cls()
+        instance.key = self.actor.key
+        instance.state = spec.states.type() if entry is None else spec.states.decode(entry)
+        self._newer = entry if spec.states.has_unknown_fields(self.actor.state_key) else None
+        self._state = spec.states.codec.encode(instance.state)
+        self.actor.note_saved(version_of(entry), self._state)
+        if "on_activate" in spec.hooks:
+            hook = Turn(
+                self.actor, spec.method("on_activate"), (), resources.new_id(), (*turn.callers, turn.label)
+            )
+            token = CURRENT.set(self._own_call(here.deadline, save_session()))
+            try:
+                await self._execute(hook, CURRENT.get())
+            except Exception as error:
+                if unfinished is not None and unfinished.turn.id == turn.id and turn.replies:
+                    raise Interrupted(
+                        f"{self.actor.name} cannot finish the message: on_activate failed"
+                    ) from error
+                raise
+            finally:
+                CURRENT.reset(token)
+        self._ready = True
+        resources.count("activated")
+        for waiting in tuple(self.mailbox.waiting):
+            if waiting.method.reentrant:
+                self.mailbox.admit(waiting)
+        if unfinished is not None:
+            self.mailbox.put_first(unfinished.turn)
+            self.pending += 1
+            resources.spawn(self._resume(unfinished))
+
+    async def _resume(self, unfinished: Unfinished) -> None:
+        turn = unfinished.turn
+        try:
+            with self._resources.logging_failure(f"finishing {self.actor.name}.{turn.method.name}"):
+                await unfinished.attempt(self.run_own)
+        finally:
+            if not unfinished.intent.finished:
+                self.passivate("failed")
+            self.pending -= 1
+            self.mailbox.release(turn)
+
+    def _replay(self, turn: Turn, reply: Reply) -> bytes:
+        if reply.digest != turn.digest:
+            raise KeyReused(
+                f"{turn.method.spec.target} was called with this idempotency key and other arguments",
+                hint="use a new key for each message; code that is retried must pass the same arguments",
+            )
+        self._resources.count("duplicate")
+        load_session(reply.seen)
+        if reply.error is None:
+            return reply.value
+        code, message, hint, outcome = reply.error
+        failure = Failure(code, message, hint=hint, outcome=outcome, detail=reply.value)
+        raise self._resources.errors.from_failure(failure)
+
+    # After a turn.
+
+    def _stage(self, turn: Turn, state: bytes, reply: bytes) -> None:
+        """Hand the effects of a turn to the saver."""
+        turn.clean_up()
+        effects, newer = turn.effects, self._newer
+        writes = {} if effects is None else effects.writes
+        deleted = effects is not None and effects.initial is not None
+        if effects is not None and effects.initial == state:
+            writes[self.actor.state_key] = newer = None
+        elif deleted or state != self._state:
+            value = self._resources.spec.states.encode(self._instance.state, None if deleted else newer)
+            writes[self.actor.state_key], newer = value, newer and Entry(self.actor.state_key, value, ABSENT)
+        if (writes or (effects and effects.timers)) and (refusal := turn.refusal) is not None:
+            raise refusal.refusal()
+        # A retry records even a read. Otherwise a delayed first attempt could still end differently.
+        if writes or (turn.replies and (not turn.first or turn.has_effects)):
+            record = (
+                self._resources.payload_hook.encode(encode(Reply(turn.digest, reply, None, save_session())))
+                if turn.replies
+                else None
+            )
+            self._save(turn, state, writes, record)
+        self._state, self._newer = state, newer
+        if effects is not None:
+            for name, timer in effects.timers.items():
+                self._set_timer(name, timer)
+
+    def _save(self, turn: Turn, state: bytes, writes: dict[str, bytes | None], reply: bytes | None) -> None:
+        if reply is not None and turn.caller is not None and turn.caller.prefix and turn.changes(writes):
+            turn.copy = Put(turn.caller.prefix + REPLY, encode(StepRecord(EFFECT, reply)))
+        saver = self._saver or Saver(self.actor, self._saving_ended)
+        saver.add(turn, state, writes, reply)
+        self._saver = saver
+
+    def _saving_ended(self, saved: bool) -> None:
+        self._saver = None
+        if not saved:
+            self.passivate("failed")
+
+    async def _interrupt(self, turn: Turn, error: BaseException) -> NoReturn:
+        """Leave a turn to the next activation, and raise what its caller should see."""
+        if turn.resumed:
+            raise error
+        try:
+            if not is_outage(error) and not is_cancelled():
+                await count_failure(turn, error)
+        finally:
+            self.passivate("failed")
+        if isinstance(error, asyncio.CancelledError) and is_cancelled():
+            raise error
+        raise Interrupted(f"{self.actor.name} has yet to finish the message: {error!r}") from error
+
+    async def _failed(self, turn: Turn, raised: BaseException) -> Exception:
+        """End a turn whose method has failed, and return its error. Record that if it is an answer."""
+        errors, record, turn.effects = self._resources.errors, None, None
+        try:
+            error, is_unfinished = await turn.conclude(raised)
+        except asyncio.CancelledError as cancelled:
+            error, is_unfinished = cancelled, turn.intent is not None and turn.intent.sent
+        if is_unfinished:
+            await self._interrupt(turn, error)
+        if is_panic(error):
+            error = RuntimeError(f"{turn.method.spec.target} has raised {error!r}")
+        if not isinstance(error, Exception):
+            raise error
+        if turn.intent is not None and turn.intent.sent:
+            turn.clean_up()
+        writes = turn.open_effects().writes
+        is_answer = errors.find(error) and outcome_of(error) is Outcome.UNKNOWN and (writes or not turn.first)
+        if turn.replies and (is_answer or turn.has_effects):
+            sent = errors.to_failure(error)
+            fields = sent.code, sent.message, sent.hint, sent.outcome
+            record = self._resources.payload_hook.encode(
+                encode(Reply(turn.digest, sent.detail, fields, save_session()))
+            )
+        if writes or record:
+            fits = len(record or b"") <= self._resources.limits.max_value_bytes
+            self._save(turn, self._state, writes, record if fits else None)
+        return error
+
+    # What the actor does by itself.
+
+    def _own_call(self, deadline: float | None, seen: str = "", who: Principal | None = None) -> Call:
+        """Return a call without a caller. It runs as `who`, or else as the app."""
+        metadata = Metadata(principal=who) if who else None
+        root = self._resources.runtime.call
+        session = root.session and root.bindings[Sessions].start(seen)
+        return replace(root, deadline=deadline, metadata=metadata, acted=False, session=session)
+
+    async def run_own(
+        self, turn: Turn, seen: str, who: Principal | None = None, timeout_s: float = 0
+    ) -> None:
+        """Run a timer, a reminder or an unfinished message. The current task must exist only for that."""
+        timeout_s = max(timeout_s, self._resources.spec.reminder_timeout_s)
+        here = self._own_call(self._resources.loop.time() + timeout_s, seen, who)
+        CURRENT.set(here)
+        try:
+            async with asyncio.timeout_at(here.deadline):
+                with resumed_span(None, f"{self._resources.spec.name}/{turn.method.name}", "internal", {}):
+                    await self.run_observed(turn, here)
+        except asyncio.CancelledError as error:
+            if is_cancelled():
+                raise
+            raise RuntimeError("it waited for something that was cancelled") from error
+
+    def _set_timer(self, name: str, timer: Timer | None) -> None:
+        if name in self._timers:
+            self._timers.pop(name).cancel()
+        if timer is not None and not self._ended:
+            handle: asyncio.TimerHandle = self._resources.loop.call_later(
+                timer.after_s, lambda: self._resources.spawn(self._tick(timer, handle))
+            )
+            self._timers[name] = handle
+
+    async def _tick(self, timer: Timer, handle: asyncio.TimerHandle) -> None:
+        def is_set() -> bool:
+            return self._timers.get(timer.method.name) is handle
+
+        async def call(*arguments: Any) -> Any:  # An earlier message in the mailbox may cancel the timer.
+            return await timer.method.call(*arguments) if is_set() else None
+
+        with self._resources.logging_failure(f"the timer {self.actor.name}.{timer.method.name}"):
+            await self.run_own(
+                Turn(self.actor, replace(timer.method, call=call), timer.arguments, self._resources.new_id()),
+                timer.seen,
+            )
+        if timer.every_s is not None and is_set():
+            self._set_timer(timer.method.name, timer._replace(after_s=timer.every_s))
+
+    def reload(self) -> None:
+        """Let the next message go to a new activation, which reads the state again."""
+        self._outdated = True
+
+    def passivate(self, why: str) -> None:
+        """Remove the actor from memory, and turn away the messages in its mailbox. Idempotent."""
+        if self._ended:
+            return
+        self._ended = True
+        self._on_ended(self)
+        self._resources.count(why)
+        if self.actor.key in self.actor.partition.unfinished:
+            self.actor.partition.agenda.expect(self.actor.unfinished_key, 0.0)
+        for timer in self._timers.values():
+            timer.cancel()
+        for turn in tuple(self.mailbox.waiting):
+            self.mailbox.refuse(turn, self._moved())
+        if self._ready and "on_passivate" in self._resources.spec.hooks:
+            self._resources.spawn(self._call_on_passivate())
+
+    async def _call_on_passivate(self) -> None:
+        with self._resources.logging_failure(f"{self.actor.name}.on_passivate"):
+            turn = Turn(self.actor, self._resources.spec.method("on_passivate"), (), "")
+            await self._wait(turn)
+            self.mailbox.release(turn)
+            CURRENT.set(self._own_call(None))
+            async with asyncio.timeout(_HOOK_S):
+                await self._instance.on_passivate()
+
+
+def _join_chain(turn: Turn, here: Call) -> None:
+    """Add `turn` to the callers of each call that it makes, so that deadlocks can be found."""
+    callers = (*turn.callers, turn.label)
+    here.metadata = replace(here.metadata or Metadata(), message=None, callers=callers, caller=None)

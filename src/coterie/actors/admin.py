@@ -1,0 +1,231 @@
+"""Actors: where they live, which are hot, and their reminders."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from coterie.errors import Conflict, NotFound
+from coterie._core.kernel import Runtime, read_all
+from coterie._core.kernel.members import members_of
+from coterie._core.kernel.names import unquoted
+from coterie._core.kernel.reading import pages
+from coterie._core.ports.store import Entry, version_of
+from . import ActorSpec
+from .facts import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeActors
+from .parked import end, resume
+from .records import PARTITIONS, group_keys, partition_of, read_reminder
+from coterie._core.gateway.admin.registry import Cli, action, find, query
+from coterie._core.gateway.admin.values import Limit, json_of, shown
+
+__all__ = [
+    "ActorDetail",
+    "ActorType",
+    "Actors",
+    "ReminderSummary",
+    "activations",
+    "actor",
+    "actors",
+    "cancel_reminder",
+    "reminders",
+    "resume_reminder",
+]
+
+
+_Listed = Annotated[Limit, Cli(default=50, most=10_000, help="Show at most this many.")]
+
+
+class ActorType(msgspec.Struct, frozen=True):
+    """How the actors of one type are spread. Calls to an `unowned` partition wait for an owner."""
+
+    name: str
+    partitions: int
+    unowned: int
+    nodes: list[NodeActors]
+
+
+class Actors(msgspec.Struct, frozen=True):
+    """All actor types, and the nodes that did not answer."""
+
+    types: list[ActorType]
+    silent: list[str]
+
+
+class ReminderSummary(msgspec.Struct, frozen=True):
+    """A reminder. `due` is its next attempt, in seconds since 1970."""
+
+    type: str
+    key: str
+    name: str
+    due: float
+    every_s: float | None
+    failures: int
+    error: str
+    """The type of its last error. If that is `Diverged`, also what differs."""
+    parked: bool
+    """Whether it has given up, and waits for a person."""
+    outages: int
+    """How many attempts in a row have met an outage."""
+
+
+class ActorDetail(msgspec.Struct, frozen=True):
+    """One actor. `node` is empty while its partition has no owner. At version 0, no state is saved."""
+
+    type: str
+    key: str
+    partition: int
+    node: str
+    active: bool
+    state: str | None
+    """As JSON, or None if it must not be shown."""
+    version: int
+    reminders: list[ReminderSummary]
+    """The first 100."""
+
+
+@query("actors list")
+async def actors(runtime: Runtime) -> Actors:
+    """Return the partitions, the activations and the load of each actor type on each node."""
+    specs = runtime.app.declared(ActorSpec)
+    if not specs:
+        return Actors([], [])
+    answers, types = await ACTORS.ask_all(runtime, None), []
+    for name, spec in sorted(specs.items()):
+        owned = len(await read_all(runtime.ports.store, spec.keys.owners))
+        nodes = [each[name] for each in answers.answered.values() if name in each]
+        types.append(ActorType(name, PARTITIONS, PARTITIONS - owned, nodes))
+    return Actors(types, answers.silent)
+
+
+@query("actors active", data=True)
+async def activations(runtime: Runtime, name: str = "", *, limit: _Listed = 20) -> list[ActiveActor]:
+    """List the actors in memory, the busiest first: all, or those of the type NAME.
+
+    Examples:
+        coterie actors active examples/auction.py Auction
+    """
+    return await _active(runtime, name and _spec(runtime, name).name, "", limit)
+
+
+@query("actors show", data=True)
+async def actor(runtime: Runtime, name: str, key: str) -> ActorDetail:
+    """Show the node, the saved state and the reminders of the actor KEY of the type NAME.
+
+    This does not activate it.
+
+    Examples:
+        coterie actors show examples/auction.py Auction vase
+    """
+    spec, store = _spec(runtime, name), runtime.ports.store
+    spec.checked_key(key)
+    partition, states = partition_of(key), spec.states
+    owner = await store.get(group_keys(runtime.app.name).owner(spec.keys.unit, partition))
+    node = next((each.name for each in members_of(runtime) if owner and each.id.encode() == owner.value), "")
+    entry = await store.get(spec.keys.states + key)
+    text = json_of(states.codec, states.type() if entry is None else states.decode(entry))
+    state = shown(runtime, text)
+    active = bool(await _active(runtime, name, key, 1))
+    found = await _reminders(runtime, spec, spec.keys.reminder(key), 100, failing=False)
+    return ActorDetail(name, key, partition, node, active, state, version_of(entry), found)
+
+
+@query("actors reminders", data=True)
+async def reminders(
+    runtime: Runtime, name: str = "", *, failing: bool = False, limit: _Listed = 100
+) -> list[ReminderSummary]:
+    """List the first reminders that a scan finds: of all actors, or of those of the type NAME.
+
+    Options:
+        --failing: Only those whose last attempt failed, and those that are parked.
+
+    Examples:
+        coterie actors reminders examples/auction.py --failing
+    """
+    found: list[ReminderSummary] = []
+    for spec in [_spec(runtime, name)] if name else runtime.app.declared(ActorSpec).values():
+        found += await _reminders(runtime, spec, spec.keys.reminders, limit - len(found), failing=failing)
+    return sorted(found, key=lambda each: each.due)
+
+
+@action(
+    "actors cancel-reminder",
+    title="Cancel the reminder {reminder} of {name}[{key!r}]?",
+    consequence="It does not run again unless the actor sets it again. "
+    "An unfinished message keeps the effects that it has had, and its state is not saved.",
+    done="The reminder was cancelled.",
+    json=lambda given: {"cancelled": given.reminder},
+)
+async def cancel_reminder(runtime: Runtime, name: str, key: str, reminder: str) -> None:
+    """Cancel REMINDER of the actor KEY of the type NAME, or end its `unfinished-message`.
+
+    Examples:
+        coterie actors cancel-reminder examples/auction.py Auction vase _close
+    """
+    spec = _spec(runtime, name)
+    entry = await _stored(runtime, spec, key, reminder)
+    await end(runtime, spec, entry)
+    await EDITED.ask_all(runtime, entry.key)
+
+
+@action(
+    "actors resume-reminder",
+    title="Resume {reminder} of {name}[{key!r}]?",
+    consequence="Unless the cause is fixed, it is parked again. With a restart, it repeats its effects.",
+    done="It runs again.",
+    json=lambda given: {"resumed": given.reminder},
+)
+async def resume_reminder(
+    runtime: Runtime, name: str, key: str, reminder: str, *, restart: bool = False
+) -> None:
+    """Let the parked REMINDER of the actor KEY of the type NAME continue, or its `unfinished-message`.
+
+    Options:
+        --restart: Forget what it has done so far, so that it does all of it again.
+
+    Examples:
+        coterie actors resume-reminder examples/auction.py Auction vase _close
+    """
+    spec = _spec(runtime, name)
+    entry = await _stored(runtime, spec, key, reminder)
+    if not read_reminder(entry.value).parked:
+        raise Conflict(f"{reminder!r} of {name}[{key!r}] is not parked", hint="it is retried by itself")
+    await resume(runtime.ports.store, spec, entry, restart=restart)
+    await EDITED.ask_all(runtime, entry.key)
+
+
+async def _stored(runtime: Runtime, spec: ActorSpec, key: str, reminder: str) -> Entry:
+    entry = await runtime.ports.store.get(spec.keys.reminder(spec.checked_key(key), reminder))
+    if entry is None:
+        raise NotFound(
+            f"{spec.name}[{key!r}] has no reminder {reminder!r}", hint="`coterie actors show` lists them"
+        )
+    return entry
+
+
+def _spec(runtime: Runtime, name: str) -> ActorSpec:
+    return find("actor", name, runtime.app.declared(ActorSpec))
+
+
+async def _active(runtime: Runtime, name: str, key: str, limit: int) -> list[ActiveActor]:
+    answers = await ACTIVATIONS.ask_all(runtime, (name, key, limit))
+    found = (each for answer in answers.answered.values() for each in answer)
+    return sorted(found, key=lambda each: (not each.hot, -each.messages_per_s, each.type, each.key))[:limit]
+
+
+async def _reminders(
+    runtime: Runtime, spec: ActorSpec, prefix: str, limit: int, *, failing: bool
+) -> list[ReminderSummary]:
+    found = []
+    async for page in pages(runtime.ports.store, prefix):
+        for entry in page:
+            if (each := read_reminder(entry.value)).failures or not (failing or each.is_cleanup):
+                name = unquoted(entry.key.rpartition("/")[2])
+                summary = ReminderSummary(
+                    spec.name, each.actor_key, name, each.next_attempt, each.every_s,
+                    each.failures, each.error, each.parked, each.outages,
+                )  # fmt: skip
+                found.append(summary)
+        if len(found) >= limit:
+            break
+    return found[:limit]

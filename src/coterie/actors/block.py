@@ -1,0 +1,266 @@
+"""How a node runs actors."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+from collections.abc import Iterable, Mapping
+from functools import partial
+from typing import Any
+
+from coterie.services import MethodSpec, Receiver, ServiceBinding, ServiceBlock
+from coterie.services.spec import names_in
+from coterie.errors import NotFound, NotRunning
+from coterie._core.kernel import Block, Channels, Declarations, NodeConfig, Requirement, Runtime, follow
+from coterie._core.kernel.membership import Event, EventKind, MembershipBlock
+from coterie._core.kernel.partitions.groups import Groups, Unit
+from coterie._core.kernel.telemetry import Counter, Family, gauges
+from coterie._core.ports.background import Background, cancel_and_wait
+from coterie._core.ports.codec import UNREADABLE
+from coterie._core.ports.context import CURRENT, Call
+from coterie._core.ports.store import Entry
+from coterie._core.ports.usage import Usage
+from .client import ActorRemote
+from .detector import DeadlockDetector
+from .facts import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeActors
+from .host import Host
+from .placement import CAN_READ, Placement
+from .records import PARTITIONS, group_keys
+from .resources import Resources
+from .spec import KEY, ActorSpec
+
+__all__ = ["ActorBlock"]
+
+_HANDOVER_S = 2.0
+"""How long a closed partition waits for its last turns. Slower ones run again on the new owner."""
+
+
+class ActorBlock(Block):
+    """Makes the clients of actors work and, on a node, hosts a share of the actors."""
+
+    name = "actors"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.services: ServiceBlock = runtime.block(ServiceBlock)
+        self.hosts: dict[str, Host] = {}
+        self.channels: Channels = Channels(runtime.ports.wire)
+        """Not shared with services, because a channel is closed when the node behind it loses its lease."""
+        self.detector: DeadlockDetector = DeadlockDetector(runtime)
+        self._numbers = itertools.count()
+        self.events: Counter = Counter(
+            "coterie_actor_events_total",
+            "Events of actors: activated; passivated as idle, evicted, moved or failed; duplicate, cycle, "
+            "overloaded, reminded, reminder_failed, resumed, diverged, parked.",
+            ("actor", "event"),
+        )
+        self._groups: Groups | None = None
+        self._background = Background(runtime.ports.entropy.random)
+        specs = runtime.app.declared(ActorSpec).values()
+        self._placements = {spec: Placement(runtime, spec) for spec in specs}
+        self._remotes = {
+            spec: ActorRemote(self.services, spec, placement, channels=self.channels, new_id=self.new_id)
+            for spec, placement in self._placements.items()
+        }
+        for spec, remote in self._remotes.items():
+            self.services.send_with(spec.service, remote.send)
+        ACTORS.answer(runtime, lambda _: self.summary())
+        EDITED.answer(runtime, self._edited)
+        CAN_READ.answer(runtime, self._can_read)
+        ACTIVATIONS.answer(runtime, self._activations)
+
+    @classmethod
+    def requires(cls, app: Declarations) -> Iterable[Requirement]:
+        for spec in app.declared(ActorSpec).values():
+            yield Requirement(what=f"{spec} of the app {app.name!r}", several_keys=True)
+
+    @classmethod
+    def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
+        kept = f"{app}/actor/reply/", f"{app}/actor/step/"
+        return config.replies_s if entry.key.startswith(kept) else 0.0
+
+    async def open(self) -> None:
+        runtime, membership = self.runtime, self.runtime.block(MembershipBlock)
+        membership.followers.append(self._cut_off)
+        for spec, placement in self._placements.items():
+            watch = partial(follow, runtime.ports.store, spec.keys.owners, placement.apply)
+            self._background.run(f"the placement of {spec}", watch)
+            if runtime.node:
+                self.hosts[spec.name] = self._host(spec, placement)
+            host, binding = self.hosts.get(spec.name), runtime.bindings[ServiceBinding, spec.service]
+            forward = partial(_forward, self._remotes[spec], binding)
+            for name, method in spec.service.methods.items():
+                receive = _no_host if host is None else host.receiver(spec.method(name))
+                self.services.receive_with(method, Receiver(receive, forward))
+
+    def _host(self, spec: ActorSpec, placement: Placement) -> Host:
+        """Return a host of an actor type."""
+        runtime = self.runtime
+        resources = Resources(
+            runtime,
+            spec,
+            store=runtime.ports.store,
+            placement=placement,
+            errors=self.services.app.errors,
+            events=self.events,
+            new_id=self.new_id,
+        )
+        self.events.add((spec.name, "parked"), 0)  # From 0, so that an alert sees the first one.
+        return Host(resources, self.detector)
+
+    def new_id(self) -> str:
+        """Return an id for a message, which no other message in the cluster has."""
+        return f"{self.runtime.id}{next(self._numbers)}"
+
+    def _cut_off(self, event: Event) -> None:
+        """Fail the calls that wait for a frozen node, so that they are resent to the next owner."""
+        if event.kind is EventKind.LEFT and event.member.address in self.channels:
+            self.channels.drop(event.member.address)
+
+    async def prepare(self) -> None:
+        runtime, units = self.runtime, {}
+        for host in self.hosts.values():
+            unit = host.spec.keys.unit
+            units[unit] = Unit(unit, PARTITIONS, host.take, _HANDOVER_S)
+        runtime.subscriptions += tuple(units)
+        self._groups = Groups(runtime, group_keys(runtime.app.name), units)
+
+    async def run(self) -> None:
+        assert self._groups is not None  # noqa: S101 - the node is prepared
+        await self._groups.start()
+        self._background.run("finding deadlocks of actors", self.detector.run)
+        for host in self.hosts.values():
+            self._background.run(f"passivating {host.spec}", host.keep_sweeping)
+
+    async def retire(self) -> None:
+        """Hand the partitions over. The last node keeps them until it has answered what it accepted."""
+        directory = self.runtime.block(MembershipBlock).directory
+        nodes = {each.node for name in self.hosts for each in directory.endpoints(name)}
+        if self._groups is not None and nodes - {self.runtime.id}:
+            await self._groups.retire(_HANDOVER_S)
+
+    async def drain(self, timeout_s: float) -> None:
+        while self.services.pending:  # noqa: ASYNC110 - the runtime bounds it
+            await asyncio.sleep(0.01)
+        await self.leave()
+        if tasks := self._tasks():
+            await asyncio.wait(tasks, timeout=timeout_s)
+
+    async def leave(self) -> None:
+        """Stop answering before the node revokes its lease."""
+        if self._groups is not None:
+            await self._groups.close()
+        for host in self.hosts.values():
+            for partition in tuple(host.partitions.values()):
+                partition.close()
+
+    async def close(self) -> None:
+        await self.leave()
+        await self._background.stop()
+        await cancel_and_wait(self._tasks())
+        await self.channels.close()
+
+    def _tasks(self) -> list[asyncio.Task[None]]:
+        return [task for host in self.hosts.values() for task in host.resources.tasks]
+
+    def summary(self) -> dict[str, NodeActors]:
+        """Return what this node hosts, by actor type."""
+        return {
+            name: NodeActors(
+                self.runtime.name,
+                len(host.partitions),
+                len(host.active),
+                round(host.rate, 1),
+                sum(len(each.reminders.failing) for each in host.partitions.values()),
+                len(host.hot),
+            )
+            for name, host in self.hosts.items()
+        }
+
+    def _activations(self, wanted: tuple[str, str, int]) -> list[ActiveActor]:
+        """Return the busiest activations, given a type, a key and a limit. An empty string matches all."""
+        name, key, limit = wanted
+        found = []
+        for host in self.hosts.values():
+            if name in {"", host.spec.name}:
+                hot = set(host.hot)
+                matching = (each for each in host.active.values() if key in {"", each.actor.key})
+                for is_hot, rate, _, each in heapq.nlargest(
+                    limit, ((a in hot, a.rate, a.actor.key, a) for a in matching)
+                ):
+                    where = self.runtime.name, each.actor.partition.owner.partition
+                    found.append(
+                        ActiveActor(
+                            host.spec.name, each.actor.key, *where, round(rate, 1), each.pending, is_hot
+                        )
+                    )
+        return found
+
+    def _can_read(self, call: tuple[str, str, bytes]) -> bool:
+        """Return whether this version can read a message or a reminder, given its type, target and body."""
+        name, target, body = call
+        try:
+            host = self.hosts[name]
+            method = host.spec.method_at(target)
+            spec = host.spec.service.methods[method.name] if KEY in names_in(target) else method.spec
+            spec.decoder(target)(body)
+        except (*UNREADABLE, KeyError, NotFound):
+            return False
+        return True
+
+    def _edited(self, stored: str) -> None:
+        """Forget what is known of a state or a reminder that an operator has changed in the Store."""
+        for host in self.hosts.values():
+            activation = host.active.get(stored.removeprefix(host.spec.keys.states))
+            if activation is not None and activation.actor.state_key == stored:
+                activation.reload()
+            for number, partition in host.partitions.items():
+                if stored.startswith(host.spec.keys.reminders_in(number)):
+                    partition.reminders.failing.discard(stored)
+                    partition.owned.agenda.expect(stored, 0.0)
+
+    def queues(self) -> Iterable[Usage]:
+        for name, host in self.hosts.items():
+            yield Usage(
+                "actor_mailbox", name, max((each.pending for each in host.hot), default=0), host.spec.mailbox
+            )
+
+    def collect(self) -> Iterable[Family]:
+        yield self.events.family()
+        by_type = self._by_type
+        yield gauges(
+            "coterie_actor_partitions", "Partitions that this node owns.", ("actor",), by_type("partitions")
+        )
+        yield gauges("coterie_actors_active", "Actors in this node's memory.", ("actor",), by_type("active"))
+        yield gauges(
+            "coterie_actors_hot", "Actors with a high load or a backlog.", ("actor",), by_type("hot")
+        )
+        yield gauges(
+            "coterie_actor_reminders_failing",
+            "Reminders whose last attempt failed.",
+            ("actor",),
+            by_type("failing_reminders"),
+        )
+
+    def _by_type(self, field: str) -> dict[tuple[str, ...], float]:
+        return {(name,): getattr(each, field) for name, each in self.summary().items()}
+
+    def status(self) -> Mapping[str, Any]:
+        """Return the totals of all actor types."""
+        fields = ("partitions", "active", "hot", "failing_reminders")
+        return {field: sum(self._by_type(field).values()) for field in fields}
+
+
+async def _no_host(*_: object) -> bytes:
+    raise NotRunning("only a member of the cluster hosts actors")
+
+
+async def _forward(
+    remote: ActorRemote, binding: ServiceBinding, method: MethodSpec, arguments: tuple[Any, ...], here: Call
+) -> Any:
+    """Send a call that came over HTTP to its actor."""
+    here.key = None if here.metadata is None else here.metadata.idempotency_key
+    CURRENT.set(here)
+    assert here.deadline is not None  # noqa: S101 - the gateway sets one
+    return await remote.send(binding.plans[method.name], (), method.given(arguments), here, here.deadline)

@@ -1,0 +1,90 @@
+"""`coterie actors`: where actors live, which are hot, and their reminders."""
+
+from __future__ import annotations
+
+import time
+from types import SimpleNamespace
+
+from msgspec.structs import asdict
+
+from .admin import ActorDetail, Actors, ReminderSummary, activations, actor, actors, reminders
+from coterie._core.gateway.admin.text import span
+from coterie._core.kernel import Runtime
+from .facts import ActiveActor
+from coterie._core.cli.generator import Generated, Program, command, view
+from coterie._core.cli.output import echo, pick, print_json, print_rows
+
+__all__ = ["active", "overview", "reminders_", "show"]
+
+
+@command("actors list")
+def overview(program: Program) -> None:
+    """Show each node's share of each actor type, and the ten busiest actors.
+
+    Examples:
+        coterie actors examples/auction.py
+    """
+
+    async def ask(runtime: Runtime) -> tuple[Actors, list[ActiveActor]]:
+        return await actors(runtime), await activations(runtime, limit=10)
+
+    found, busiest = program.run(ask)
+    if program.json:
+        print_json({"types": found.types, "silent": found.silent, "busiest": busiest})
+        return
+    if not found.types:
+        echo(f"The app {program.app.name!r} declares no actors.")
+    if rows := [{"type": each.name, **asdict(node)} for each in found.types for node in each.nodes]:
+        print_rows(rows)
+        echo("")
+        _print_active(busiest)
+    for each in found.types:
+        if each.unowned:
+            why = "they are moving" if each.nodes else "no node runs it"
+            echo(f"{each.unowned} of the {each.partitions} partitions of {each.name} have no owner: {why}.")
+    if found.silent:
+        echo(f"No answer from {', '.join(found.silent)}.")
+
+
+@view(actor)
+def show(found: ActorDetail, _: SimpleNamespace) -> None:
+    """Say where an actor is, and what it has saved."""
+    where = f"partition {found.partition}, which {found.node or 'no node'} owns"
+    echo(f"{found.type}[{found.key}] is {'active' if found.active else 'not active'}. It is in {where}.")
+    echo(f"State at version {found.version}: {found.state}" if found.version else "It has no saved state.")
+    _print_reminders(found.reminders)
+
+
+def _name(each: ActiveActor | ReminderSummary) -> str:
+    return f"{each.type}[{each.key}]"
+
+
+def _print_active(found: list[ActiveActor], _: object = None) -> None:
+    rows = (
+        {"actor": _name(each)}
+        | pick(each, "node partition messages_per_s waiting")
+        | {"": ("hot" * each.hot, "red")}
+        for each in found
+    )
+    print_rows(rows, "No actor is active.")
+
+
+def _print_reminders(found: list[ReminderSummary], _: object = None) -> None:
+    now, rows = time.time(), []
+    for each in found:
+        due = f"in {span(each.due - now)}" if each.due > now else f"{span(now - each.due)} ago"
+        failures = f"{each.failures} ({each.error})" if each.failures else ""
+        rows.append(
+            {
+                "actor": _name(each),
+                "reminder": each.name,
+                "due": ("parked", "yellow") if each.parked else due,
+                "every_s": each.every_s,
+                "failures": failures,
+            }
+        )
+    print_rows(rows, "No reminders.")
+
+
+active: Generated = view(activations)(_print_active)
+reminders_: Generated = view(reminders)(_print_reminders)

@@ -1,0 +1,172 @@
+"""The calling side. A `ServiceBinding` applies the policy as for any call, and passes the message on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from coterie.services.resilience.balance import Load
+from coterie._core.ports.stepping import within
+from coterie.services import ServiceBlock
+from coterie.services.binding import callee
+from coterie._core.kernel.outcomes import too_late
+from coterie.services.plans import MethodPlan
+from coterie.services.remote import Pending, Remote
+from coterie.services.routing import Peer
+from coterie.errors import CallCycle, CoterieError, Outcome, Unavailable
+from coterie._core.kernel import Channels
+from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.ports.background import backoff_s, wait_at_most
+from coterie._core.ports.context import CURRENT, Call, Metadata
+from coterie._core.ports.wire import Failure
+from .placement import Placement
+from .records import RETRY_WINDOW_S, Interrupted, Moved, partition_of
+from .spec import KEY, ActorSpec
+
+__all__ = ["ActorRemote"]
+
+_MAX_DEPTH = 32
+_MAX_PAUSE_S = 0.5
+_LAST_ATTEMPT_S = 0.05
+"""No resend starts with less time than this. It would only turn a known outcome into an unknown one."""
+
+
+class _Delivery(Pending, kw_only=True):
+    """A message on its way."""
+
+    here: Call
+    key: str
+    refusal: Failure | None = None
+    """Set if the owner's version of the program could not read the last attempt."""
+    resends: int = 0
+
+
+class ActorRemote(Remote):
+    """Sends each attempt to the owner of the actor.
+
+    If the actor has moved or its node cannot be reached, the message is resent until its deadline. The policy
+    decides about all other errors.
+    """
+
+    def __init__(
+        self,
+        services: ServiceBlock,
+        spec: ActorSpec,
+        placement: Placement,
+        *,
+        channels: Channels,
+        new_id: Callable[[], str],
+    ) -> None:
+        runtime = self._runtime = services.runtime
+        super().__init__(
+            spec.name,
+            directory=runtime.block(MembershipBlock).directory,
+            channels=channels,
+            errors=services.app.errors,
+            entropy=runtime.ports.entropy,
+        )
+        self._spec = spec
+        self._placement = placement
+        self._services = services
+        self._new_id = new_id
+
+    async def send(
+        self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, deadline: float
+    ) -> Any:
+        """Send a message, whose first argument is the key, and return its result."""
+        key = self._spec.checked_key(args[0] if args else kwargs[KEY])
+        sent = plan.method.encode_call(args, kwargs)
+        metadata = self._metadata(plan, key, here)
+        plan.budget.fresh += 1
+        until = min(deadline, self._time() + RETRY_WINDOW_S) - _LAST_ATTEMPT_S
+        values = (*args, *kwargs.values())
+        return await self.run(
+            _Delivery(plan, *sent, metadata, deadline, until, values=values, here=here, key=key)
+        )
+
+    def _metadata(self, plan: MethodPlan, key: str, here: Call) -> Metadata:
+        """Return the metadata of a new message, with its id. Raises `CallCycle` if the chain is too long."""
+        metadata = here.metadata or Metadata()
+        target = f"{plan.method.target}/{key}"
+        if len(metadata.callers) >= _MAX_DEPTH:
+            raise CallCycle(f"{target} is at the end of a chain of {_MAX_DEPTH} calls between actors")
+        return replace(metadata, message=self._new_id(), idempotency_key=here.key, retry=0)
+
+    async def _request_here(self, call: Pending, inner: Call) -> Any:
+        dispatcher = self._services.dispatcher
+        assert dispatcher is not None  # noqa: S101 - this node has an address
+        token = CURRENT.set(inner)
+        try:
+            hosted, arguments = dispatcher.accept(call.target, call.body)
+            return await within(
+                dispatcher.run(hosted, arguments, inner, bytes), inner.deadline, call.plan.late
+            )
+        except Exception as error:
+            raise self._errors.to_failure(error) from error
+        finally:
+            CURRENT.reset(token)
+
+    # The parts of `Remote.run`.
+
+    async def attempt(self, call: Pending, peer: Peer) -> Any:
+        assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
+        timeout_s, metadata = min(call.deadline - self._time(), call.plan.attempt_timeout_s), call.metadata
+        if timeout_s <= 0:
+            raise too_late(call.plan.method, Outcome.NOT_APPLIED)
+        if not peer.address:
+            raise Moved("no node owns its partition")
+        if peer.address == self._runtime.address:
+            return await self._request_here(call, callee(call.here, self._time() + timeout_s, metadata))
+        channel = self._channels.within(call.here.session, peer.address)
+        return await channel.request(call.target, call.body, timeout_s=timeout_s, metadata=metadata)
+
+    def after(self, call: Pending, peer: Peer, error: Exception) -> float:
+        assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
+        call.unreachable, call.refusal = "", None
+        if not isinstance(error, CoterieError | Failure):
+            raise error
+        if error.outcome is Outcome.UNKNOWN:  # The message must end before this attempt's records expire.
+            call.unknown, call.deadline = True, min(call.deadline, call.until + RETRY_WINDOW_S)
+        if isinstance(error, Failure) and error.refused:
+            if call.allow_unknown_defaults(error):
+                return 0.0
+            call.refusal = error
+        elif not isinstance(error, Unavailable) and error.code not in {Moved.code, Interrupted.code}:
+            return super().after(call, peer, error)
+        if peer.address not in call.tried:
+            call.resends = 0  # A new owner may be a moment behind the news of it.
+        call.unreachable, call.tried = error.message, [peer.address]
+        if peer.address:
+            call.count_attempt()
+        return 0.0
+
+    async def find(self, call: Pending) -> Peer:
+        """Return the owner. If the last attempt missed the actor, first wait a little for another owner."""
+        assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
+        placement, partition = self._placement, partition_of(call.key)
+        if call.refusal is not None:
+            late = partial(too_late, call.plan.method, Outcome.NOT_APPLIED)
+            if not await within(placement.relocate(partition, call.target, call.body), call.deadline, late):
+                raise self.error_of(call.refusal)
+        if call.unreachable:
+            call.resends += 1
+            first_s = 0.002 if call.refusal is None else _MAX_PAUSE_S
+            pause_s = backoff_s(call.resends, first_s=first_s, longest_s=_MAX_PAUSE_S)
+            wake = min(call.until, self._time() + pause_s * (0.5 + self._entropy.random() / 2))
+            while placement.addresses[partition] in call.tried and (left_s := wake - self._time()) > 0:
+                await wait_at_most(placement.changed, left_s + 0.001)
+            if self._time() >= call.until:
+                raise Unavailable(
+                    f"{self._service}[{call.key}] cannot be reached: {call.unreachable}",
+                    hint="an actor moves once its node is no member; see `coterie actors`",
+                    outcome=Outcome.NOT_APPLIED,
+                )
+        return _peer(placement.addresses[partition])
+
+
+def _peer(address: str) -> Peer:
+    """Return a peer that no router knows: a message has only one node to go to."""
+    return Peer(address, Load(0.0, 1.0), None)

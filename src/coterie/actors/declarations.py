@@ -1,0 +1,76 @@
+"""How an app declares actors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar, Unpack, overload
+
+from coterie.services.declarations import ServiceDeclarations, check_class
+from coterie.services.methods import method_of, typevars_of
+from coterie.errors import InvalidConfiguration
+from coterie._core.kernel import checked_function
+from coterie._core.ports.codec import type_name
+from coterie._core.state.declarations import StateDeclarations
+from .actor import Actor
+from .spec import ActorClass, ActorOptions, ActorSpec
+
+__all__ = ["ActorDeclarations"]
+
+A = TypeVar("A", bound="Actor[Any]")
+_HOOKS = ("on_activate", "on_passivate")
+_RESERVED = {"key", "state", *(name for name in vars(Actor) if not name.startswith("_"))}
+
+
+class ActorDeclarations(ServiceDeclarations, StateDeclarations):
+    """The method of an app that declares actors."""
+
+    @overload
+    def actor(self, cls: type[A], /, **options: Unpack[ActorOptions]) -> type[A]: ...
+    @overload
+    def actor(self, /, **options: Unpack[ActorOptions]) -> Callable[[type[A]], type[A]]: ...
+    def actor(self, cls: type[A] | None = None, /, **options: Unpack[ActorOptions]) -> Any:
+        """Declare an actor type: a subclass of `Actor[State]`. `ActorOptions` describes the options.
+
+        Call its public methods with `app.client(cls).for_key(key)`. This also declares a service and a strong
+        map, both named after the class. Raises `InvalidConfiguration` if the class cannot be an actor.
+        """
+
+        def declare(cls: type[A]) -> type[A]:
+            self.declare("actor", ActorSpec(self, _inspect(cls), options, declare_map=self.map))
+            self.features.add("actors")
+            return cls
+
+        return declare if cls is None else declare(cls)
+
+
+def _inspect(cls: type[Any]) -> ActorClass:
+    state_type = _state_type(cls)
+    public = (name for name in dir(cls) if not name.startswith("_") and name not in _RESERVED)
+    hooks = frozenset(name for name in _HOOKS if getattr(cls, name) is not getattr(Actor, name))
+    return ActorClass(cls, state_type, tuple(name for name in public if method_of(cls, name)), hooks)
+
+
+def _state_type(cls: Any) -> Any:
+    """Return the `State` of a subclass of `Actor[State]`; raise if the class cannot be an actor."""
+    if not (isinstance(cls, type) and issubclass(cls, Actor)):
+        raise InvalidConfiguration(f"an actor must be a subclass of Actor[State], not {cls!r}")
+    check_class(cls, "actor")
+    for name in sorted(_RESERVED):
+        if name in _HOOKS:
+            checked_function(f"{cls.__name__}.{name}", getattr(cls, name))
+        elif getattr(cls, name, None) is not getattr(Actor, name, None):
+            raise InvalidConfiguration(f"{cls.__name__}.{name} hides Actor.{name}", hint="rename it")
+    found: Any = next(iter(typevars_of(cls, "for_key").values()), None)
+    if found is None or isinstance(found, TypeVar):
+        raise InvalidConfiguration(
+            f"the actor {cls.__name__} does not name the type of its state",
+            hint=f"write `class {cls.__name__}(Actor[State])`, or Actor[None] if it has none",
+        )
+    try:
+        found()
+    except (TypeError, ValueError) as error:
+        raise InvalidConfiguration(
+            f"a new {cls.__name__} starts with the state {type_name(found)}(), which fails: {error}",
+            hint="use a class whose fields all have defaults",
+        ) from None
+    return found

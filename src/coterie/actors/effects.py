@@ -1,0 +1,149 @@
+"""`Effects`: the reminders, timers and events of a turn, which are saved with the state."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from coterie.services.remote import stored_call
+from coterie.errors import InvalidArgument
+from coterie._core.ports.codec import UNREADABLE
+from coterie._core.ports.context import save_session
+from coterie._core.ports.store import Check, Entry
+from coterie._core.state.strong.transactions import Publishable, Staged
+from .records import Reminder, derived_id, encode, read_reminder
+from .spec import Method
+from .stored import StoredActor
+
+__all__ = ["Effects", "Timer"]
+
+_MIN_PERIOD_S = 0.01
+
+
+class Timer(NamedTuple):
+    """A future call that is kept in memory only."""
+
+    method: Method
+    arguments: tuple[Any, ...]
+    after_s: float
+    every_s: float | None
+    seen: str
+
+
+class Effects:
+    """What a turn does besides changing the state. `Actor` documents the methods."""
+
+    def __init__(self, actor: StoredActor, id_: str) -> None:
+        self.writes: dict[str, bytes | None] = {}
+        """By key in the Store. None deletes the entry."""
+        self.check: Check | None = None
+        """The reminder that the turn runs for."""
+        self.due: dict[str, float] = {}
+        self.timers: dict[str, Timer | None] = {}
+        self.on_commit: list[Callable[[], None]] = []
+        self.initial: bytes | None = None
+        """After `delete_state`: the state that needs no entry."""
+        self._actor = actor
+        self._spec = actor.resources.spec
+        self._id = id_
+        self._boottime = actor.resources.runtime.ports.clock.boottime
+        self._events: dict[str, Staged] = {}
+        """The emitted events, by their placeholder keys in `writes`. `complete` replaces those."""
+        self._new: dict[str, Reminder] = {}
+        """The reminders that the turn has set, with their times by `boottime`."""
+
+    @classmethod
+    def of_reminder(cls, actor: StoredActor, entry: Entry) -> Effects:
+        """Return the effects that delete or advance the reminder in `entry`."""
+        reminder = read_reminder(entry.value)
+        body, effects = actor.resources.payload_hook.decode(reminder.body), cls(actor, reminder.turn_id)
+        effects.check = Check(entry.key, entry.version)
+        if reminder.every_s is None:
+            effects.writes[entry.key] = None
+        else:
+            following = reminder.following(actor.resources.clock.time())
+            effects.set_reminder(
+                entry.key, replace(following, body=actor.resources.payload_hook.encode(body))
+            )
+        return effects
+
+    def remind(
+        self, method_name: str, name: str, args: tuple[Any, ...], after_s: float, every_s: float | None
+    ) -> None:
+        _check_times(after_s, every_s)
+        actor, method = self._actor, self._method(method_name)
+        target, body = stored_call(method.spec, args)
+        try:
+            actor.resources.decoder(target)(body)
+        except UNREADABLE as error:
+            raise method.spec.bad_argument(target, str(error)) from error
+        key, due = self._key(method, name), self._boottime() + after_s
+        id_ = derived_id(self._id, key)
+        reminder = Reminder(
+            id_,
+            actor.key,
+            target,
+            actor.resources.payload_hook.encode(body),
+            due,
+            every_s,
+            seen=save_session(),
+        )
+        self.writes[key], self._new[key] = encode(reminder), reminder
+
+    async def complete(self) -> None:
+        """Do what `emit` and `remind` cannot wait for: make the writes of events, and time the reminders."""
+        for stand_in, staged in tuple(self._events.items()):
+            put, committed = await staged.write()
+            del self.writes[stand_in], self._events[stand_in]
+            self.writes[put.key] = put.value
+            self.on_commit.append(committed)
+        for key, reminder in self._new.items():
+            if self.writes[key] is not None:
+                due = await self._actor.resources.clock.after(0) + reminder.due - self._boottime()
+                self.set_reminder(key, replace(reminder, due=due))
+
+    def set_reminder(self, key: str, reminder: Reminder) -> None:
+        self.writes[key], self.due[key] = encode(reminder), reminder.due
+
+    def cancel_reminder(self, method_name: str, name: str) -> None:
+        self.writes[self._key(self._method(method_name), name)] = None
+
+    def start_timer(
+        self, method_name: str, args: tuple[Any, ...], after_s: float, every_s: float | None
+    ) -> None:
+        _check_times(after_s, every_s)
+        method = self._method(method_name)
+        self.timers[method.name] = Timer(method, args, after_s, every_s, save_session())
+
+    def cancel_timer(self, method_name: str) -> None:
+        self.timers[self._method(method_name).name] = None
+
+    def emit(self, topic: Publishable[Any], event: object) -> None:
+        staged, stand_in = topic.staged(event, 0.0, None, ()), f"event {len(self._events)}"
+        self._events[stand_in], self.writes[stand_in] = staged, bytes(staged.size)
+
+    def delete_state(self) -> Any:
+        state = self._spec.states.type()
+        self.initial = self._spec.states.codec.encode(state)
+        return state
+
+    def _key(self, method: Method, name: str) -> str:
+        return self._spec.keys.reminder(self._actor.key, f"{method.name}:{name}".removesuffix(":"))
+
+    def _method(self, name: str) -> Method:
+        method = self._spec.method(name)
+        if method.reentrant:
+            raise InvalidArgument(
+                f"{method.spec.target} is @reentrant, so it cannot be a reminder or a timer"
+            )
+        return method
+
+
+def _check_times(after_s: object, every_s: object) -> None:
+    if not isinstance(after_s, int | float) or not 0 <= after_s < math.inf:
+        raise InvalidArgument(f"after_s must be 0 or more seconds, not {after_s!r}")
+    if every_s is not None and not (isinstance(every_s, int | float) and _MIN_PERIOD_S <= every_s < math.inf):
+        raise InvalidArgument(f"every_s must be at least {_MIN_PERIOD_S} seconds, not {every_s!r}")

@@ -1,0 +1,86 @@
+"""Finishes a message that was interrupted after it had changed something outside its actor.
+
+Before its first such effect, a turn records its intent: the message itself. The commit that ends the turn
+deletes the record. An activation that finds one runs that message before any other, on the same state, and
+the journal replays what it has already done. The record is a reminder, so it also wakes the actor.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from coterie.errors import Conflict, TooLarge, Unavailable
+from coterie._core.kernel.claims import Lost
+from coterie._core.ports.context import save_session
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from .effects import Effects
+from .records import ERROR_BYTES, Interrupted, Message, Reminder, encode
+from .stored import StoredActor
+
+__all__ = ["Intent", "commit_intent"]
+
+
+class Intent:
+    """The record of a turn that must be finished once it has had an outside effect."""
+
+    def __init__(self, actor: StoredActor, message: Message, *, recorded: bool = False) -> None:
+        self.sent: bool = recorded
+        """Whether the Store may have the record."""
+        self.recorded: bool = recorded
+        """Whether it certainly has."""
+        self.is_ending: bool = False
+        """Whether the turn has ended, and its commit is to delete the record."""
+        self.finished: bool = False
+        """Whether the commit that ends the turn has deleted the record."""
+        self._actor = actor
+        self._message = message
+        self._recording = asyncio.Lock()
+
+    async def record(self, id_: str, now: float) -> None:
+        """Return when the Store has the record of the message `id_`, or raise `Interrupted`."""
+        async with self._recording:
+            if not self.sent:
+                actor, body = self._actor, self._actor.resources.payload_hook.encode(encode(self._message))
+                target = self._message.target
+                await self._write(Reminder(id_, actor.key, target, body, now, seen=save_session()))
+            self._check_recorded()
+
+    async def _write(self, record: Reminder) -> None:
+        actor, resources, value = self._actor, self._actor.resources, encode(record)
+        if len(value) > (most := resources.limits.max_value_bytes - 2 * ERROR_BYTES):  # Failures add to it.
+            raise TooLarge(
+                f"the arguments of {record.target} take {len(value):,} bytes, and a message with outside "
+                f"effects must fit in {most:,}",
+                hint="store the data elsewhere, and pass its key",
+            )
+        self.sent = True
+        actor.partition.unfinished.add(actor.key)
+        unanswered = Check(resources.spec.keys.replies + record.id, ABSENT)
+        no_old_journal = Check(resources.spec.keys.cleanup(actor.key, record.id), ABSENT)
+        checks = Check(actor.state_key, actor.version), unanswered, no_old_journal
+        await commit_intent(actor, Commit((Put(actor.unfinished_key, value),), (), checks))
+        self.recorded = True
+
+    def _check_recorded(self) -> None:
+        if not self.recorded:  # The method has caught the error of the first attempt.
+            raise Interrupted(f"{self._actor.name} could not record its message")
+
+    def finish(self, effects: Effects) -> None:
+        """Add the deletion of the record to the effects of its turn."""
+        self._check_recorded()
+        self.is_ending = True
+        effects.writes[self._actor.unfinished_key] = None
+        effects.on_commit.append(self._forget)
+
+    def _forget(self) -> None:
+        self.finished = True
+        self._actor.partition.unfinished.discard(self._actor.key)
+
+
+async def commit_intent(actor: StoredActor, commit: Commit) -> None:
+    """Make a commit that writes or deletes the record of an intent; raise `Interrupted` if it fails."""
+    try:
+        await actor.partition.owner.commit(commit)
+    except (Conflict, Lost, Unavailable) as error:
+        why = str(error) or "it has moved"
+        raise Interrupted(f"{actor.name} could not record its message: {why}") from error

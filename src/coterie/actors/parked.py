@@ -1,0 +1,94 @@
+"""What a person can do about a reminder or an unfinished message: resume, restart or end it.
+
+Each function changes the Store alone. Its caller tells the nodes.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from coterie.errors import Cancelled, Conflict, Outcome
+from coterie._core.kernel import Retention, Runtime, StepRecord, read_all
+from coterie._core.kernel.commits import erase, joined
+from coterie._core.kernel.executions import EFFECT
+from coterie._core.ports import Store
+from coterie._core.ports.store import Check, Commit, Entry, Put
+from .records import (
+    REPLY,
+    RETRY_WINDOW_S,
+    Message,
+    Reminder,
+    Reply,
+    encode,
+    is_intent,
+    read_message,
+    read_reminder,
+)
+from .spec import ActorSpec
+
+__all__ = ["delete_journal", "end", "resume"]
+
+
+async def resume(store: Store, spec: ActorSpec, entry: Entry, *, restart: bool) -> None:
+    """Give what is parked in `entry` new attempts; with `restart`, on an empty journal."""
+    record, unchanged = read_reminder(entry.value), Check(entry.key, entry.version)
+    if restart and is_intent(entry):  # A reminder that has had an effect is an unfinished message.
+        # From the end, so that an interruption leaves no gap.
+        await erase(store, reversed(await _journal(store, spec, record)), (unchanged,))
+    await store.commit(Commit((Put(entry.key, encode(replace(record, parked=False))),), (), (unchanged,)))
+
+
+async def end(runtime: Runtime, spec: ActorSpec, entry: Entry) -> None:
+    """Delete the reminder in `entry`, or end the unfinished message, so that it never runs again."""
+    store, record = runtime.ports.store, read_reminder(entry.value)
+    commit = Commit((), (entry.key,))
+    if not is_intent(entry):
+        await store.commit(commit)
+        return
+    message = read_message(runtime.app.payload_hook.decode(record.body))
+    if message.reminder:
+        ending = await _skipped(runtime, record, message)
+    else:
+        ending = await _answered(runtime, spec, record, message)
+    cleanup = Put(
+        spec.keys.cleanup(record.actor_key, record.id),
+        encode(Reminder.of_cleanup(record.actor_key, record.id)),
+    )
+    version = await store.commit(
+        joined(commit, ending, Commit((cleanup,), (), (Check(entry.key, entry.version),)))
+    )
+    with suppress(Conflict):  # A node was quicker.
+        await delete_journal(store, spec, record, Check(cleanup.key, version))
+
+
+async def delete_journal(store: Store, spec: ActorSpec, record: Reminder, cleanup: Check) -> None:
+    """Delete the journal of a message that has ended, and then the reminder to do so."""
+    await erase(store, (*await _journal(store, spec, record), cleanup.key), (cleanup,))
+
+
+async def _skipped(runtime: Runtime, record: Reminder, message: Message) -> Commit:
+    """Return the commit that deletes or advances the reminder that a message runs for."""
+    entry = await runtime.ports.store.get(message.reminder)
+    if entry is None or (reminder := read_reminder(entry.value)).turn_id != record.id:
+        return Commit()
+    unchanged = (Check(entry.key, entry.version),)
+    if reminder.every_s is None:
+        return Commit((), (entry.key,), unchanged)
+    return Commit((Put(entry.key, encode(reminder.following(runtime.ports.clock.time()))),), (), unchanged)
+
+
+async def _answered(runtime: Runtime, spec: ActorSpec, record: Reminder, message: Message) -> Commit:
+    """Return the commit that records an error as the reply, for a caller that sends the message again."""
+    error = Cancelled.code, "an operator has ended the message; its effects so far stay", "", Outcome.UNKNOWN
+    reply = runtime.app.payload_hook.encode(encode(Reply(message.digest, b"", error)))
+    lease = await Retention(runtime.ports.store, max(runtime.config.replies_s, 2 * RETRY_WINDOW_S)).lease()
+    puts = [Put(spec.keys.replies + record.id, reply, lease)]
+    if (caller := message.caller) is not None:
+        puts.append(Put(caller.prefix + REPLY, encode(StepRecord(EFFECT, reply)), caller.lease and lease))
+    return Commit(tuple(puts))
+
+
+async def _journal(store: Store, spec: ActorSpec, record: Reminder) -> list[str]:
+    return [entry.key for entry in await read_all(store, spec.keys.journal(record.id))]

@@ -1,0 +1,72 @@
+"""`Placement`: where the partitions of an actor type are, and how one moves to a newer version."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from coterie.errors import CoterieError, LeaseLost
+from coterie._core.kernel import Retention, Runtime
+from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.kernel.questions import Question
+from coterie._core.ports.store import Batch, Commit, Put
+from .records import PARTITIONS, group_keys
+from .spec import ActorSpec
+
+__all__ = ["CAN_READ", "Placement"]
+
+CAN_READ = Question[tuple[str, str, bytes], bool]("actor_can_read")
+_ASK_S = 1.0
+_PIN_S = 60.0
+"""How long a partition stays on the node that it was moved to for a message. Then the plan applies again."""
+
+
+class Placement:
+    """The owners of the partitions of one actor type, according to a watch. It may lag behind."""
+
+    def __init__(self, runtime: Runtime, spec: ActorSpec) -> None:
+        self.addresses: list[str] = [""] * PARTITIONS
+        """By partition; empty for one without an owner."""
+        self.changed: asyncio.Event = asyncio.Event()
+        self._runtime = runtime
+        self._spec = spec
+        self._owners = [""] * PARTITIONS
+        self._pins = Retention(runtime.ports.store, _PIN_S)
+        self._membership = runtime.block(MembershipBlock)
+        self._membership.followers.append(lambda _event: self._refresh())
+
+    def apply(self, batch: Batch) -> None:
+        """Apply changes of the owners' entries."""
+        if batch.snapshot:
+            self._owners = [""] * PARTITIONS
+        for change in batch.changes:
+            self._owners[int(change.key.rpartition("/")[2])] = (change.value or b"").decode()
+        self._refresh()
+
+    def _refresh(self) -> None:
+        members = self._membership.membership.view.members
+        self.addresses = [members[id_].address if id_ in members else "" for id_ in self._owners]
+        self.changed.set()
+        self.changed.clear()
+
+    async def relocate(self, partition: int, target: str, body: bytes) -> bool:
+        """Pin a partition to a node whose version can read a message. Return False if there is none."""
+        nodes = self._membership.directory.endpoints(self._spec.name)
+        answers = await asyncio.gather(*(self._can_read(each.address, target, body) for each in nodes))
+        able = [each.node for each, answer in zip(nodes, answers, strict=True) if answer]
+        if able and self._owners[partition] not in able:
+            key = group_keys(self._runtime.app.name).pin(self._spec.keys.unit, partition)
+            chosen = able[partition % len(able)].encode()  # All callers choose the same node.
+            try:
+                await self._runtime.ports.store.commit(Commit((Put(key, chosen, await self._pins.lease()),)))
+            except LeaseLost:
+                self._pins.forget()
+            except CoterieError:
+                pass  # The owner refuses the message again, which leads back here.
+        return bool(able)
+
+    async def _can_read(self, address: str, target: str, body: bytes) -> bool:
+        with suppress(CoterieError):
+            channel, question = self._runtime.channels[address], (self._spec.name, target, body)
+            return await CAN_READ.ask(channel, question, timeout_s=_ASK_S)
+        return False

@@ -1,0 +1,118 @@
+"""`Resources`: what all actors of one type share on a node."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from coterie.services import ErrorRegistry
+from coterie.errors import Diverged, NotFound
+from coterie._core.kernel import Retention, Runtime
+from coterie._core.kernel.clock import ClusterClock
+from coterie._core.kernel.executions import Again, Failed
+from coterie._core.kernel.telemetry import Counter
+from coterie._core.kernel.telemetry.logs import unexpected
+from coterie._core.ports import Store, StoreGuarantees
+from coterie._core.ports.codec import UNREADABLE, PayloadHook
+from .placement import Placement
+from .records import RETRY_WINDOW_S, Interrupted, Moved, partition_of
+from .spec import ActorSpec, Method
+
+__all__ = ["Resources"]
+
+_log = logging.getLogger("coterie.actors")
+
+
+class Resources:
+    """The ports, leases, tasks and counters of one actor type on a node. It knows no single actor."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        spec: ActorSpec,
+        *,
+        store: Store,
+        placement: Placement,
+        errors: ErrorRegistry,
+        events: Counter,
+        new_id: Callable[[], str],
+    ) -> None:
+        self.spec: ActorSpec = spec
+        self.runtime: Runtime = runtime
+        self.store: Store = store
+        self.limits: StoreGuarantees = self.store.guarantees
+        self.clock: ClusterClock = runtime.bindings[ClusterClock]
+        self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
+        self.errors: ErrorRegistry = errors
+        self.new_id: Callable[[], str] = new_id
+        self.decoder: Callable[[str], Callable[[bytes], tuple[Any, ...]]] = functools.lru_cache(256)(
+            lambda target: spec.method_at(target).spec.decoder(target)
+        )
+        """Returns what reads the arguments of a reminder."""
+        self.long_retention: Retention = Retention(
+            self.store, max(runtime.config.replies_s, 2 * RETRY_WINDOW_S)
+        )
+        """For replies to messages with an idempotency key."""
+        self.short_retention: Retention = Retention(self.store, 2 * RETRY_WINDOW_S)
+        self.tasks: dict[asyncio.Task[None], None] = {}
+        self._placement = placement
+        self._events = events
+
+    async def read_call(self, key: str, target: str, body: bytes) -> tuple[Method, tuple[Any, ...]]:
+        """Return the method and the arguments of a stored call. Raises `Moved` if it needs another node."""
+        try:
+            return self.spec.method_at(target), self.decoder(target)(body)
+        except (*UNREADABLE, NotFound) as error:
+            if await self._placement.relocate(partition_of(key), target, body):
+                raise Moved(f"{target} needs a node of another version") from error
+            raise
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work` in a task that ends with the node."""
+        task = self.loop.create_task(work)
+        self.tasks[task] = None
+        task.add_done_callback(self.tasks.pop)
+
+    def count(self, event: str) -> None:
+        """Count an event for the metrics."""
+        self._events.add((self.spec.name, event))
+
+    @property
+    def payload_hook(self) -> PayloadHook:
+        """Encodes messages, replies and the arguments of reminders."""
+        return self.spec.states.payload_hook
+
+    def note_failure(self, what: str, verdict: Again | Failed) -> None:
+        """Log and count a failed attempt at work that has no caller."""
+        error, is_parked = verdict.error, isinstance(verdict, Failed)
+        self.count("reminder_failed")
+        if isinstance(error, Diverged):
+            self.count("diverged")
+        if is_parked:
+            self.count("parked")
+        _log.log(
+            logging.WARNING if verdict.tries.outages else logging.ERROR,
+            "%s failed, and is %s: %s: %s",
+            what, "parked" if is_parked else "retried",
+            type(error).__name__, error,
+            exc_info=error and unexpected(error),
+        )  # fmt: skip
+
+    def forget_leases(self) -> None:
+        """Use new leases for the next records, since the Store may have lost the present ones."""
+        for each in (self.long_retention, self.short_retention):
+            each.forget()
+
+    @contextmanager
+    def logging_failure(self, what: str) -> Iterator[None]:
+        """Log an error of work that has no caller."""
+        try:
+            yield
+        except (Interrupted, Moved):
+            pass
+        except Exception:  # noqa: BLE001 - the program's own
+            _log.exception("%s failed", what)

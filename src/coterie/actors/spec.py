@@ -1,0 +1,228 @@
+"""The description of an actor type, and the service and the map that it consists of."""
+
+from __future__ import annotations
+
+import dis
+import inspect
+from collections.abc import Callable, Coroutine
+from typing import Annotated, Any, NamedTuple, TypedDict
+
+import msgspec
+
+from coterie.services.resilience import Policy
+from coterie.services import MethodSpec, ServiceDeclarations, ServiceSpec
+from coterie.services.client import with_key
+from coterie.services.declarations import rule_of
+from coterie.services.methods import method_of, typevars_of
+from coterie.services.spec import describe_method
+from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound
+from coterie._core.kernel import checked_name
+from coterie._core.kernel.executions import RetryPolicy
+from coterie.access.rules import Who
+from coterie._core.kernel.synchronous import Synchronous, is_plain
+from coterie._core.ports import Durability
+from coterie._core.ports.annotations import signature_of
+from coterie._core.ports.ranges import Count, Range, check_known, fields_of
+from coterie._core.state.strong import StrongMap
+from .records import ActorKeys, Moved
+
+__all__ = ["ActorClass", "ActorOptions", "ActorSpec", "Method"]
+
+KEY = "actor_key"
+"""The first parameter of each method of the service."""
+_MAX_KEY_BYTES = 200
+
+
+class ActorOptions(TypedDict, total=False):
+    """The options of `@app.actor`."""
+
+    name: str
+    """The name of its service and its map; by default, that of the class."""
+    idle_s: Annotated[float, Range(above=0)]
+    """An actor leaves memory after this long without a call or a reminder. Default: 60."""
+    mailbox: Count
+    """How many unanswered messages one actor accepts. Further ones get `Overloaded`. Default: 1,000."""
+    max_active: Count
+    """How many actors of this type a node keeps in memory. Default: 100,000."""
+    reminder_timeout_s: Annotated[float, Range(above=0)]
+    """How long a reminder or a timer may take. Default: 60."""
+    recovery_attempts: Count
+    """How often a reminder, or a message that was interrupted after an effect, is tried before it is parked.
+    Outages do not count. Default: 10."""
+    repeatable: bool
+    """Whether its methods are safe to run again from the top.
+
+    Then they need no journal, and never diverge.
+    """
+    policy: Policy
+    """As for a service."""
+    allow: Who
+    """As for a service."""
+    durability: Durability
+    """As for a map."""
+
+
+class ActorClass(NamedTuple):
+    """A subclass of `Actor[State]`, and what it adds to its base."""
+
+    cls: type[Any]
+    state_type: Any
+    methods: tuple[str, ...]
+    """The names of those that clients can call."""
+    hooks: frozenset[str]
+    """Which of `on_activate` and `on_passivate` it overrides."""
+
+
+class Method(msgspec.Struct, frozen=True, eq=False):
+    """A method of an actor. `spec` describes it without the key."""
+
+    name: str
+    spec: MethodSpec
+    call: Callable[..., Coroutine[Any, Any, Any]]
+    """Takes the actor, and then all arguments by position."""
+    reentrant: bool
+    deduplicated: bool
+    awaits: bool
+    """False if the method has no `await`. Then it calls nobody, so it may see state that is not saved yet."""
+
+
+class ActorSpec:
+    """An actor type. Creating one declares its service in `app`, and its map with `declare_map`."""
+
+    def __init__(
+        self,
+        app: ServiceDeclarations,
+        actor: ActorClass,
+        options: ActorOptions,
+        *,
+        declare_map: Callable[..., StrongMap[Any]],
+    ) -> None:
+        _check_options(options)
+        cls = actor.cls
+        self.cls: type[Any] = cls
+        self.name: str = checked_name("an actor", options.get("name", cls.__name__))
+        self.keys: ActorKeys = ActorKeys(app.name, self.name)
+        self.idle_s: float = options.get("idle_s", 60.0)
+        self.mailbox: int = options.get("mailbox", 1000)
+        self.max_active: int = options.get("max_active", 100_000)
+        self.reminder_timeout_s: float = options.get("reminder_timeout_s", 60.0)
+        self.retry: RetryPolicy = RetryPolicy(attempts=options.get("recovery_attempts", 10))
+        self.repeatable: bool = options.get("repeatable", False)
+        self.hooks: frozenset[str] = actor.hooks
+        self._methods: dict[str, Method] = {}
+        stubs = {name: self._stub(self.method(name)) for name in actor.methods}
+        facade = type(self.name, (), {"__doc__": cls.__doc__, **stubs})
+        app.service(policy=options.get("policy"), allow=options.get("allow"))(facade)
+        self.service: ServiceSpec = app.services[self.name]
+        self.states: StrongMap[Any] = declare_map(
+            self.name, actor.state_type, durability=options.get("durability", Durability.NONE)
+        )
+        self._presence = app.presence
+        self._client = self._reference(app.client(facade))
+        app.actor_clients[cls] = self.client
+
+    def __repr__(self) -> str:
+        return f"the actor {self.name}"
+
+    def method(self, name: str) -> Method:
+        """Return a method, public or not; raise `NotFound` if this version of the class lacks it."""
+        if name not in self._methods:
+            function = method_of(self.cls, name) if hasattr(self.cls, name) else None
+            if function is None:
+                raise NotFound(f"{self} has no method {name!r}")
+            if is_plain(function):  # A thread could go on changing the state after its turn.
+                raise InvalidConfiguration(
+                    f"{self.name}.{name} is not `async def`",
+                    hint="make it async, or rename it with a leading underscore to keep it private",
+                )
+            spec = describe_method(self.name, name, function, typevars_of(self.cls, name))
+            if spec.streaming:
+                raise InvalidConfiguration(
+                    f"{spec.target} is a stream, which would block its actor", hint="emit events to a topic"
+                )
+            outer = getattr(self.cls, name)
+            reentrant = hasattr(outer, "__coterie_reentrant__")
+            deduplicated = not reentrant and spec.keeps_replies == spec.idempotent
+            awaits = (
+                reentrant
+                or outer is not function
+                or any(op.opname == "SEND" for op in dis.get_instructions(outer))
+            )
+            self._methods[name] = Method(name, spec, _positional(outer), reentrant, deduplicated, awaits)
+        return self._methods[name]
+
+    def method_at(self, target: str) -> Method:
+        """Return the method that a target such as `Cart.add(sku)` names."""
+        return self.method(target.partition("(")[0].partition(".")[2])
+
+    def _stub(self, method: Method) -> Any:
+        """Return a method of the service: it has the signature of the actor's method, after the key."""
+
+        async def refuse(*_: object) -> None:
+            raise Moved("the node is still starting")
+
+        spec, kind = method.spec, inspect.Parameter.POSITIONAL_OR_KEYWORD
+        if any(each.name == KEY for each in spec.parameters):
+            raise InvalidConfiguration(f"{spec.target}: the parameter name {KEY!r} is reserved")
+        stub: Any = refuse
+        marks = vars(getattr(self.cls, method.name)).items()
+        vars(stub).update({name: mark for name, mark in marks if name.startswith("__coterie_")})
+        if (rule := rule_of(self.cls, method.name)) is not None:
+            stub.__coterie_allow__ = rule
+        own = [inspect.Parameter(each.name, kind, default=each.default) for each in spec.parameters]
+        stub.__signature__ = inspect.Signature([*(inspect.Parameter(n, kind) for n in ("self", KEY)), *own])
+        stub.__annotations__ = {KEY: str, **{p.name: p.type for p in spec.parameters}, "return": spec.returns}
+        stub.__name__, stub.__doc__ = method.name, spec.doc
+        return stub
+
+    def client(self, app: ServiceDeclarations, *, policy: Policy | None, routed: bool) -> Any:
+        """Return a client. `routed` says that the caller has asked for a balancer or for another app."""
+        if routed:
+            raise InvalidConfiguration(
+                f"a client of {self} takes only a policy", hint="for_key(key) decides where a call goes"
+            )
+        return (
+            self._client if policy is None else self._reference(app.client(self.service.cls, policy=policy))
+        )
+
+    def _reference(self, client: Any) -> Any:
+        """Return an object that passes its key to each method of the service's `client`."""
+        methods = {name: with_key(client, name) for name in self.service.methods}
+        return type(self.name, (_Reference,), {"__slots__": (), "presence": self._presence, **methods})(None)
+
+    def checked_key(self, key: object) -> str:
+        """Return `key`, or raise `InvalidArgument` if it cannot be the key of an actor."""
+        if not isinstance(key, str) or not key.isprintable() or not 0 < len(key.encode()) <= _MAX_KEY_BYTES:
+            raise InvalidArgument(
+                f"the key of {self} must be 1 to {_MAX_KEY_BYTES} bytes of printable text, not {key!r:.60}",
+                hint=f"call it as app.client({self.cls.__name__}).for_key(key)" if key is None else None,
+            )
+        return key
+
+
+class _Reference(Synchronous):
+    __slots__ = ("key",)
+
+    def __init__(self, key: str | None) -> None:
+        self.key = key
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}[{self.key!r}]"
+
+    def for_key(self, key: str) -> _Reference:
+        return type(self)(key)
+
+
+def _positional(function: Callable[..., Any]) -> Callable[..., Any]:
+    _, *parameters = signature_of(function).parameters.values()
+    if all(each.kind is not each.KEYWORD_ONLY for each in parameters):
+        return function
+    names = [each.name for each in parameters]
+    return lambda actor, *arguments: function(actor, **dict(zip(names, arguments, strict=True)))
+
+
+def _check_options(options: ActorOptions) -> None:
+    known = fields_of(ActorOptions)
+    for name, value in options.items():
+        check_known(name, known, f"@app.actor has no option {name!r}")
+        known[name].check(f"{name} of an actor", value)

@@ -1,1 +1,0 @@
-"""Calls between nodes: `services` carries them, and `resilience` decides how they are tried."""

@@ -1,0 +1,97 @@
+"""What ZooKeeper and Consul have in common: members, names of printable characters, and little room."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import ClassVar, Self
+
+from coterie.errors import CorruptData, InvalidConfiguration
+from coterie._core.ports.engine import mask_url
+from coterie._core.ports.guarantees import Consistency, Durability, Scope
+from coterie._core.ports.store import StoreGuarantees
+from coterie._core.engines.common.urls import CERTIFICATES, as_fields, login_of, options_of, servers_of, split_url
+from .server import RecordConfig
+
+__all__ = ["MembersConfig", "escaped", "shared_start", "small_store", "unescaped"]
+
+_SPECIAL = re.compile(rb"[^A-Za-z0-9_/-]")
+_NAME = re.compile(r"(?:[A-Za-z0-9_:-]|~[0-9a-f]{2})*")
+_ESCAPE = re.compile(rb"~(..)")
+
+
+@dataclass(frozen=True, kw_only=True)
+class MembersConfig(RecordConfig):
+    """A cluster. The client uses one member until it fails."""
+
+    scheme: ClassVar[str]
+    port: ClassVar[int]
+    login: ClassVar[str]
+    """How a URL shows the login, for messages."""
+
+    endpoints: tuple[str, ...]
+    """`host:port` of each member."""
+    attempt_timeout_s: float = 4.0
+    """How long a member may take to answer before the client turns to another."""
+
+    @classmethod
+    def from_url(cls, url: str) -> Self:
+        """Return the configuration for a URL. An `s` after the scheme turns TLS on, as do certificates."""
+        parts, scheme = split_url(url), cls.scheme
+        if not parts.netloc or parts.path not in {"", "/"} or parts.fragment:
+            raise InvalidConfiguration(
+                f"{mask_url(url)!r} names no members of {scheme}",
+                hint=f"write {scheme}://{cls.login}@host1:{cls.port},host2:{cls.port}?prefix=shop",
+            )
+        options = options_of(parts, ("prefix", "timeout_s", *CERTIFICATES))
+        endpoints = servers_of(parts, cls.port)
+        return cls(
+            endpoints=endpoints,
+            server_name=f"{scheme} at {','.join(endpoints)}",
+            tls=parts.scheme != scheme or any(name in options for name in CERTIFICATES),
+            **login_of(parts),
+            **as_fields(cls, options),
+        )
+
+
+def small_store(
+    engine: str,
+    durability: Durability,
+    *notes: str,
+    max_value_bytes: int,
+    max_commit_keys: int,
+    lease_s: float,
+) -> StoreGuarantees:
+    """Return the guarantees of a server that keeps all in memory, and cannot page through its keys."""
+    return StoreGuarantees(
+        engine=engine,
+        consistency=Consistency.LINEARIZABLE,
+        durability=durability,
+        scope=Scope.NETWORK,
+        max_value_bytes=max_value_bytes,
+        max_commit_keys=max_commit_keys,
+        lease_s=lease_s,
+        max_keys=10_000,
+        notes=("It is for members, locks, leaders, schedules and configuration: up to 10,000 keys.", *notes),
+    )
+
+
+def shared_start(start: bytes, end: bytes) -> bytes:
+    """Return the prefix that all keys from `start` up to `end` have."""
+    pairs = enumerate(zip(start, end, strict=False))
+    return start[: next((at for at, (first, last) in pairs if first != last), None)]
+
+
+def escaped(key: bytes) -> str:
+    """Return a readable name without slashes or dots. Escaping preserves prefixes."""
+    return _SPECIAL.sub(lambda found: b"~%02x" % found[0][0], key).decode().replace("/", ":")
+
+
+def unescaped(name: str) -> bytes:
+    """Return the key that has this name. Raises `CorruptData` if none has."""
+    if not _NAME.fullmatch(name):
+        raise CorruptData(
+            f"{name!r:.100} stands among Coterie's data", hint="remove it, or use another prefix"
+        )
+    key = name.replace(":", "/").encode()
+    return _ESCAPE.sub(lambda found: bytes.fromhex(found[1].decode()), key) if "~" in name else key

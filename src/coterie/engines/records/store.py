@@ -1,0 +1,192 @@
+"""The `Store` port on records.
+
+A fence is a record with the greatest token. For a server that cannot check a range there are stamps: a put
+that may create a key overwrites them without comparing, and only a commit with a range compares one.
+"""
+
+from __future__ import annotations
+
+import zlib
+from contextlib import suppress
+from functools import partial
+
+from coterie.errors import Conflict, CorruptData, Fenced, Outcome, Unavailable
+from coterie._core.ports.background import Background
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.store import Commit, Entry, Fence, Page, StoreGuarantees, Watch
+from coterie._core.engines.common.commits import lease_lost
+from coterie._core.engines.common.store import BaseStore
+from .leases import Leases, alive_key
+from .requests import Requests
+from .server import (
+    ALIVE,
+    END,
+    FENCE,
+    FORMAT,
+    KEY,
+    STAMP,
+    BaseServer,
+    Plan,
+    Record,
+    RecordConfig,
+    Refused,
+    Server,
+)
+from .watch import RescanWatch
+
+__all__ = ["BaseRecordStore", "RecordStore"]
+
+_FORMAT = b"1"
+_STAMPS = 8
+_MAX_TRIES = 64
+_MAX_REMEMBERED = 10_000
+
+
+class BaseRecordStore(BaseStore):
+    """A Store on records, without watches. Call `open` before its first use. `close` closes the server."""
+
+    def __init__(
+        self, server: BaseServer, config: RecordConfig, guarantees: StoreGuarantees, entropy: Entropy
+    ) -> None:
+        super().__init__(guarantees)
+        self.requests: Requests = Requests(server, config, entropy)
+        self.background: Background = Background(entropy.random)
+        self._server = server
+        self._place = f"{config.prefix} in {config.server_name}"
+        self._leases = Leases(self.requests, entropy, guarantees.max_commit_keys // 2)
+        self._fences: dict[bytes, Record] = {}
+        """Guesses that save a read. The server checks each."""
+
+    async def open(self) -> None:
+        """Mark a new place as ours, or raise `CorruptData` if it has another format."""
+        while (found := await self.requests.get(FORMAT)) is None:
+            with suppress(Refused):
+                await self.requests.apply(Plan({FORMAT: (_FORMAT, 0)}, {FORMAT: 0}), idempotent=True)
+        if found.value != _FORMAT:
+            raise CorruptData(
+                f"{self._place} has data of the format {found.value[:20]!r}, not {_FORMAT!r}",
+                hint="use the version of Coterie that wrote it, or another prefix",
+            )
+        self.background.run("ending leases", self._leases.expire)
+
+    async def close(self) -> None:
+        self._closed = True
+        await self.background.stop()
+        await self.requests.aclose()
+
+    def start_of(self, prefix: str) -> bytes:
+        """Return how the records of all keys with a prefix begin. It is never much longer than a key."""
+        return (KEY + prefix.encode())[: self.guarantees.max_key_bytes + 2]
+
+    async def _get(self, key: str) -> Entry | None:
+        record = await self.requests.get(KEY + key.encode())
+        return None if record is None else Entry(key, record.value, record.version, record.lease)
+
+    async def _scan(self, prefix: str, after: str, limit: int) -> Page:
+        end = self.start_of(prefix) + END
+        start = min(end, max(self.start_of(prefix), self.start_of(after) + b"\0"))
+        records, revision = await self.requests.read(partial(self._server.scan, start, end, limit + 1))
+        entries = (Entry(each.key[1:].decode(), each.value, each.version, each.lease) for each in records)
+        return Page(tuple(entries)[:limit], revision, more=len(records) > limit)
+
+    async def _commit(self, commit: Commit) -> int:
+        kind = b""
+        for _ in range(_MAX_TRIES):
+            plan = self._plan(commit)
+            try:
+                for fence in commit.fences:
+                    await self._add_fence(plan, fence)
+                if not self._server.checks_ranges:
+                    await self._use_stamps(plan)
+                return await self.requests.apply(plan)
+            except Refused as refused:
+                kind, name = refused.key[:1], refused.key[1:].decode()
+                self._fences.pop(refused.key, None)
+            if kind == ALIVE:
+                raise lease_lost(int(name))
+            if kind == KEY:
+                raise Conflict(f"{name!r} has another version" if name else "a range of keys has changed")
+        if kind == STAMP:  # As after any other conflict, the caller may begin again.
+            raise Conflict("other commits keep adding keys near a range that this one has read")
+        raise Unavailable("other commits keep changing a fence of this one", outcome=Outcome.NOT_APPLIED)
+
+    def _plan(self, commit: Commit) -> Plan:
+        plan = Plan(present=list(dict.fromkeys(alive_key(put.lease) for put in commit.puts if put.lease)))
+        plan.writes.update((KEY + put.key.encode(), (put.value, put.lease)) for put in commit.puts)
+        plan.writes.update((KEY + key.encode(), None) for key in commit.deletes)
+        for check in commit.checks:
+            if plan.guards.setdefault(KEY + check.key.encode(), check.version) != check.version:
+                raise Conflict(f"{check.key!r} cannot have two versions")
+        for read in commit.ranges:
+            start = self.start_of(read.prefix)
+            end = min(start + END, self.start_of(read.last) + b"\0") if read.last else start + END
+            plan.ranges.append((start, max(start, end), read.count))
+        return plan
+
+    async def _add_fence(self, plan: Plan, fence: Fence) -> None:
+        key = FENCE + fence.name.encode()
+        record = self._fences.get(key)
+        if record is None or int(record.value) != fence.token:
+            record = await self.requests.get(key)
+        if record is not None and int(record.value) > fence.token:
+            raise Fenced(
+                f"the fence {fence.name!r} has seen the token {int(record.value)}, not {fence.token}"
+            )
+        if plan.guards.setdefault(key, version := record.version if record else 0) != version:
+            raise Refused(key)  # The commit names the fence twice, and it has changed in between.
+        if record is not None and int(record.value) == fence.token:
+            if len(self._fences) >= _MAX_REMEMBERED:
+                self._fences.clear()
+            self._fences[key] = record
+        elif (written := plan.writes.get(key)) is None or int(written[0]) < fence.token:
+            plan.writes[key] = (b"%d" % fence.token, 0)
+
+    async def _use_stamps(self, plan: Plan) -> None:
+        """Check the ranges now, and let the plan fail if a key may have entered one since."""
+        for start, end, count in plan.ranges:
+            if (key := _stamp(start)) not in plan.guards:  # Before the scan.
+                stamp = await self.requests.get(key)
+                plan.guards[key] = stamp.version if stamp else 0
+            found, _ = await self.requests.read(partial(self._server.scan, start, end, count + 1))
+            if len(found) != count:
+                raise Refused(KEY)
+        plan.ranges.clear()
+        new = [
+            key for key, write in plan.writes.items() if write and key[:1] == KEY and not plan.guards.get(key)
+        ]
+        plan.writes.update(dict.fromkeys([STAMP, *map(_stamp, new)] if new else (), (b"", 0)))
+
+    async def _grant(self, ttl_s: float) -> int:
+        return await self._leases.grant(ttl_s)
+
+    async def _renew(self, lease: int) -> None:
+        await self._leases.renew(lease)
+
+    async def _revoke(self, lease: int) -> None:
+        await self._leases.revoke(lease)
+
+
+class RecordStore(BaseRecordStore):
+    """A Store on records whose watches scan again after each change."""
+
+    def __init__(
+        self, server: Server, config: RecordConfig, guarantees: StoreGuarantees, entropy: Entropy
+    ) -> None:
+        super().__init__(server, config, guarantees, entropy)
+        self._states = server.states
+        self._watches: dict[RescanWatch, None] = {}
+
+    async def close(self) -> None:
+        self._closed = True
+        for watch in list(self._watches):
+            await watch.interrupt()
+        await super().close()
+
+    def _watch(self, prefix: str) -> Watch:
+        return RescanWatch(partial(self._states, self.start_of(prefix)), self.check, self._watches)
+
+
+def _stamp(key: bytes) -> bytes:
+    """Return the stamp that covers `key`: that of its prefix `app/map/name/`, or else that of all keys."""
+    *family, _ = key.split(b"/", 3)
+    return STAMP + b"%d" % (zlib.crc32(b"/".join(family)) % _STAMPS) if len(family) == 3 else STAMP

@@ -1,0 +1,85 @@
+"""A watch that reads its whole prefix again after each change."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+
+from coterie.errors import Unavailable
+from coterie._core.ports.background import cancel_and_wait, ignore_error
+from coterie._core.ports.store import Batch, Change, Watch
+from .server import Record
+
+__all__ = ["RescanWatch", "snapshot_of"]
+
+_States = AsyncGenerator[tuple[list[Record], int], None]
+_RETRY_S = 0.25
+
+
+def snapshot_of(records: list[Record], revision: int) -> Batch:
+    """Return the result of a scan as the snapshot of a watch."""
+    changes = tuple(Change(each.key[1:].decode(), each.value, each.version) for each in records)
+    return Batch(revision, changes, snapshot=True)
+
+
+class RescanWatch(Watch):
+    """Each batch is a snapshot. It reads only when it is asked, and so needs no buffer.
+
+    `check` raises if the store is closed. While the watch is in `running`, closing must `interrupt` it.
+    """
+
+    def __init__(
+        self, states: Callable[[], _States], check: Callable[[], None], running: dict[RescanWatch, None]
+    ) -> None:
+        self._begin = states
+        self._check = check
+        self._running = running
+        self._states: _States | None = None
+        self._reading: asyncio.Task[Batch] | None = None
+        """It outlives a reader that gives up, so that its batch is not lost."""
+        self._closed = False
+
+    async def __anext__(self) -> Batch:
+        while not self._closed:
+            self._check()
+            if self._reading is None:
+                self._running[self] = None
+                self._reading = asyncio.create_task(self._read(), name="watching the Store")
+                self._reading.add_done_callback(ignore_error)
+            await asyncio.wait([reading := self._reading])
+            self._reading = None
+            if not reading.cancelled():
+                return reading.result()
+        raise StopAsyncIteration
+
+    async def _read(self) -> Batch:
+        while True:
+            states, self._states = self._states or self._changing(), None  # An error ends a generator.
+            try:
+                state = await anext(states)
+            except Unavailable:  # A watch outlives an outage.
+                await asyncio.sleep(_RETRY_S)
+            else:
+                self._states = states
+                return snapshot_of(*state)
+
+    async def _changing(self) -> _States:
+        last, states = None, self._begin()
+        try:
+            async for records, revision in states:
+                if records != last:
+                    yield (last := records), revision
+        finally:
+            await states.aclose()
+
+    async def interrupt(self) -> None:
+        """Stop reading, and wake the reader."""
+        self._running.pop(self, None)
+        await cancel_and_wait([self._reading] if self._reading else [])
+        if (states := self._states) is not None:
+            self._states = None
+            await states.aclose()
+
+    async def aclose(self) -> None:
+        self._closed = True
+        await self.interrupt()

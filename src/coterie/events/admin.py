@@ -1,0 +1,241 @@
+"""Topics: the lag of their consumer groups, and their dead letters."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from base64 import b64encode
+from collections.abc import AsyncIterator, Collection
+from contextlib import aclosing
+from datetime import UTC, datetime
+from typing import Annotated, Any
+
+import msgspec
+
+from coterie.errors import InvalidArgument, NotFound, Unavailable
+from . import Topic
+from .dead_letters import DeadLetter, DeadLetters
+from .external import ExternalLog
+from .facts import TopicFacts, facts_of, with_rates
+from .letters import CALL
+from coterie._core.kernel import Runtime
+from coterie._core.gateway.admin.registry import Cli, action, find, query
+from coterie._core.gateway.admin.values import Listed, json_of, shown
+
+__all__ = [
+    "MAX_COUNTED",
+    "Letter",
+    "Letters",
+    "TopicName",
+    "TopicSummary",
+    "dead_letters",
+    "replay_dead_letters",
+    "topics",
+]
+
+
+MAX_COUNTED = 10_000
+"""Dead letters have to be read to be counted, so the count stops here."""
+
+TopicName = Annotated[str, Cli(metavar="TOPIC")]
+_Ids = Annotated[tuple[str, ...], Cli(metavar="ID")]
+_Group = Annotated[str, Cli(help="Only the letters of this group.")]
+_All = Annotated[bool, Cli(help="All open letters, or all of --group.")]
+
+
+class TopicSummary(TopicFacts, frozen=True, kw_only=True):
+    """The facts of a topic, and how many open dead letters it has."""
+
+    dead_letters: int
+
+
+class Letter(msgspec.Struct, frozen=True):
+    """An event that a group gave up at `time`, in seconds since 1970. `trace` is the last traceback."""
+
+    id: str
+    group: str
+    time: float
+    attempts: int
+    error: str
+    trace: str
+    key: str
+    value: str | None
+    """JSON, or None if it is withheld (see `values.shown`) or cannot be decoded."""
+    value_base64: str | None
+    """The bytes of an event that cannot be decoded."""
+
+
+class Letters(msgspec.Struct, frozen=True):
+    """Open dead letters, the oldest of each partition first."""
+
+    dead_letters: list[Letter]
+    more: bool
+
+
+def _find(runtime: Runtime, name: str) -> Topic[Any]:
+    return find("topic", name, runtime.app.declared(Topic))
+
+
+@query("topics list", json="topics")
+async def topics(
+    runtime: Runtime,
+    name: TopicName = "",
+    *,
+    interval: Annotated[float, msgspec.Meta(ge=0, le=5), Cli(default=2, most=3600)] = 0,
+) -> list[TopicSummary]:
+    """Show each group's lag, its rate, and the age of its oldest unhandled event.
+
+    Options:
+        --interval SECONDS: Measure rates for this long.
+
+    Examples:
+        coterie topics shop:app
+        coterie topics shop:app orders                 # each partition, too
+        coterie topics shop:app --interval 0 --json    # at once, without rates
+    """
+    chosen = [_find(runtime, name)] if name else runtime.app.declared(Topic).values()
+    return await asyncio.gather(*(_measure(runtime, topic, interval) for topic in chosen))
+
+
+async def _measure(runtime: Runtime, topic: Topic[Any], interval_s: float) -> TopicSummary:
+    dead, clock = 0, runtime.ports.clock
+    async with aclosing(DeadLetters(runtime, topic).open()) as letters:
+        while dead < MAX_COUNTED and await anext(letters, None) is not None:
+            dead += 1
+    facts, began = await facts_of(runtime, topic), clock.monotonic()
+    if interval_s:
+        await asyncio.sleep(interval_s)
+        later = await facts_of(runtime, topic)
+        facts = with_rates(facts, later, clock.monotonic() - began)
+    return TopicSummary(**msgspec.structs.asdict(facts), dead_letters=dead)
+
+
+async def _chosen(letters: DeadLetters, ids: Collection[str], group: str) -> AsyncIterator[DeadLetter]:
+    """Yield the open letters that a command names. An unknown id is an error before the first."""
+    named = []
+    async for letter in letters.open():
+        if group in {"", letter.group}:
+            if not ids:
+                yield letter
+            elif letter.id in ids:
+                named.append(letter)
+    if missing := set(ids) - {letter.id for letter in named}:
+        hint = "`coterie topics dead-letters show` lists the open ones"
+        raise NotFound(f"there is no open dead letter {min(missing)!r}", hint=hint)
+    for letter in named:
+        yield letter
+
+
+async def _with_batches(letters: DeadLetters, ids: Collection[str], group: str) -> AsyncIterator[DeadLetter]:
+    """Yield what `_chosen` does, and the other letters of each batch that has had an effect."""
+    named = {letter.execution async for letter in _chosen(letters, ids, group)} if ids else None
+    async for letter in _chosen(letters, (), group):
+        if named is None or letter.execution in named:
+            yield letter
+
+
+def _decoded(found: Letters) -> dict[str, object]:
+    """Return letters for other programs: with ISO times, and the events as values instead of text."""
+    letters = []
+    for each in found.dead_letters:
+        facts = msgspec.structs.asdict(each) | {"time": datetime.fromtimestamp(each.time, UTC).isoformat()}
+        value, raw = facts.pop("value"), facts.pop("value_base64")
+        letters.append(facts | ({"value_base64": raw} if value is None else {"value": json.loads(value)}))
+    return {"dead_letters": letters, "more": found.more}
+
+
+@query("topics dead-letters show", data=True, json=lambda given: _decoded(given.result))
+async def dead_letters(
+    runtime: Runtime, name: TopicName, ids: _Ids = (), *, group: _Group = "", limit: Listed = 100
+) -> Letters:
+    """List the open dead letters of TOPIC, or show those with an ID in full.
+
+    Examples:
+        coterie topics dead-letters show shop:app orders
+        coterie topics dead-letters show shop:app orders 3:17     # the whole event, and the traceback
+    """
+    topic, found = _find(runtime, name), list[Letter]()
+    async for letter in _chosen(DeadLetters(runtime, topic), ids, group):
+        if len(found) == limit:
+            return Letters(found, more=True)
+        record = letter.stored.record
+        headers, value, raw = dict(record.headers), None, None
+        try:
+            if CALL not in headers:
+                value = shown(runtime, json_of(topic.codec, await topic.decoded(record)))
+            else:
+                value = shown(runtime, json.dumps(f"a call of the view {headers[CALL]}"))
+        except (InvalidArgument, Unavailable):
+            raw = shown(runtime, b64encode(record.value).decode())
+        failure = int(headers["attempts"]), headers["error"], headers["trace"]
+        found.append(Letter(letter.id, letter.group, letter.stored.time, *failure, record.key, value, raw))
+    return Letters(found, more=False)
+
+
+@action(
+    "topics dead-letters replay",
+    title="Replay dead letters of {name}: {ids}?",
+    consequence="Only the group that gave an event up gets it again, after the events that are waiting. "
+    "Unless the cause is fixed, it becomes a dead letter again.",
+    done="Dead letters replayed: {result}.",
+    json="replayed",
+)
+async def replay_dead_letters(
+    runtime: Runtime,
+    name: TopicName,
+    ids: _Ids = (),
+    *,
+    group: _Group = "",
+    all_: _All = False,
+    external: bool = False,
+    restart: bool = False,
+) -> int:
+    """Deliver dead letters of TOPIC again, each only to the group that gave it up.
+
+    The event keeps its id, and goes to the end of its partition. Repeating the command is safe.
+    The handler does not repeat the effects that it has had. If a batch has had any, all of it is replayed.
+
+    Options:
+        --restart: Forget what the handler has done so far, so that it does all of it again.
+        --external: Allow this on a topic that other programs read, too.
+
+    Examples:
+        coterie topics dead-letters replay shop:app orders 3:17 0:4
+        coterie topics dead-letters replay shop:app orders --all --group mail
+    """
+    if isinstance(_find(runtime, name).binding().log, ExternalLog) and not external:
+        raise InvalidArgument(
+            f"a replay writes to the external topic {name!r}, so other programs get the events again",
+            hint="add --external if that is fine, or subscribe a handler to its dead_letters",
+        )
+    letters = await _to_resolve(runtime, name, ids, all_=all_)
+    return sum(
+        [await letters.replay(each, restart=restart) async for each in _with_batches(letters, ids, group)]
+    )
+
+
+@action(
+    "topics dead-letters drop",
+    title="Drop dead letters of {name}: {ids}?",
+    consequence="The group will never handle these events. Their data is kept until its retention ends.",
+    done="Dead letters dropped: {result}.",
+    json="dropped",
+)
+async def drop_dead_letters(
+    runtime: Runtime, name: TopicName, ids: _Ids = (), *, group: _Group = "", all_: _All = False
+) -> int:
+    """Close dead letters of TOPIC without handling them. Their data is kept until its retention ends.
+
+    Examples:
+        coterie topics dead-letters drop shop:app orders 3:17
+    """
+    letters = await _to_resolve(runtime, name, ids, all_=all_)
+    return sum([await letters.drop(each) async for each in _with_batches(letters, ids, group)])
+
+
+async def _to_resolve(runtime: Runtime, name: str, ids: tuple[str, ...], *, all_: bool) -> DeadLetters:
+    if bool(ids) == all_:
+        raise InvalidArgument("say which dead letters you mean", hint="give either their ids or --all")
+    letters = DeadLetters(runtime, _find(runtime, name))
+    await letters.prune()
+    return letters

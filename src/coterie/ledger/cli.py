@@ -1,0 +1,131 @@
+"""`coterie ledger`: makes keys, shows ledgers, and writes and checks proofs."""
+
+from __future__ import annotations
+
+import secrets
+from pathlib import Path
+from typing import Annotated, Any
+
+from coterie.errors import AlreadyExists, InvalidArgument
+from coterie._core.gateway.admin.registry import Cli, find
+from coterie._core.kernel import Runtime
+from .files import write_private
+from . import Ledger, LedgerStatus, Receipt, verify_receipt
+from .notes import Signer, checked_origin
+from coterie._core.cli.generator import File, Program, Terminal, command
+from coterie._core.cli.options import as_json
+from coterie._core.cli.output import echo, print_json, print_table
+
+__all__ = ["check", "key", "prove", "show", "verify"]
+
+
+@command("ledger key", (as_json,))
+def key(terminal: Terminal, origin: str, file: File) -> None:
+    """Write a new private key for the ledger ORIGIN to FILE, and print a policy without witnesses.
+
+    Examples:
+        coterie ledger key shop.example/sales sales.key > sales.policy
+    """
+    if file.exists():
+        raise AlreadyExists(f"{file} exists, and a ledger cannot change its key", hint="name another file")
+    signer = Signer(checked_origin(origin), secrets.token_bytes(32))
+    write_private(file, f"{signer.reveal()}\n".encode())
+    terminal.report(f"log {signer.verifier}\nquorum none", public_key=str(signer.verifier))
+
+
+@command("ledger show")
+def show(program: Program, name: str = "") -> None:
+    """Show how far each ledger is. With a NAME, print its latest checkpoint, to be kept somewhere else.
+
+    Examples:
+        coterie ledger show shop:app
+        coterie ledger show shop:app sales > monday.checkpoint
+    """
+    ledgers = [_named(program, name)] if name else program.app.declared(Ledger).values()
+
+    async def read(_: Runtime) -> list[LedgerStatus]:
+        return [await each.status() for each in ledgers]
+
+    found = program.run(read)
+    if program.json:
+        print_json(found)
+    elif not name:
+        rows = [(e.name, e.origin, f"{e.size:,}", f"{e.sealed:,}", _state(e)) for e in found]
+        print_table(("ledger", "origin", "entries", "sealed", "state"), rows)
+    elif found[0].checkpoint:
+        echo(found[0].checkpoint.removesuffix("\n"))
+    else:
+        raise InvalidArgument(f"the ledger {name} has no checkpoint yet", hint="start a node")
+
+
+@command("ledger prove")
+def prove(program: Program, name: str, id_: str, file: File, *, position: bool = False) -> None:
+    """Write the event ID of the ledger NAME to FILE, and its proof to FILE.tlog-proof.
+
+    Options:
+        --position: ID is the position of the event.
+
+    Examples:
+        coterie ledger prove shop:app sales sale-17 sale-17.json
+    """
+    if position and not id_.isdecimal():
+        raise InvalidArgument(f"{id_!r} is no position")
+    ledger = _named(program, name)
+    receipt = program.run(lambda _: ledger.prove(int(id_) if position else id_))
+    write_private(file, receipt.data)
+    write_private(proof := _proof_of(file), receipt.proof.encode())
+    program.report(f"Wrote {file} and {proof}.", data=str(file), proof=str(proof))
+
+
+@command("ledger check", (as_json,))
+def check(terminal: Terminal, file: File, policy: File) -> None:
+    """Check FILE and FILE.tlog-proof against a POLICY. Needs no program and no engine. Exits with 1 if false.
+
+    Examples:
+        coterie ledger check sale-17.json sales.policy
+    """
+    position, id_, checkpoint = verify_receipt(Receipt(_read(file), _text(_proof_of(file))), _text(policy))
+    text = f"{file} is entry {position} of {checkpoint.origin}" + (f", with the id {id_!r}." if id_ else ".")
+    terminal.report(text, position=position, id=id_, origin=checkpoint.origin, size=checkpoint.size)
+
+
+@command("ledger verify")
+def verify(
+    program: Program, name: str, *, files: Annotated[tuple[str, ...], Cli("--checkpoint")] = ()
+) -> None:
+    """Read all of the ledger NAME, and check each hash. Exits with 1 at the first entry that was changed.
+
+    Options:
+        --checkpoint FILE: A checkpoint that was kept elsewhere. Repeatable.
+
+    Examples:
+        coterie ledger verify shop:app sales --checkpoint monday.checkpoint
+    """
+    ledger, kept = _named(program, name), [_text(Path(each)) for each in files]
+    size = program.run(lambda _: ledger.verify(*kept))
+    program.report(f"All {size:,} entries are intact.", entries=size)
+
+
+def _named(program: Program, name: str) -> Ledger[Any]:
+    return find("ledger", name, program.app.declared(Ledger))
+
+
+def _state(status: LedgerStatus) -> str:
+    if status.alarm:
+        return f"ALARM: {status.alarm}"
+    return "waits for witnesses" if status.waits_since else "ok"
+
+
+def _proof_of(file: Path) -> Path:
+    return Path(f"{file}.tlog-proof")
+
+
+def _text(file: Path) -> str:
+    return _read(file).decode(errors="surrogateescape")
+
+
+def _read(file: Path) -> bytes:
+    try:
+        return file.read_bytes()
+    except OSError as error:
+        raise InvalidArgument(f"{file} cannot be read: {error.strerror}") from None

@@ -1,0 +1,139 @@
+"""`Ethereum`: one chain and one account, as a part of an app."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from coterie.errors import AlreadyExists, InvalidConfiguration
+from coterie.events import Topic
+from coterie._core.kernel import checked_name
+from coterie._core.kernel.secrets import key_reader
+from coterie._core.node import App
+from coterie._core.ports.ranges import DAY_S, Range
+from .. import Checkpoint, Ledger
+from coterie._core.state.strong import StrongMap
+from coterie._core.work.workflows import Workflow, step
+from .logs import ChainLog, Follower
+from .rpc import ADDRESS, Rpc
+from .sending import Call, Mined, Rejected, Sender
+
+__all__ = ["Anchor", "Ethereum"]
+
+
+class Anchor(msgspec.Struct, frozen=True):
+    """A checkpoint, and the transaction whose data is the SHA-256 of its lines before the signatures."""
+
+    checkpoint: str
+    mined: Mined
+
+
+class Ethereum:
+    """The chain `chain_id`, whose JSON-RPC server is at `url`. A node does not start if that is another one.
+
+    Logs and errors do not show the URL, since providers put API keys in it. To send, give the file `key_file`
+    or the environment variable `key_env` with the private key of an account that nothing else uses. To change
+    the key, put the new one in a line before it, and restart the nodes.
+
+    No transaction offers more than `max_fee_gwei` for a unit of gas. A chain that does not
+    finalize its blocks needs `confirmations`: below how many others a block is taken for final.
+    `poll_s` is how often the server is asked for news.
+    """
+
+    def __init__(
+        self,
+        app: App,
+        name: str,
+        *,
+        url: str,
+        chain_id: int,
+        key_file: str | Path = "",
+        key_env: str = "",
+        max_fee_gwei: float = 200,
+        confirmations: int | None = None,
+        poll_s: float = 6.0,
+    ) -> None:
+        of = f"of the chain {checked_name('a chain', name)!r}"
+        if type(url) is not str:
+            raise InvalidConfiguration(f"url {of} must be a string")
+        if confirmations is not None:
+            Range(0).whole(f"confirmations {of}", confirmations)
+        max_fee = int(Range(above=0, most=1e9).number(f"max_fee_gwei {of}", max_fee_gwei) * 1e9)
+        self._app = app
+        self._name = name
+        self._poll_s = Range(above=0, most=DAY_S).number(f"poll_s {of}", poll_s)
+        self._rpc = Rpc(name, url, Range(1).whole(f"chain_id {of}", chain_id), confirmations)
+        self._sender: Sender | None = None
+        if key_file or key_env:
+            key = key_reader(self._rpc.name, key_file, key_env)
+            self._sender = Sender(app, name, self._rpc, key, max_fee=max_fee, poll_s=poll_s)
+        if not app.errors.declares(Rejected.__name__):  # An app may use several chains.
+            app.error(Rejected)
+
+        async def connect() -> AsyncIterator[None]:
+            if self._sender is not None:
+                await self._sender.account()
+            async with self._rpc.connected():
+                yield
+
+        connect.__qualname__ = name
+        app.lifespan(connect)
+
+    @property
+    def send(self) -> Workflow[[Call], Mined]:
+        """Sends a transaction exactly once, and ends when it is final: `await step(chain.send, call)`.
+
+        Raises `Rejected` if the call would fail. Once it has begun, it cannot be cancelled. It raises its fee
+        while it waits, and is parked if another program has used its nonce.
+        """
+        return self._signing().send
+
+    def events(self, name: str, *, address: str, start: int) -> Topic[ChainLog]:
+        """Declare the topic `name`, with each event of the contract at `address` from the block `start` on.
+
+        They are published once, in order, and only when their block is final.
+        """
+        if type(address) is not str or not ADDRESS.fullmatch(address):
+            raise InvalidConfiguration(
+                f"{address!r:.60} is not an address", hint="it is 0x and 40 hexadecimal digits"
+            )
+        Range(0).whole(f"start of the topic {name!r}", start)
+        topic = self._app.topic(name, ChainLog, key=lambda each: each.address, partitions=1)
+        Follower(self._app, self._rpc, topic, address=address, start=start, poll_s=self._poll_s)
+        return topic
+
+    def anchor(self, ledger: Ledger[Any], *, every_s: float = 3600.0) -> StrongMap[Anchor]:
+        """Send the digest of each new checkpoint to the account itself, at most every `every_s` seconds.
+
+        Returns the map of anchors, by the size of the ledger in 16 digits.
+        """
+        sender, name = self._signing(), f"{self._name}-anchor-{ledger.name}"
+        anchors = self._app.map(name, Anchor)
+
+        async def anchor(text: str, account: str) -> None:
+            checkpoint = Checkpoint.parse(text)
+            mined = await step(sender.send, Call(account, 0, sha256(checkpoint.body.encode()).digest()))
+            await step(anchors.put, f"{checkpoint.size:016}", Anchor(text, mined))
+
+        workflow = self._app.workflow(name=name)(anchor)
+
+        async def start() -> None:
+            checkpoint = await ledger.checkpoint()
+            if checkpoint and checkpoint.size and not await anchors.get(key := f"{checkpoint.size:016}"):
+                with suppress(AlreadyExists):
+                    await workflow.options(id=key).start(checkpoint.text, (await sender.account()).address)
+
+        self._app.every(every_s, name=name)(start)
+        return anchors
+
+    def _signing(self) -> Sender:
+        if self._sender is None:
+            raise InvalidConfiguration(
+                f"{self._rpc.name} has no key to send with", hint="declare it with key_file= or key_env="
+            )
+        return self._sender

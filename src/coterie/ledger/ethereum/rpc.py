@@ -1,0 +1,128 @@
+"""A client of one chain. Source: "Ethereum JSON-RPC Specification".
+
+Providers put an API key into the URL, so no message has it, nor the text of an error that might quote it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Annotated, TypeVar
+
+import aiohttp
+import msgspec
+
+from coterie.errors import InvalidConfiguration, Unavailable
+from coterie._core.kernel.telemetry.logs import conceal, redact
+from coterie._core.ports.context import current
+
+__all__ = ["ADDRESS", "Block", "Quantity", "Refused", "Rpc"]
+
+T = TypeVar("T")
+
+ADDRESS = re.compile(r"0x[0-9a-fA-F]{40}")
+Quantity = Annotated[str, msgspec.Meta(pattern="^0x[0-9a-fA-F]{1,64}$")]
+"""A number as the server writes it."""
+_TIMEOUT = aiohttp.ClientTimeout(total=30, connect=5)
+_MAX_ANSWER_BYTES = 64 * 1024 * 1024
+
+
+class Refused(Unavailable):
+    """The server has answered with an error. Unless the caller knows better, that is an outage."""
+
+
+class Block(msgspec.Struct, frozen=True, rename="camel"):
+    number: Quantity
+    hash: str
+    parent_hash: str
+    base_fee_per_gas: Quantity = "0x0"
+
+    @property
+    def height(self) -> int:
+        return int(self.number, 16)
+
+
+class _Error(msgspec.Struct):
+    message: str = ""
+
+
+class _Answer(msgspec.Struct):
+    result: msgspec.Raw = msgspec.Raw(b"null")
+    error: _Error | None = None
+
+
+class Rpc:
+    """With `confirmations`, a block is final below so many others. Otherwise the chain says when it is."""
+
+    def __init__(self, name: str, url: str, chain_id: int, confirmations: int | None) -> None:
+        self.name: str = f"the chain {name!r}"
+        self.chain_id: int = chain_id
+        self._url = url
+        self._confirmations = confirmations
+        self._is_checked = False
+        """Whether the URL is known to lead to the right chain."""
+        conceal(url)
+
+    @asynccontextmanager
+    async def connected(self) -> AsyncIterator[None]:
+        """Keep connections while a node runs. It starts during an outage, but not on another chain."""
+        async with aiohttp.ClientSession(timeout=_TIMEOUT) as http:
+            current().bindings[aiohttp.ClientSession, self] = http
+            with suppress(Unavailable):
+                await self._check_url()
+            yield
+
+    async def ask(self, result: type[T], method: str, *parameters: object) -> T:
+        """Return the result of a method. Raises `Refused` or `Unavailable`."""
+        await self._check_url()
+        return await self._ask(result, method, parameters)
+
+    async def number(self, method: str, *parameters: object) -> int:
+        return int(await self.ask(Quantity, method, *parameters), 16)
+
+    async def block(self, which: int | str) -> Block:
+        """Return a block by its height, or by a tag such as `latest`."""
+        return await self.ask(
+            Block, "eth_getBlockByNumber", hex(which) if isinstance(which, int) else which, False
+        )
+
+    async def final_height(self) -> int:
+        """Return the height of the latest block that no reorganisation will replace."""
+        if self._confirmations is None:
+            return (await self.block("finalized")).height
+        return max(0, await self.number("eth_blockNumber") - self._confirmations)
+
+    async def _check_url(self) -> None:
+        if self._is_checked:
+            return
+        if not re.match(r"https?://[^/]", self._url):
+            raise InvalidConfiguration(f"the URL of {self.name} must begin with https:// or http://")
+        if (found := int(await self._ask(Quantity, "eth_chainId", ()), 16)) != self.chain_id:
+            raise InvalidConfiguration(f"the URL of {self.name} leads to chain {found}, not {self.chain_id}")
+        self._is_checked = True
+
+    async def _ask(self, result: type[T], method: str, parameters: tuple[object, ...]) -> T:
+        http: aiohttp.ClientSession = current().bindings[aiohttp.ClientSession, self]
+        request, body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": parameters}, bytearray()
+        problem = "an answer that cannot be read"
+        try:
+            async with http.post(self._url, json=request, allow_redirects=False) as reply:
+                problem = problem if reply.ok else f"the status {reply.status}"
+                while piece := await reply.content.read(_MAX_ANSWER_BYTES - len(body)):
+                    body += piece
+            if (answer := msgspec.json.decode(body, type=_Answer)).error is None:
+                return msgspec.json.decode(answer.result, type=result)
+        except (aiohttp.ClientError, TimeoutError, RuntimeError) as error:  # The last: the node is closing.
+            problem = type(error).__name__
+        except (msgspec.DecodeError, ValueError):  # Also `null` for a block: a server may lag behind others.
+            pass
+        else:
+            raise Refused(f"{self.name} refuses {method}: {_without(self._url, answer.error.message)}")
+        raise Unavailable(f"{method} at {self.name} has ended with {problem}")
+
+
+def _without(url: str, message: str) -> str:
+    for part in (url, *re.findall(r"[\w-]{8,}", url), *re.findall(r"//[^/:]*:([^/]+)@", url)):
+        message = message.replace(part, "(secret)")
+    return redact(message, 300)

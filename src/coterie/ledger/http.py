@@ -1,0 +1,65 @@
+"""`/ledgers/NAME/`: the checkpoint and the tiles of a ledger. Source: c2sp.org/tlog-tiles."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from coterie.errors import InvalidConfiguration, NotFound
+from coterie._core.kernel import Runtime
+from coterie._core.ports.context import CURRENT, Call
+from . import Ledger
+from .merkle import WIDTH
+from coterie._core.gateway.access import Access
+from coterie._core.gateway.config import GatewayConfig
+from coterie._core.gateway.exchange import Exchange
+
+__all__ = ["LEDGERS", "LedgerPages"]
+
+LEDGERS = "/ledgers/"
+_TILE = re.compile(r"tile/(entries|[0-7])/((?!x000)(?:x[0-9]{3}/){0,5}[0-9]{3})(?:\.p/([1-9][0-9]{0,2}))?")
+"""Each tile has one spelling, so that a cache holds it once."""
+_TEXT = [(b"content-type", b"text/plain; charset=utf-8"), (b"cache-control", b"no-store")]
+_BYTES = [(b"content-type", b"application/octet-stream"), (b"cache-control", b"private, max-age=3600")]
+
+
+class LedgerPages:
+    """Serves the ledgers that `[gateway] ledgers` names. They reveal only how many entries there are."""
+
+    def __init__(self, runtime: Runtime, config: GatewayConfig, access: Access) -> None:
+        declared = runtime.app.declared(Ledger)
+        if unknown := set(config.ledgers) - declared.keys():
+            raise InvalidConfiguration(
+                f"[gateway] ledgers: the app has no ledger {min(unknown)!r}",
+                hint=f"it has: {', '.join(declared) or 'none'}",
+            )
+        self._ledgers: dict[str, Ledger[Any]] = {name: declared[name] for name in config.ledgers}
+        self._runtime = runtime
+        self._access = access
+
+    async def answer(self, exchange: Exchange) -> None:
+        name, _, path = exchange.path.removeprefix(LEDGERS).partition("/")
+        self._access.authorize(exchange, "view", f"ledger {name[:100]}")
+        if (ledger := self._ledgers.get(name)) is None:
+            raise NotFound(
+                "there is no ledger at this path", hint="name it in coterie.toml: [gateway] ledgers"
+            )
+        if exchange.method not in {"GET", "HEAD"}:
+            await exchange.answer_other_method(b"GET, HEAD, OPTIONS")
+            return
+        CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
+        if path == "checkpoint" and (checkpoint := await ledger.checkpoint()) is not None:
+            await exchange.respond(200, _TEXT, checkpoint.text.encode())
+        elif (tile := await _tile(ledger, path)) is not None:
+            await exchange.respond(200, _BYTES, tile)
+        else:
+            raise NotFound(
+                "the latest checkpoint has no such tile", hint=f"begin at {LEDGERS}{name}/checkpoint"
+            )
+
+
+async def _tile(ledger: Ledger[Any], path: str) -> bytes | None:
+    if not (found := _TILE.fullmatch(path)) or int(found[3] or 0) >= WIDTH:
+        return None
+    level, number = None if found[1] == "entries" else int(found[1]), int(re.sub("[x/]", "", found[2]))
+    return await ledger.tile(level, number, int(found[3] or WIDTH))

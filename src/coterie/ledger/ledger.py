@@ -1,0 +1,295 @@
+"""`Ledger`: proves to others that the events of a topic were not rewritten."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Generic, TypeVar
+
+import msgspec
+
+from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration, NotFound, Outcome, Unavailable
+from coterie.events.events import checked_id
+from coterie.events.formats import when_ready
+from coterie.events.topic import Topic
+from coterie._core.kernel.secrets import KeyReader
+from coterie._core.kernel.synchronous import Synchronous
+from coterie._core.ports.background import backoff_s
+from coterie._core.ports.context import current
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.log import Record as LogRecord
+from coterie._core.ports.ranges import DAY_S, Range
+from coterie._core.state.strong import Transaction, Transactional
+from .merkle import WIDTH, Tile, inclusion, leaf_of
+from .notes import Checkpoint, Signer, checked_origin
+from .policy import Policy
+from .receipts import ERASURE, SALT_BYTES, Proof, Receipt, entry_of
+from .records import Erasure, Record, Storage, id_key, read_erasure
+from .sequencing import Sequencer
+
+__all__ = ["Ledger", "LedgerEntry", "LedgerStatus"]
+
+E = TypeVar("E")
+
+_MAX_REASON_CHARACTERS = 1000
+
+
+class LedgerEntry(msgspec.Struct, Generic[E], frozen=True):
+    """An event of a ledger. If it was erased, its `id` is empty and its `value` None."""
+
+    position: int
+    id: str
+    value: E | None
+
+
+class LedgerStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """How far a ledger is."""
+
+    name: str
+    origin: str
+    size: int
+    """How many entries it has, with those that record erasures."""
+    sealed: int
+    """How many of them its latest checkpoint has."""
+    waits_since: float | None
+    """When the checkpoint was signed that waits for witnesses, in seconds since 1970."""
+    alarm: str
+    """Why it is no longer sealed. Otherwise empty."""
+    checkpoint: str
+
+
+class Ledger(Synchronous, Generic[E]):
+    """A Merkle tree over a topic. To append, publish. See `App.ledger`."""
+
+    def __init__(
+        self,
+        topic: Topic[E],
+        origin: str,
+        key: KeyReader,
+        policy: str | Path,
+        id_of: Callable[[E], str] | None,
+    ) -> None:
+        self.name: str = topic.name
+        self.origin: str = checked_origin(origin)
+        self.storage: Storage = Storage(topic.name, topic.payload_hook)
+        self.sequencer: Sequencer = Sequencer(topic, self.storage, id_of)
+        self._topic = topic
+        self._key = key
+        self._policy = policy
+
+    def __repr__(self) -> str:
+        return f"<ledger {self.name}>"
+
+    async def prove(self, id: str | int, *, wait_s: float = 30.0) -> Receipt:  # noqa: A002
+        """Return the receipt for the first event with an id, or for the event at a position.
+
+        It waits up to `wait_s` for a checkpoint that has the event. Raises `NotFound` if there is no such
+        event or it was erased, `Unavailable` if it is not sealed in time, and `CorruptData` after an alarm.
+        """
+        if type(id) not in {str, int} or id == "" or (isinstance(id, int) and not 0 <= id < 10**16):
+            raise InvalidArgument(f"prove takes the id of an event or its position, not {id!r:.60}")
+        id = self._checked(id)  # noqa: A001
+        position, checkpoint = await self._wait_sealed(id, Range(0, DAY_S).number("wait_s", wait_s))
+        if (record := await self.storage.record_at(position)) is None or record.id is None:
+            raise NotFound(f"entry {position} of {self!r} was erased, or records an erasure")
+        hashes = await self.storage.tree.hashes(inclusion(position, checkpoint.size))
+        proof = Proof(record.extra, position, hashes, checkpoint.text)
+        is_sealed = proof.leads_to(checkpoint, entry_of(record.extra, record.data))
+        if not is_sealed or id not in {position, record.id}:
+            raise self.storage.tree.tampered(f"{_named(record)} is not what was sealed")
+        return Receipt(record.data, str(proof))
+
+    async def checkpoint(self) -> Checkpoint | None:
+        """Return the latest checkpoint that the witnesses have cosigned; None before the first."""
+        published = (await self.storage.seal(self.origin)).published
+        return Checkpoint.parse(published) if published else None
+
+    async def status(self) -> LedgerStatus:
+        """Return how far it is, and whether it has raised an alarm."""
+        seal = await self.storage.seal(self.origin)
+        return LedgerStatus(
+            name=self.name,
+            origin=self.origin,
+            size=(await self.storage.head()).size,
+            sealed=Checkpoint.parse(seal.published).size if seal.published else 0,
+            waits_since=None if seal.published.startswith(seal.signed) else seal.signed_at,
+            alarm=seal.alarm,
+            checkpoint=seal.published,
+        )
+
+    async def entries(self, start: int = 0) -> AsyncIterator[LedgerEntry[E]]:
+        """Yield the events from the position `start` on, also those that are not sealed yet.
+
+        This checks no hashes. Raises `InvalidArgument` at an event that does not fit the topic's type.
+        """
+        Range(0, 10**16).whole("start", start)
+        async for position, record in self.storage.records(start, (await self.storage.head()).size):
+            if record is None:
+                yield LedgerEntry(position, "", None)
+            elif record.id is not None:
+                value = await when_ready(self._topic.decode_plain, LogRecord(record.data))
+                yield LedgerEntry(position, record.id, value)
+
+    async def erase(self, id: str | int, *, reason: str) -> None:  # noqa: A002
+        """Delete the data of all events with an id, or of the one at a position. The tree stays valid.
+
+        For each, an entry with its position and the `reason` is appended, which cannot be erased. The topic
+        keeps the event until its retention ends. Raises `NotFound` if the ledger does not have it yet.
+        """
+        if (
+            type(reason) is not str
+            or not 0 < len(reason) <= _MAX_REASON_CHARACTERS
+            or not reason.isprintable()
+        ):
+            raise InvalidArgument(
+                f"the reason of an erasure is one line of up to {_MAX_REASON_CHARACTERS:,} characters"
+            )
+        if isinstance(id := self._checked(id), str):  # noqa: A001
+            positions = [each.value async for each in self.storage.ids.scan(id_key(id))]
+        else:
+            positions = [id] if type(id) is int and 0 <= id < (await self.storage.head()).size else []
+        if not positions:
+            raise NotFound(
+                f"{self!r} has no event {id!r:.60}", hint="if it was just published, await `prove`"
+            )
+        for position in positions:
+            await _erase(self.name, position, id if isinstance(id, str) else None, reason)
+
+    async def verify(self, *kept: Checkpoint | str) -> int:
+        """Read everything, compute the tree again, and return how many entries were checked.
+
+        Raises `CorruptData`, which names the first entry that was changed or removed. Whoever has the key
+        can compute a new tree: only witnesses reveal that, or checkpoints that were `kept` elsewhere.
+        """
+        storage, policy = self.storage, self.policy()
+        seal = await storage.seal(self.origin)
+        checkpoints = [Checkpoint.parse(each) if isinstance(each, str) else each for each in kept]
+        checkpoints += [Checkpoint.parse(each) for each in (seal.published, seal.signed) if each]
+        for each in checkpoints:
+            if each.origin != self.origin or not each.signers([policy.log]):
+                raise CorruptData(f"a checkpoint of {each.origin!r:.80} is not signed by {policy.log}")
+        size, gone = (await storage.head()).size, set[int]()
+        roots = [(each.size, each.root) for each in checkpoints]
+        await storage.tree.verify(0, self._leaves(0, size, gone), roots)
+        if gone:  # They may have been erased meanwhile.
+            earlier = set(gone)
+            await storage.tree.verify(size, self._leaves(size, (await storage.head()).size, gone), ())
+            gone &= earlier
+        if gone:
+            raise storage.tree.tampered(f"the record of entry {min(gone)} is gone, and was not erased")
+        if seal.alarm:
+            raise CorruptData(
+                f"all {size:,} entries of {self!r} are intact, but it is not sealed: {seal.alarm}"
+            )
+        return size
+
+    async def tile(self, level: int | None, number: int, width: int) -> bytes | None:
+        """Return the start of a tile, or with no `level` its entries; None if no checkpoint has it yet."""
+        checkpoint, tile = await self.checkpoint(), Tile(level or 0, number)
+        if checkpoint is None or tile.width_in(checkpoint.size) < width:
+            return None
+        if level is None:
+            return b"".join(
+                len(each).to_bytes(2) + each for each in await self.storage.entries(number, width)
+            )
+        return await self.storage.tree.tile(tile, (number * WIDTH + width) * WIDTH**level)
+
+    def signer(self) -> Signer:
+        """Return its private key. Raises `InvalidConfiguration` if it is missing or invalid."""
+        line = self._key()[0]
+        try:
+            signer = Signer.parse(line)
+        except InvalidConfiguration as error:
+            raise InvalidConfiguration(f"the key of {self!r}: {error.message}", hint=error.hint) from None
+        if signer.verifier.name != self.origin:
+            raise InvalidConfiguration(
+                f"the key of {self!r} is for {signer.verifier.name}, not {self.origin}"
+            )
+        return signer
+
+    def policy(self) -> Policy:
+        """Read its policy. Without a file, that has only its own key."""
+        if not self._policy:
+            return Policy(f"log {self.signer().verifier}\nquorum none")
+        try:
+            return Policy(Path(self._policy).read_text("utf-8"))
+        except (OSError, UnicodeError) as error:
+            problem = getattr(error, "strerror", "it is not UTF-8")
+            raise InvalidConfiguration(
+                f"the policy of {self!r} cannot be read: {problem}", hint="policy= names a file"
+            ) from None
+
+    def _checked(self, id_: str | int) -> str | int:
+        return checked_id(id_) if isinstance(id_, str) else id_
+
+    async def _wait_sealed(self, id_: str | int, wait_s: float) -> tuple[int, Checkpoint]:
+        loop, storage, looks = asyncio.get_running_loop(), self.storage, 0
+        until = loop.time() + wait_s
+        while True:
+            position = id_ if isinstance(id_, int) else await storage.ids.get(id_key(id_))
+            seal = await storage.seal(self.origin)
+            checkpoint = Checkpoint.parse(seal.published) if seal.published else None
+            if position is not None and checkpoint is not None and position < checkpoint.size:
+                return position, checkpoint
+            if seal.alarm:
+                raise CorruptData(f"{self!r} is no longer sealed: {seal.alarm}")
+            if loop.time() >= until:
+                break
+            await asyncio.sleep(min(until - loop.time(), backoff_s(looks, first_s=0.05, longest_s=0.5)))
+            looks += 1
+        if position is None or position >= (await storage.head()).size:
+            raise NotFound(
+                f"{self!r} has no event {id_!r:.60} after {wait_s:g} s",
+                hint="publish it with id=, or declare the ledger with id=; if you have, `coterie doctor` "
+                "says whether no node runs, or an earlier event holds the ledger up",
+            )
+        raise Unavailable(
+            f"entry {position} of {self!r} was not sealed within {wait_s:g} s",
+            hint="no node runs, or too few witnesses answer: see `coterie doctor`",
+            outcome=Outcome.NOT_APPLIED,
+        )
+
+    async def _leaves(self, start: int, end: int, gone: set[int]) -> AsyncIterator[bytes]:
+        """Yield the leaves of entries that fit their records. Keep those without an erasure in `gone`."""
+        storage, entries, checked = self.storage, list[bytes](), list[Record]()
+        async for position, record in storage.records(start, end):
+            number, at = divmod(position, WIDTH)
+            if at == 0 or not entries:
+                entries = await storage.entries(number, Tile(0, number).width_in(end))
+                await asyncio.sleep(0)  # An embedded engine reads without giving other tasks a turn.
+            if record is None:
+                gone.add(position)
+            elif entry_of(record.extra, record.data) != entries[at]:
+                raise storage.tree.tampered(f"{_named(record)} was changed")
+            elif record.id is None:
+                gone.discard(self._erased_by(record))
+            else:
+                checked.append(record)
+            if at == WIDTH - 1 or position == end - 1:
+                await storage.verify_ids(checked)
+                checked.clear()
+            yield leaf_of(entries[at])
+
+    def _erased_by(self, record: Record) -> int:
+        with suppress(msgspec.DecodeError, UnicodeError):
+            if record.extra[SALT_BYTES:] == ERASURE:
+                return read_erasure(record.data).position
+        raise self.storage.tree.tampered(f"entry {record.position} is neither an event nor an erasure")
+
+
+@Transactional
+async def _erase(txn: Transaction, ledger: str, position: int, id_: str | None, reason: str) -> None:
+    bindings = current().bindings
+    storage: Storage = bindings[Storage, ledger]
+    head = await storage.head(txn)
+    if await storage.remove(txn, position, id_):
+        extra = bindings[Entropy].secret(SALT_BYTES) + ERASURE
+        await storage.append(
+            txn, head, [Record(head.size, extra, msgspec.json.encode(Erasure(position, reason)))]
+        )
+
+
+def _named(record: Record) -> str:
+    return f"entry {record.position}" + (f", the event {record.id!r}," if record.id else "")

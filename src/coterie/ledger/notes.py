@@ -1,0 +1,183 @@
+"""Signed checkpoints, and their keys.
+
+Sources: `signed-note`, `tlog-checkpoint` and `tlog-cosignature` at c2sp.org. Python's own parsers accept far
+more than these formats do, so each text is matched as a whole first.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import b64decode, b64encode
+from collections.abc import Collection
+from hashlib import sha256
+from typing import NamedTuple
+
+import msgspec
+
+from coterie.errors import CorruptData, InvalidConfiguration
+from .merkle import HASH
+
+__all__ = [
+    "COSIGNATURE",
+    "SIGNATURE",
+    "Checkpoint",
+    "Signer",
+    "Verifier",
+    "as_base64",
+    "checked_origin",
+    "from_base64",
+]
+
+SIGNATURE, COSIGNATURE = b"\1", b"\4"
+"""The kinds of Ed25519 keys: of a ledger, and of a witness."""
+
+_NAME = r"[^\s+\0-\x1f\ud800-\udfff]+"
+_LINE = r"[^\0-\x1f\ud800-\udfff]+\n"
+_NOTE = re.compile(rf"(?P<body>{_LINE}(0|[1-9][0-9]{{0,18}})\n({_LINE})(?:{_LINE})*)\n((?:{_LINE}){{1,100}})")
+_SIGNATURE = re.compile(rf"— ({_NAME}) (.+)")
+_BASE64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?")
+_PRIVATE = "PRIVATE+KEY+"
+_ID_BYTES, _KEY_BYTES, _TIME_BYTES = 4, 32, 8
+_MAX_BODY_BYTES = 1_000_000
+"""As in torchwood."""
+
+
+def as_base64(data: bytes) -> str:
+    return b64encode(data).decode()
+
+
+def from_base64(text: str) -> bytes | None:
+    """Return None unless Go would decode the text. It ignores carriage returns."""
+    return b64decode(text) if _BASE64.fullmatch(text := text.replace("\r", "")) else None
+
+
+class Checkpoint(msgspec.Struct, frozen=True):
+    """The size and the root of a ledger at one time. `text` is the whole, with its signatures."""
+
+    origin: str
+    size: int
+    root: bytes
+    text: str
+
+    @classmethod
+    def parse(cls, text: str) -> Checkpoint:
+        """Read a checkpoint without checking who has signed it. Raises `CorruptData` if it is malformed."""
+        found = _NOTE.fullmatch(text)
+        if (
+            not found
+            or len(found["body"].encode()) > _MAX_BODY_BYTES
+            or int(found[2]) >= 2**63
+            or len(root := from_base64(found[3][:-1]) or b"") != HASH
+        ):
+            raise CorruptData(
+                "the checkpoint is malformed", hint="keep its text exactly, with the last newline"
+            )
+        return cls(text.partition("\n")[0], int(found[2]), root, text)
+
+    @property
+    def body(self) -> str:
+        """What the signatures are of."""
+        return self.text[: self.text.rindex("\n\n") + 1]
+
+    def signers(self, keys: Collection[Verifier]) -> dict[Verifier, str]:
+        """Return the line of each of `keys` that has signed. Raises `CorruptData` for a wrong one."""
+        known, body = {(each.name, each.id): each for each in keys}, self.body
+        signed: dict[Verifier, str] = {}
+        for line in self.text[len(body) + 1 : -1].split("\n"):
+            found = _SIGNATURE.fullmatch(line)
+            if not found or len(signature := from_base64(found[2]) or b"") <= _ID_BYTES:
+                raise CorruptData("a signature of the checkpoint is malformed")
+            key = known.get((found[1], signature[:_ID_BYTES]))
+            if key is not None and key not in signed:
+                if not key.accepts(body, signature[_ID_BYTES:]):
+                    raise CorruptData(f"the signature of {key.name} does not fit the checkpoint")
+                signed[key] = f"{line}\n"
+        return signed
+
+
+class Verifier(NamedTuple):
+    """A public key. As text, it is `NAME+ID+KEY`."""
+
+    name: str
+    kind: bytes
+    public: bytes
+
+    @classmethod
+    def parse(cls, text: str, kind: bytes) -> Verifier:
+        name, id_, material = _parts(text)
+        key = cls(name, kind, material[1:])
+        if material[:1] != kind or key.id.hex() != id_:
+            whose = "a ledger" if kind == SIGNATURE else "a witness that makes cosignatures"
+            raise InvalidConfiguration(
+                f"the key of {name or 'that line'} is no public Ed25519 key of {whose}"
+            )
+        return key
+
+    def __str__(self) -> str:
+        return f"{self.name}+{self.id.hex()}+{as_base64(self.kind + self.public)}"
+
+    @property
+    def id(self) -> bytes:
+        return sha256(f"{self.name}\n".encode() + self.kind + self.public).digest()[:_ID_BYTES]
+
+    def accepts(self, body: str, signature: bytes) -> bool:
+        from cryptography.exceptions import InvalidSignature
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+
+        if self.kind == COSIGNATURE:
+            time, signature = int.from_bytes(signature[:_TIME_BYTES]), signature[_TIME_BYTES:]
+            if time >= 2**63:
+                return False
+            body = f"cosignature/v1\ntime {time}\n{body}"
+        try:
+            Ed25519PublicKey.from_public_bytes(self.public).verify(signature, body.encode())
+        except InvalidSignature:
+            return False
+        return True
+
+
+class Signer:
+    """The private key of the ledger `origin`, from 32 random bytes."""
+
+    def __init__(self, origin: str, seed: bytes) -> None:
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+        self._key = Ed25519PrivateKey.from_private_bytes(seed)
+        self.verifier: Verifier = Verifier(origin, SIGNATURE, self._key.public_key().public_bytes_raw())
+
+    @classmethod
+    def parse(cls, text: str) -> Signer:
+        """Read what `reveal` returns. The error does not quote it."""
+        origin, id_, material = _parts(text.removeprefix(_PRIVATE))
+        if material[:1] != SIGNATURE or (signer := cls(origin, material[1:])).verifier.id.hex() != id_:
+            raise InvalidConfiguration("it is no private key of a ledger", hint="see `coterie ledger key`")
+        return signer
+
+    def reveal(self) -> str:
+        """Return it in the format of Go's package `sumdb/note`."""
+        public, material = self.verifier, as_base64(SIGNATURE + self._key.private_bytes_raw())
+        return f"{_PRIVATE}{public.name}+{public.id.hex()}+{material}"
+
+    def sign(self, size: int, root: bytes) -> Checkpoint:
+        origin = self.verifier.name
+        body = f"{origin}\n{size}\n{as_base64(root)}\n"
+        signature = as_base64(self.verifier.id + self._key.sign(body.encode()))
+        return Checkpoint(origin, size, root, f"{body}\n— {origin} {signature}\n")
+
+
+def checked_origin(origin: str) -> str:
+    """Return `origin`; raise `InvalidConfiguration` unless it can be the name of a key."""
+    if type(origin) is not str or len(origin) > 200 or not re.fullmatch(_NAME, origin) or "#" in origin:
+        raise InvalidConfiguration(
+            f"the origin of a ledger has up to 200 characters, without spaces, + or #, not {origin!r:.60}",
+            hint="use a URL of yours without its scheme, such as shop.example/sales",
+        )
+    return origin
+
+
+def _parts(key: str) -> tuple[str, str, bytes]:
+    """Return the name, the id, and the kind with the bytes of a key. All are empty if it is malformed."""
+    found = re.fullmatch(rf"({_NAME})\+([0-9a-fA-F]{{8}})\+(.+)", key)
+    if not found or len(material := from_base64(found[3]) or b"") != 1 + _KEY_BYTES:
+        return "", "", b""
+    return found[1], found[2].lower(), material

@@ -1,0 +1,120 @@
+"""Whose signatures make a checkpoint valid. Source: c2sp.org/tlog-policy.
+
+log shop.example/sales+1a2b3c4d+AQ...
+witness bank bank.example+5e6f7a8b+BA... https://witness.bank.example
+witness auditor auditor.example+9c0d1e2f+BA... https://auditor.example/witness
+group both all bank auditor
+quorum both
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Container
+from typing import NamedTuple
+
+from coterie.errors import CorruptData, InvalidConfiguration
+from .notes import COSIGNATURE, SIGNATURE, Checkpoint, Verifier
+
+__all__ = ["Policy", "Witness"]
+
+_MAX_WITNESSES = 64
+"""A checkpoint has room for 100 signatures."""
+
+
+class Witness(NamedTuple):
+    name: str
+    key: Verifier
+    url: str
+    """Where it takes checkpoints. Only the ledger needs it."""
+
+
+class _Group(NamedTuple):
+    least: int
+    members: list[str]
+
+
+class Policy:
+    """The key of one ledger, and its witnesses. Raises `InvalidConfiguration`, which names the line."""
+
+    def __init__(self, text: str) -> None:
+        self.witnesses: dict[str, Witness] = {}
+        self._groups = {"none": _Group(0, [])}
+        self._logs: list[Verifier] = []
+        self._quorums: list[str] = []
+        for number, line in enumerate(text.split("\n"), 1):
+            try:
+                self._add(line.partition("#")[0].split())
+            except InvalidConfiguration as error:
+                raise InvalidConfiguration(f"line {number} of the policy: {error.message}") from None
+        if len(self._logs) != 1 or len(self._quorums) != 1:
+            raise InvalidConfiguration(
+                "a policy needs one line `log KEY`, and one line `quorum NAME`",
+                hint="without witnesses, write `quorum none`",
+            )
+        self.log: Verifier = self._logs[0]
+
+    def is_met(self, keys: Container[Verifier]) -> bool:
+        """Return whether the witnesses with these keys are a quorum."""
+        met = {name for name, each in self.witnesses.items() if each.key in keys}
+        for name, group in self._groups.items():  # Each has only earlier members.
+            if len(met.intersection(group.members)) >= group.least:
+                met.add(name)
+        return self._quorums[0] in met
+
+    def verify(self, text: str) -> Checkpoint:
+        """Return a checkpoint. Raises `CorruptData` unless the ledger and a quorum have signed it."""
+        checkpoint = Checkpoint.parse(text)
+        signers = checkpoint.signers([self.log, *(each.key for each in self.witnesses.values())])
+        if checkpoint.origin != self.log.name or self.log not in signers:
+            raise CorruptData(f"the checkpoint is not one of {self.log.name}, or is signed with another key")
+        if not self.is_met(signers):
+            raise CorruptData(f"{len(signers) - 1} witnesses have signed the checkpoint, which is no quorum")
+        return checkpoint
+
+    def _add(self, words: list[str]) -> None:
+        match words:
+            case []:
+                pass
+            case ["log", key, *_]:
+                self._logs.append(Verifier.parse(key, SIGNATURE))
+            case ["witness", name, key, *url]:
+                self._add_witness(
+                    Witness(self._new(name), Verifier.parse(key, COSIGNATURE), "".join(url[:1]))
+                )
+            case ["group", name, least, *members] if members:
+                counts = {"any": 1, "all": len(members)} | {str(n + 1): n + 1 for n in range(len(members))}
+                if least not in counts:
+                    raise InvalidConfiguration(
+                        f"this group can need any, all, or 1 to {len(members)} members"
+                    )
+                if len(set(members)) < len(members) or "none" in members:
+                    raise InvalidConfiguration("a member stands twice in the group, or is `none`")
+                self._groups[self._new(name)] = _Group(counts[least], list(map(self._known, members)))
+            case ["quorum", name]:
+                self._quorums.append(self._known(name))
+            case _:
+                raise InvalidConfiguration(
+                    "write `log KEY`, `witness NAME KEY URL`, `group NAME N MEMBERS` or `quorum NAME`"
+                )
+
+    def _add_witness(self, witness: Witness) -> None:
+        if any(each.key.public == witness.key.public for each in self.witnesses.values()):
+            raise InvalidConfiguration(
+                f"{witness.name} has the key of another witness, and would count twice"
+            )
+        if witness.url and not re.match(r"https?://[^/]", witness.url):
+            raise InvalidConfiguration(f"the URL of {witness.name} must begin with https:// or http://")
+        if len(self.witnesses) >= _MAX_WITNESSES:
+            raise InvalidConfiguration(f"there may be {_MAX_WITNESSES} witnesses")
+        self.witnesses[witness.name] = witness
+
+    def _new(self, name: str) -> str:
+        if name in self.witnesses or name in self._groups:
+            raise InvalidConfiguration(f"the name {name!r:.60} is taken")
+        return name
+
+    def _known(self, name: str) -> str:
+        if name not in self.witnesses and name not in self._groups:
+            raise InvalidConfiguration(f"no earlier line defines {name!r:.60}")
+        return name

@@ -1,0 +1,87 @@
+"""Receipts, which prove without a node that an event is in a ledger. Source: c2sp.org/tlog-proof.
+
+An entry of the tree is `SHA-256(SHA-256(extra) + data)`, where `extra` is 16 random bytes and a label:
+`event ` with the id, or `erasure`. So the tree reveals nothing, and stays valid when a record is deleted.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from hashlib import sha256
+from typing import NamedTuple
+
+import msgspec
+
+from coterie.errors import CorruptData
+from .merkle import HASH, leaf_of, root_from
+from .notes import Checkpoint, as_base64, from_base64
+from .policy import Policy
+
+__all__ = ["ERASURE", "EVENT", "SALT_BYTES", "Proof", "Proven", "Receipt", "entry_of", "verify_receipt"]
+
+SALT_BYTES = 16
+EVENT, ERASURE = b"event ", b"erasure"
+_HEAD = "c2sp.org/tlog-proof@v1\n"
+_PROOF = re.compile(
+    rf"{re.escape(_HEAD)}(?:extra (.*)\n)?index (?:\+?0*([0-9]{{1,19}})|-0+)\n((?:.+\n){{0,63}})\n((?s:.*))"
+)
+
+
+class Receipt(msgspec.Struct, frozen=True):
+    """An event as it was published, in the format of its topic, and the text that proves it."""
+
+    data: bytes
+    proof: str
+
+
+class Proven(NamedTuple):
+    """Where the event of a receipt stands. `id` is empty if it has none."""
+
+    position: int
+    id: str
+    checkpoint: Checkpoint
+
+
+class Proof(NamedTuple):
+    extra: bytes
+    position: int
+    hashes: Iterable[bytes]
+    checkpoint: str
+
+    @classmethod
+    def parse(cls, text: str) -> Proof:
+        if found := _PROOF.fullmatch(text):
+            extra = from_base64(found[1] or "")
+            hashes = [from_base64(line) or b"" for line in found[3].split("\n")[:-1]]
+            if extra is not None and all(len(each) == HASH for each in hashes):
+                return cls(extra, int(found[2] or 0), hashes, found[4])
+        raise CorruptData("the proof is malformed", hint="keep its text exactly, with the last newline")
+
+    def __str__(self) -> str:
+        lines = [f"extra {as_base64(self.extra)}", f"index {self.position}", *map(as_base64, self.hashes)]
+        return _HEAD + "\n".join([*lines, "", self.checkpoint])
+
+    def leads_to(self, checkpoint: Checkpoint, entry: bytes) -> bool:
+        """Return whether it shows that the tree of a checkpoint has `entry`."""
+        return root_from(leaf_of(entry), self.position, checkpoint.size, self.hashes) == checkpoint.root
+
+
+def entry_of(extra: bytes, data: bytes) -> bytes:
+    """Return what the tree holds of a record. No bytes can move between the two parts unnoticed."""
+    return sha256(sha256(extra).digest() + data).digest()
+
+
+def verify_receipt(receipt: Receipt, policy: str) -> Proven:
+    """Check that the ledger and a quorum of its witnesses vouch for `receipt.data`. This needs no node.
+
+    `policy` is the text of a policy file. Raises `CorruptData` if the receipt proves nothing, and
+    `InvalidConfiguration` if the policy cannot be read.
+    """
+    trusted, proof = Policy(policy), Proof.parse(receipt.proof)
+    checkpoint, label = trusted.verify(proof.checkpoint), proof.extra[SALT_BYTES:]
+    if not proof.leads_to(checkpoint, entry_of(proof.extra, receipt.data)):
+        raise CorruptData(f"the data of the receipt is not entry {proof.position} of {checkpoint.origin}")
+    if not label.startswith(EVENT):
+        raise CorruptData(f"entry {proof.position} of {checkpoint.origin} is no event")
+    return Proven(proof.position, label.removeprefix(EVENT).decode(errors="replace"), checkpoint)

@@ -1,0 +1,172 @@
+"""What a ledger keeps in the engine: three strong maps, so that one transaction spans them and the cursor."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from functools import partial
+from hashlib import sha256
+
+import msgspec
+
+from coterie._core.ports import Durability
+from coterie._core.ports.codec import PayloadHook, record_decoder
+from coterie._core.state.strong import StrongMap, Transaction
+from coterie._core.state.strong.binding import binding_of
+from .merkle import HASH, WIDTH, leaf_of
+from .tree import Tree, key_of
+from .receipts import EVENT, SALT_BYTES, entry_of
+
+__all__ = ["HEAD", "Erasure", "Head", "Record", "Seal", "Storage", "id_key", "read_erasure"]
+
+HEAD = "head"
+
+
+class Head(msgspec.Struct, frozen=True, array_like=True):
+    """The size of the tree, and the place and time in the topic of the last event that it has seen."""
+
+    size: int = 0
+    offset: int = -1
+    time: float = 0.0
+
+
+class Record(msgspec.Struct, frozen=True, array_like=True):
+    """What an entry is the hash of. See `receipts`."""
+
+    position: int
+    extra: bytes
+    data: bytes
+
+    @property
+    def id(self) -> str | None:
+        """The id of its event, perhaps empty. None if it is an erasure."""
+        label = self.extra[SALT_BYTES:]
+        return label.removeprefix(EVENT).decode(errors="replace") if label.startswith(EVENT) else None
+
+
+class Erasure(msgspec.Struct, frozen=True):
+    """The data, in JSON, of the entry that says why the record at `position` is gone."""
+
+    position: int
+    reason: str
+
+
+class Seal(msgspec.Struct, frozen=True):
+    """The checkpoints of one origin, as text."""
+
+    signed: str = ""
+    """The latest that any witness may have seen."""
+    signed_at: float = 0.0
+    published: str = ""
+    """The latest that a quorum has cosigned."""
+    alarm: str = ""
+    """Why nothing is signed any more."""
+
+
+_read_head = record_decoder(Head, "the size of a ledger")
+_read_seal = record_decoder(Seal, "the checkpoints of a ledger")
+read_erasure: Callable[[bytes], Erasure] = msgspec.json.Decoder(Erasure).decode
+
+
+def id_key(id_: str) -> str:
+    """Return the key of the first event with an id. That of each later one has its position after this."""
+    return sha256(id_.encode(errors="replace")).hexdigest()[:32]
+
+
+class Storage:
+    """The maps of the ledger `name`. No map of a program can have a dot in its name."""
+
+    def __init__(self, name: str, payload_hook: PayloadHook) -> None:
+        # A tree that loses its end would be signed twice, differently.
+        self.parts: StrongMap[bytes] = StrongMap(f"{name}.tree", bytes, durability=Durability.POWER_LOSS)
+        """The head, tiles, the entries of each tile, and seals."""
+        self.pages: StrongMap[list[Record]] = StrongMap(
+            f"{name}.records", list[Record], payload_hook=payload_hook
+        )
+        """The records that were appended together, under the position of the last."""
+        self.ids: StrongMap[int] = StrongMap(f"{name}.ids", int)
+        """Positions, by `id_key`."""
+        self._what = f"the ledger {name!r}"
+        self.tree: Tree = Tree(self._what, self.parts.get, hint="see docs/ledger.md#after-an-alarm")
+
+    async def head(self, txn: Transaction | None = None) -> Head:
+        stored = await self.parts.get(HEAD, b"") if txn is None else await txn.get(self.parts, HEAD, b"")
+        return _read_head(stored) if stored else Head()
+
+    async def seal(self, origin: str) -> Seal:
+        stored = await self.parts.get(self.seal_key(origin))
+        return Seal() if stored is None else _read_seal(stored)
+
+    @staticmethod
+    def seal_key(origin: str) -> str:
+        return f"seals/{origin}"
+
+    async def entries(self, number: int, width: int) -> list[bytes]:
+        """Return the first `width` entries of a tile."""
+        stored = await self.parts.get(f"entries/{number}", b"")
+        if len(stored) < width * HASH:
+            raise self.tree.tampered(f"entry {number * WIDTH + len(stored) // HASH} is missing")
+        return [stored[at : at + HASH] for at in range(0, width * HASH, HASH)]
+
+    async def page_at(self, position: int) -> tuple[int, list[Record]] | None:
+        """Return the last position and the records of the page that has, or had, the one at `position`."""
+        binding = binding_of(self.pages)
+        after = binding.locate(_page_key(position - 1)) if position else ""
+        found, _ = await binding.page(binding.locate_prefix(""), after, 1)
+        if not found:
+            return None
+        if not re.fullmatch("[0-9]{16}", last := found[0].key.removeprefix(binding.prefix)):
+            raise self.tree.tampered(f"{last!r:.60} stands among its records")
+        return int(last), self.pages.decode(found[0])
+
+    async def record_at(self, position: int) -> Record | None:
+        _, records = await self.page_at(position) or (0, [])
+        return next((each for each in records if each.position == position), None)
+
+    async def records(self, start: int, end: int) -> AsyncIterator[tuple[int, Record | None]]:
+        """Yield each position from `start` up to `end`, with its record unless that is gone."""
+        while start < end:
+            last, records = await self.page_at(start) or (end, [])
+            found = {each.position: each for each in records}
+            for position in range(start, min(last + 1, end)):
+                yield position, found.get(position)
+            start = max(start, last) + 1
+
+    async def verify_ids(self, records: Iterable[Record]) -> None:
+        """Raise `CorruptData` unless each record is found by its id, perhaps behind an earlier one."""
+        keys = {each.position: id_key(id_) for each in records if (id_ := each.id)}
+        firsts = await self.ids.get_many(keys.values())
+        for position, key in keys.items():
+            if (first := firsts.get(key, math.inf)) != position and (
+                first > position or await self.ids.get(f"{key}/{position}") != position
+            ):
+                raise self.tree.tampered(f"entry {position} is no longer found by its id")
+
+    async def append(self, txn: Transaction, head: Head, records: Sequence[Record]) -> None:
+        """Add records to the tree. `head` is the one that `txn` has read, but for its place in the topic."""
+        entries = [entry_of(each.extra, each.data) for each in records]
+        edge = await Tree(self._what, partial(txn.get, self.parts)).edge(head.size)
+        for tile, hashes in edge.append([leaf_of(each) for each in entries]).items():
+            txn.put(self.parts, key_of(tile), hashes)
+            if tile.level == 0:
+                first, key = tile.number * WIDTH - head.size, f"entries/{tile.number}"
+                earlier = await txn.get(self.parts, key, b"") if first < 0 else b""
+                txn.put(self.parts, key, b"".join([earlier, *entries[max(0, first) : first + WIDTH]]))
+        if records:
+            txn.put(self.pages, _page_key(edge.size - 1), list(records))
+        txn.put(self.parts, HEAD, msgspec.msgpack.encode(Head(edge.size, head.offset, head.time)))
+
+    async def remove(self, txn: Transaction, position: int, id_: str | None) -> bool:
+        """Delete the record of an event, and return whether it was there. `txn` must have read the head."""
+        last, records = await self.page_at(position) or (0, [])
+        kept = [each for each in records if each.position != position or each.id is None]
+        if id_ is not None and any(each.position == position and each.id != id_ for each in records):
+            raise self.tree.tampered(f"the id {id_!r:.60} leads to entry {position}, which has another")
+        if len(kept) < len(records):
+            txn.put(self.pages, _page_key(last), kept)
+        return len(kept) < len(records)
+
+
+def _page_key(last: int) -> str:
+    return f"{last:016}"

@@ -1,0 +1,172 @@
+"""The leader that signs what the tree has committed, and publishes it once a quorum has cosigned.
+
+Two signed trees of one size are proof of fraud. So it never signs within a transaction, which may run again,
+and it stores a checkpoint before any witness sees it. It begins by showing the witnesses the last one again:
+after a restore they know a later one, and say so before it has signed a fork.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import AsyncExitStack, aclosing, suppress
+from functools import partial
+from typing import NoReturn
+
+import msgspec
+from msgspec.structs import replace
+
+from coterie.errors import Conflict, CorruptData
+from coterie._core.ports.background import Background, wait_at_most
+from coterie._core.ports.clock import Clock
+from coterie._core.ports.entropy import Entropy
+from coterie._core.state.coordination import Lease
+from .notes import Checkpoint, Signer, Verifier
+from .policy import Policy
+from .records import HEAD, Seal, Storage
+from .witnesses import WitnessClient
+
+__all__ = ["Sealer"]
+
+_log = logging.getLogger("coterie.ledger")
+
+_PAUSE_S = 1.0
+_ALARM_S = 30.0
+"""How often an alarm is checked again. It ends by itself if the right data returns."""
+
+
+class Sealer:
+    """Seals one ledger whenever its node leads."""
+
+    def __init__(
+        self, storage: Storage, signer: Signer, policy: Policy, clock: Clock, entropy: Entropy
+    ) -> None:
+        self._storage = storage
+        self._signer = signer
+        self._policy = policy
+        self._clock = clock
+        self._entropy = entropy
+        self._origin = signer.verifier.name
+        self._signed: Checkpoint | None = None
+        """The latest that this process knows to be stored. It outlives a restore of the engine."""
+        self._answers: dict[Verifier, str | Conflict] = {}
+        """For that checkpoint: the signature of each witness, or why it refuses."""
+        self._has_grown, self._has_answer = asyncio.Event(), asyncio.Event()
+        self._asking: list[asyncio.Event] = []
+
+    async def lead(self, lease: Lease) -> None:
+        background = Background(self._entropy.random, longest_pause_s=10.0)
+        self._answers, self._asking = {}, []
+        async with AsyncExitStack() as stack:
+            witnesses = [each for each in self._policy.witnesses.values() if each.url]
+            for client in (WitnessClient(each, self._storage.tree) for each in witnesses):
+                stack.push_async_callback(client.aclose)
+                self._asking.append(due := asyncio.Event())
+                background.run(f"cosigning {self._origin}", partial(self._keep_asking, client, due))
+            background.run(f"watching the ledger {self._origin}", self._watch)
+            stack.push_async_callback(background.stop)
+            await self._keep_sealing(lease)
+
+    async def _keep_sealing(self, lease: Lease) -> NoReturn:
+        while True:
+            self._has_grown.clear()
+            try:
+                is_behind = await self._seal(lease)
+            except CorruptData as error:
+                await self._store(lease, alarm=error.message)
+                _log.error("%s is no longer sealed: %s", self._origin, error)
+                await asyncio.sleep(_ALARM_S)
+                self._answers = {}
+            else:
+                await asyncio.sleep(_PAUSE_S)
+                if not is_behind:
+                    await wait_at_most(self._has_grown, 10 * _ALARM_S)
+
+    async def _seal(self, lease: Lease) -> bool:
+        """Publish a checkpoint, and return whether the tree was larger. Raises `CorruptData` for a fork."""
+        storage = self._storage
+        seal, size = await storage.seal(self._origin), (await storage.head()).size
+        signed = await self._last_signed(seal, size, lease)
+        if signed.size < size and signed == self._signed and self._is_cosigned():
+            signed = self._signer.sign(size, await storage.tree.root_after(signed.size, signed.root, size))
+        if signed.text != seal.signed:
+            await self._store(lease, signed=signed.text, signed_at=self._clock.time())
+        if signed != self._signed:
+            self._signed, self._answers = signed, {}
+        cosignatures = await self._wait_for_quorum()
+        if seal.alarm or not self._is_published(signed, seal.published):
+            await self._store(lease, published=signed.text + cosignatures, alarm="")
+        return signed.size < size
+
+    async def _last_signed(self, seal: Seal, size: int, lease: Lease) -> Checkpoint:
+        """Return the latest checkpoint. Raises `CorruptData` unless the tree continues it."""
+        tree = self._storage.tree
+        stored = Checkpoint.parse(seal.signed) if seal.signed else self._signer.sign(0, await tree.root(0))
+        if not stored.signers([self._signer.verifier]):
+            raise CorruptData("its last checkpoint is signed with another key; a new key needs a new origin")
+        known = sorted({stored, self._signed or stored}, key=lambda each: (each.size, each.text))
+        for each in known:
+            if each.size > size or await tree.root(each.size) != each.root:
+                await self._store(lease, signed=each.text)  # So the next leader does not go on either.
+                raise tree.tampered(f"it no longer has the {each.size:,} entries that were signed")
+        return known[-1]
+
+    def _is_published(self, signed: Checkpoint, published: str) -> bool:
+        """Return whether `published` is `signed` with a quorum. The policy may have gained witnesses."""
+        with suppress(CorruptData):
+            return published.startswith(signed.text) and self._policy.verify(published).size == signed.size
+        return False
+
+    def _is_cosigned(self) -> bool:
+        return self._policy.is_met([key for key, answer in self._answers.items() if isinstance(answer, str)])
+
+    async def _wait_for_quorum(self) -> str:
+        """Return the lines of the witnesses. A few that refuse may be lying, and so stop nothing."""
+        self._ask_all()
+        while not self._is_cosigned():
+            refusals = {key: each for key, each in self._answers.items() if isinstance(each, Conflict)}
+            willing = [each.key for each in self._policy.witnesses.values() if each.url]
+            if not self._policy.is_met([key for key in willing if key not in refusals]):
+                told = "; ".join(sorted(each.message for each in refusals.values()))
+                raise CorruptData(
+                    f"its witnesses know another history, as after a restore from a backup: {told}",
+                    hint="see docs/ledger.md#after-an-alarm",
+                )
+            self._has_answer.clear()
+            await wait_at_most(self._has_answer, _ALARM_S)
+            if not self._has_answer.is_set():  # They may have thought better of it.
+                for key in refusals:
+                    del self._answers[key]
+                self._ask_all()
+        return "".join(sorted(each for each in self._answers.values() if isinstance(each, str)))
+
+    def _ask_all(self) -> None:
+        for due in self._asking:
+            due.set()
+
+    async def _keep_asking(self, client: WitnessClient, due: asyncio.Event) -> NoReturn:
+        """Each witness goes at its own pace, and is always shown the latest checkpoint."""
+        key = client.witness.key
+        while True:
+            await due.wait()
+            answers = self._answers
+            if self._signed is None or key in answers:
+                due.clear()
+                continue
+            try:
+                answers[key] = await client.cosign(self._signed)
+            except Conflict as refusal:
+                answers[key] = refusal
+                _log.warning("a witness refuses %s: %s", self._origin, refusal.message)
+            self._has_answer.set()
+
+    async def _watch(self) -> None:
+        async with aclosing(self._storage.parts.watch(HEAD)) as changes:
+            async for _ in changes:
+                self._has_grown.set()
+
+    async def _store(self, lease: Lease, **changes: str | float) -> None:
+        seal = replace(await self._storage.seal(self._origin), **changes)
+        await self._storage.parts.put(
+            Storage.seal_key(self._origin), msgspec.msgpack.encode(seal), fence=lease
+        )

@@ -1,0 +1,113 @@
+"""The group that gives each event of a topic its place in the tree, in the commit that moves its cursor."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from coterie.errors import CoterieError, InvalidConfiguration
+from coterie.events.events import ID, header
+from coterie.events.handling import Shorter, Stretch
+from coterie.events.retention import LEDGER
+from coterie.events.topic import Subscription, Topic
+from coterie._core.kernel.executions import OUTAGES
+from coterie._core.ports.context import current
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.log import Stored
+from coterie._core.state.strong import Transaction
+from .receipts import EVENT, SALT_BYTES
+from .records import Head, Record, Storage, id_key
+
+__all__ = ["MAX_EVENT_BYTES", "Sequencer"]
+
+_log = logging.getLogger("coterie.ledger")
+
+MAX_EVENT_BYTES = 240_000
+"""Also of a page of records. Every engine takes a value of this size."""
+_MAX_ID_CHARACTERS = 200
+_MOST = 100
+"""Each id takes one of the 128 keys of a commit."""
+
+
+class Sequencer:
+    """Every change of a ledger writes its head. So a transaction that reads it need check no other key."""
+
+    def __init__(self, topic: Topic[Any], storage: Storage, id_of: Callable[[Any], str] | None) -> None:
+        self._topic = topic
+        self._storage = storage
+        self._id_of = id_of
+        self.subscription: Subscription[Any] = Subscription(
+            topic, LEDGER, self._append, gives="stretch", most=_MOST, dead_letter=False, decodes=False
+        )
+
+    async def check_partitions(self) -> None:
+        """Raise `InvalidConfiguration` if another version of the program gave the topic several."""
+        if (await self._topic.binding().routing.current()).partitions > 1:
+            raise self._has_no_order()
+
+    def _has_no_order(self) -> InvalidConfiguration:
+        return InvalidConfiguration(
+            f"a ledger has one order, and the engine has several partitions of {self._topic!r}",
+            hint="a topic never loses partitions: give the ledger a new topic with partitions=1",
+        )
+
+    async def _append(self, stretch: Stretch, txn: Transaction) -> None:
+        if stretch.partition:  # The head has one offset. These events wait, and are not lost.
+            raise self._has_no_order()
+        storage, last = self._storage, stretch.events[-1]
+        _check_size(stretch.events)
+        head = await storage.head(txn)
+        # Somebody may rewind the group. A restored Log gives the same offsets to later events.
+        new = [each for each in stretch.events if each.offset > head.offset or each.time > head.time]
+        events = [(await self._id(each), self._topic.plain(each.record).value) for each in new]
+        keys = {id_: id_key(id_) for id_, _ in events if id_}
+        firsts = await storage.ids.get_many(keys.values())
+        salts, records = current().bindings[Entropy].secret(SALT_BYTES * len(events)), list[Record]()
+        for id_, data in events:
+            position, key = head.size + len(records), keys.get(id_)
+            if key is not None and (first := firsts.setdefault(key, position)) != position:
+                earlier = records[first - head.size] if first >= head.size else await storage.record_at(first)
+                if earlier is not None and (earlier.id, earlier.data) == (id_, data):
+                    continue
+                key = f"{key}/{position}"
+            if key is not None:
+                txn.put(storage.ids, key, position)
+            salt = salts[SALT_BYTES * len(records) :][:SALT_BYTES]
+            records.append(Record(position, salt + EVENT + id_.encode(errors="replace"), data))
+        if new:
+            time = max(head.time, *(each.time for each in new))
+            await storage.append(txn, Head(head.size, last.offset, time), records)
+
+    async def _id(self, event: Stored) -> str:
+        """Return the id of an event, or nothing. No event may be left out, or hold up the others."""
+        if self._id_of is None:
+            return header(event.record, ID)
+        try:
+            value = await self._topic.decoded(event.record)
+        except OUTAGES:  # It waits for a key or a schema that this node lacks.
+            raise
+        except CoterieError as error:
+            id_: object = error
+        else:
+            try:
+                id_ = self._id_of(value)
+            except Exception as error:  # noqa: BLE001 - the program's own code runs here
+                id_ = error
+        if isinstance(id_, str) and len(id_) <= _MAX_ID_CHARACTERS:
+            return id_
+        _log.error(
+            "the event at offset %d of %r is in its ledger without an id: id= must return a text of up to "
+            "%d characters, and has given a %s",
+            event.offset, self._topic, _MAX_ID_CHARACTERS, type(id_).__name__,
+        )  # fmt: skip
+        return ""
+
+
+def _check_size(events: Iterable[Stored]) -> None:
+    size = 0
+    for count, event in enumerate(events):
+        id_ = header(event.record, ID)
+        size += len(event.record.value) + len(id_.encode(errors="replace")) + _MAX_ID_CHARACTERS
+        if count and size > MAX_EVENT_BYTES:
+            raise Shorter(count, is_usual=True)

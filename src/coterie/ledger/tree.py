@@ -1,0 +1,96 @@
+"""`Tree`: a Merkle tree whose tiles are in the engine. Ledgers stand on it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping, Sequence
+
+from coterie.errors import CorruptData
+from .merkle import HASH, WIDTH, Edge, Span, Tile, consistency, root_of, roots_from
+
+__all__ = ["Tree", "key_of"]
+
+
+def key_of(tile: Tile) -> str:
+    """Return where a tile is kept, below the prefix of its tree."""
+    return f"tiles/{tile.level}/{tile.number}"
+
+
+class Tree:
+    """Reads tiles through `read`. Its owner keeps the size, and commits it together with what `Edge` appends.
+
+    Since tiles only grow, those that are read after a size contain the tree of that size. All methods raise
+    `CorruptData` if they do not. `name` and `hint` are for messages.
+    """
+
+    def __init__(self, name: str, read: Callable[[str], Awaitable[bytes | None]], *, hint: str = "") -> None:
+        self._name = name
+        self._read = read
+        self._hint = hint
+
+    def tampered(self, how: str) -> CorruptData:
+        """Return the error for a tree that is not what it was."""
+        return CorruptData(f"{self._name} was tampered with: {how}", hint=self._hint or None)
+
+    async def tile(self, tile: Tile, size: int) -> bytes:
+        """Return a tile as it was when the tree had `size` leaves."""
+        length = HASH * tile.width_in(size)
+        if len(hashes := await self._read(key_of(tile)) or b"") < length:
+            raise self.tampered(f"hashes are missing from {key_of(tile)}")
+        return hashes[:length]
+
+    async def edge(self, size: int) -> Edge:
+        return Edge(size, {each: await self.tile(each, size) for each in Edge.tiles_of(size)})
+
+    async def hashes(self, spans: Sequence[Span]) -> list[bytes]:
+        """Return the hash of each subtree."""
+        size = max((each.end for each in spans), default=0)
+        needed = dict.fromkeys(tile for each in spans for tile, _ in each.parts())
+        tiles = {each: await self.tile(each, size) for each in needed}
+        return [root_of(each, tiles) for each in spans]
+
+    async def root(self, size: int) -> bytes:
+        return (await self.edge(size)).root()
+
+    async def root_after(self, old: int, root: bytes, size: int) -> bytes:
+        """Return the root for `size`, with certainty that it continues the tree of `old` leaves with `root`.
+
+        Both come from the same hashes. Two roots that were read one by one could be of unrelated trees.
+        """
+        if not old:
+            return await self.root(size)
+        spans = consistency(old, size)
+        before, after = roots_from(old, root, zip(spans, await self.hashes(spans), strict=True))
+        if old > size or before != root:
+            raise self.tampered(f"it no longer has the {old:,} entries that were signed")
+        return after
+
+    async def verify(
+        self, start: int, leaves: AsyncIterable[bytes], roots: Iterable[tuple[int, bytes]]
+    ) -> None:
+        """Compute the tree again from the leaf `start` on, and compare it with its tiles and with `roots`.
+
+        `roots` are pairs of a size, none below `start`, and the root that the tree had at that size.
+        """
+        edge, waiting = await self.edge(start), sorted(roots, reverse=True)
+
+        def compare_roots() -> None:
+            while waiting and waiting[-1][0] == edge.size:
+                if waiting.pop()[1] != edge.root():
+                    raise self.tampered(f"its first {edge.size:,} entries are not those of a checkpoint")
+
+        compare_roots()
+        async for leaf in leaves:
+            changed = edge.append([leaf])
+            if edge.size % WIDTH == 0:
+                await self._compare(changed, edge.size)
+            compare_roots()
+        await self._compare(edge.tiles, edge.size)
+        if waiting:
+            raise self.tampered(f"it has {edge.size:,} entries, and a checkpoint has {waiting[0][0]:,}")
+
+    async def _compare(self, computed: Mapping[Tile, bytes], size: int) -> None:
+        for tile, hashes in sorted(computed.items()):
+            if (stored := await self.tile(tile, size)) != hashes:
+                at = next(at for at, byte in enumerate(hashes) if stored[at] != byte) // HASH
+                what = key_of(tile) if tile.level else f"entry {tile.number * WIDTH + at}"
+                raise self.tampered(f"{what} does not have its hash")

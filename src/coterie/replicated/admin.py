@@ -1,0 +1,147 @@
+"""The nodes' copies of eventual and causal maps. This query needs no engine, so it works in a partition."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Literal
+
+import msgspec
+
+from coterie._core.kernel import Runtime
+from .merged.block import ReplicationBlock
+from .merged.inspection import ReplicaReport
+from .merged.maps import MergedMap
+from .merged.messenger import Counters
+from coterie._core.gateway.admin.maps import MapSummary, maps
+from coterie._core.gateway.admin.registry import query
+from coterie._core.gateway.admin.text import counted, listed, span
+
+__all__ = ["MapHealth", "Replication", "replication"]
+
+_IN_FLIGHT_S = 2.0
+"""Changes younger than this are on their way, and nothing to report."""
+
+
+class MapCopy(msgspec.Struct, frozen=True):
+    """One node's copy of a map. Causal maps are replicated together, and share all figures but `keys`."""
+
+    node: str
+    keys: int | None
+    """None until it has counted them."""
+    behind: int
+    """How many records of the Log another node has read, and this one has not."""
+    undelivered: int
+    """How many changes it has that the engine lacks."""
+    waiting_s: float
+    """For how long it has not been able to deliver any."""
+
+
+class MapHealth(MapSummary, frozen=True, kw_only=True):
+    """A map with the copies that answer; a strong one has none. The figures are the greatest of a copy."""
+
+    copies: list[MapCopy] = msgspec.field(default_factory=list)
+    keys: int | None = None
+    conflicts: int | None = None
+    """How many keys hold concurrent values of a `Register` or a `MultiValue`."""
+    undelivered: int = 0
+    waiting_s: float = 0
+
+
+class ReplicaNode(msgspec.Struct, frozen=True):
+    """A node that keeps copies. One that is `cut off` from the engine works alone, and gossips."""
+
+    name: str
+    state: Literal["up", "cut off", "unreachable"]
+    problem: str = ""
+    """Why it cannot read or deliver changes."""
+    refusal: str = ""
+    """Why it does not accept changes."""
+    disk_bytes: int | None = None
+    counters: Counters | None = None
+
+
+class Replication(msgspec.Struct, frozen=True):
+    """All maps and the nodes that copy them. The two sentences sum them up."""
+
+    healthy: bool
+    summary: str
+    detail: str
+    maps: list[MapHealth]
+    nodes: list[ReplicaNode]
+
+
+@query("maps copies")
+async def replication(runtime: Runtime, *, count: bool = True) -> Replication:
+    """Return all maps, and whether the engine has their changes. With `count`, nodes count their keys."""
+    summaries, declared = await maps(runtime), runtime.app.declared(MergedMap)
+    if runtime.config.edge or not declared:
+        strong = [_health(each, None, {}) for each in summaries if each.name not in declared]
+        summary = "This app has no map that nodes copy."
+        if runtime.config.edge:
+            summary = "An edge node does not see the replicas; ask in the centre."
+        return Replication(healthy=True, summary=summary, detail="", maps=strong, nodes=[])
+    reports = await runtime.block(ReplicationBlock).reports(with_census=count)
+    healths = [_health(each, declared.get(each.name), reports) for each in summaries]
+    nodes = [_node(name, report) for name, report in reports.items()]
+    if trouble := _trouble(healths, nodes):
+        return Replication(False, *trouble, healths, nodes)
+    if any(copy.behind or copy.undelivered for each in healths for copy in each.copies):
+        return Replication(
+            True, "All copies keep up.", "The latest changes are on their way.", healths, nodes
+        )
+    return Replication(True, "All copies agree with the engine.", "", healths, nodes)
+
+
+def _node(name: str, report: ReplicaReport | None) -> ReplicaNode:
+    if report is None:
+        return ReplicaNode(name, "unreachable")
+    problem = max(each.problem for each in report.logs.values())
+    state: Literal["up", "cut off"] = "cut off" if report.is_cut_off else "up"
+    return ReplicaNode(name, state, problem, report.disk_problem, report.disk_bytes, report.counters)
+
+
+def _health(
+    summary: MapSummary, mapping: MergedMap[Any] | None, reports: Mapping[str, ReplicaReport | None]
+) -> MapHealth:
+    if mapping is None:
+        return MapHealth(**msgspec.structs.asdict(summary))
+    having = {node: each for node, each in reports.items() if each and mapping.log in each.logs}
+    newest, copies = max((each.logs[mapping.log].records for each in having.values()), default=0), []
+    for node, report in having.items():
+        log = report.logs[mapping.log]
+        keys = report.census.keys.get(mapping.name, 0) if report.census else None
+        copies.append(MapCopy(node, keys, newest - log.records, log.undelivered, log.waiting_s))
+    counts = [each.census for each in having.values() if each.census]
+    return MapHealth(
+        **msgspec.structs.asdict(summary),
+        copies=copies,
+        keys=max((each.keys.get(mapping.name, 0) for each in counts), default=None),
+        conflicts=max((each.conflicts.get(mapping.name, 0) for each in counts), default=None),
+        undelivered=max((each.undelivered for each in copies), default=0),
+        waiting_s=max((each.waiting_s for each in copies), default=0),
+    )
+
+
+def _trouble(healths: list[MapHealth], nodes: list[ReplicaNode]) -> tuple[str, str] | None:
+    if all(each.state == "unreachable" for each in nodes):
+        return (
+            "No node answers.",
+            "The engine has the eventual and causal maps, but only a node can show them.",
+        )
+    if refusing := [each for each in nodes if each.refusal]:
+        return f"{refusing[0].name} does not accept changes.", f"The reason: {refusing[0].refusal}."
+    if silent := [each.name for each in nodes if each.state == "unreachable"]:
+        return f"{listed(silent)} cannot be reached.", "Changes that wait there are not counted here."
+    if cut := [each.name for each in nodes if each.state == "cut off"]:
+        detail = "Writes still work, and spread by gossip. Keep the disks until the engine has them."
+        return f"{listed(cut)} cannot reach the engine.", detail
+    waiting_s, name, node, count = max(
+        ((c.waiting_s, m.name, c.node, c.undelivered) for m in healths for c in m.copies),
+        default=(0, "", "", 0),
+    )
+    if waiting_s >= _IN_FLIGHT_S:
+        return (
+            f"{node} has waited {span(waiting_s)} for the engine.",
+            f"It holds {counted(count, 'change')} of {name}.",
+        )
+    return None

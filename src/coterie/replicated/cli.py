@@ -1,0 +1,153 @@
+"""`coterie maps copies` and `coterie maps edges`: all maps of an app, and how their copies are doing."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import time
+
+import click
+import msgspec
+from rich.filesize import decimal
+
+from .edge.registry import EdgeRecord
+from coterie.errors import Unavailable
+from .edge.admin import edges
+from coterie._core.gateway.admin.registry import find
+from .admin import MapHealth, Replication, replication
+from coterie._core.gateway.admin.text import span
+from coterie._core.node import App, NodeConfig, connect
+from .merged.block import ReplicationBlock
+from .merged.directories import remembered_nodes, replicas_directory
+from .merged.maps import MergedMap
+from .merged.messenger import Contact
+from coterie._core.cli.generator import Generated, Program, command, view
+from coterie._core.cli.options import run_async
+from coterie._core.cli.output import Cell, echo, note, on_terminal, print_json, print_rows, visible
+
+__all__ = ["list_copies", "list_edges"]
+
+_MAX_EDGES = 20
+
+
+@command("maps copies")
+def list_copies(program: Program, name: str | None = None) -> None:
+    """Show the nodes that copy maps and whether the engine has their changes, or each copy of the map NAME.
+
+    "undelivered" counts the changes that a node has and the engine lacks, and "behind" the records that it
+    has yet to read. "conflicts" counts keys with concurrent values.
+
+    Examples:
+        coterie maps copies shop.py
+        coterie maps copies shop.py carts                # each copy of one map
+        coterie maps copies shop.py --json | jq .healthy
+    """
+    app, config, target = program.app, program.config, program.target
+    try:
+        found, far = program.run(lambda runtime: asyncio.gather(replication(runtime), edges(runtime)))
+    except Unavailable as error:
+        if not (known := remembered_nodes(replicas_directory(app.name, config))):
+            raise
+        note(f"{error.message}; asking the nodes that the replicas on this machine know")
+        found, far = run_async(_without_engine(app, config, known)), []
+    if name is not None:
+        found = msgspec.structs.replace(
+            found, maps=[find("map", name, {each.name: each for each in found.maps})]
+        )
+    if program.json:
+        print_json({**msgspec.structs.asdict(found), "edges": far})
+        return
+    _print_maps(found.maps)
+    if found.nodes:
+        _print_nodes(found, found.maps[0] if name else None)
+    if far := [each for each in far if name in {None, *(part.partition("=")[0] for part in each.sync)}]:
+        _print_edges(far[:_MAX_EDGES])
+        if len(far) > _MAX_EDGES:
+            echo(f"and {len(far) - _MAX_EDGES:,} more: coterie maps edges {target}")
+    summary = click.style(visible(found.summary), fg="green" if found.healthy else "yellow", bold=True)
+    echo(f"{summary}\n{visible(found.detail)}".rstrip())
+
+
+async def _without_engine(app: App, config: NodeConfig, nodes: list[Contact]) -> Replication:
+    """Ask `nodes` and their peers, since the engine is beyond the partition."""
+    bare = App(app.name)
+    bare.features |= app.features & {"replication", "sessions"}
+    for each in app.declared(MergedMap).values():
+        bare.declare("map", each)
+    async with connect(
+        bare, config=dataclasses.replace(config, engine="memory:", store="", events="")
+    ) as here:
+        here.runtime.block(ReplicationBlock).contacts += nodes
+        return await replication(here.runtime)
+
+
+def _number(number: int | None, style: str = "") -> Cell:
+    return ("?", "dim") if number is None else (f"{number:,}", style if number else "")
+
+
+def _lag(seconds: float) -> Cell:
+    return (span(seconds), "yellow") if seconds else "-"
+
+
+def _print(rows: list[dict[str, Cell]]) -> None:
+    """Print a table without the columns that are empty in all rows."""
+    used = {name for row in rows for name, cell in row.items() if cell}
+    print_rows({name: cell for name, cell in row.items() if name in used} for row in rows)
+    if rows and not on_terminal():  # There, a table has a margin of its own.
+        echo("")
+
+
+def _print_maps(maps: list[MapHealth]) -> None:
+    rows = []
+    for each in maps:
+        row: dict[str, Cell] = {
+            "map": (each.name, "bold"),
+            "consistency": each.consistency,
+            "copies": ("-", "dim"),
+        }
+        if each.consistency in {"eventual", "causal"}:
+            row |= {
+                "copies": _number(len(each.copies)),
+                "keys": _number(each.keys),
+                "undelivered": _number(each.undelivered, "yellow"),
+                "waiting": _lag(each.waiting_s),
+                "conflicts": _number(each.conflicts, "yellow"),
+            }
+        rows.append(row)
+    _print(rows)
+
+
+def _print_nodes(found: Replication, chosen: MapHealth | None) -> None:
+    rows = []
+    for node in found.nodes:
+        row: dict[str, Cell] = {"node": (node.name, "bold"), "state": node.state}
+        if chosen and (copy := next((each for each in chosen.copies if each.node == node.name), None)):
+            row |= {
+                "keys": _number(copy.keys),
+                "behind": _number(copy.behind, "yellow"),
+                "undelivered": _number(copy.undelivered, "yellow"),
+                "waiting": _lag(copy.waiting_s),
+            }
+            if chosen.consistency == "causal" and node.counters:
+                row["sessions refused"] = _number(node.counters.sessions_refused, "yellow")
+        problem = node.refusal or node.problem
+        disk = "" if chosen or node.disk_bytes is None else decimal(node.disk_bytes)
+        rows.append(row | {"disk": disk, "problem": problem and (problem, "red")})
+    _print(rows)
+
+
+def _print_edges(found: list[EdgeRecord], _: object = None) -> None:
+    """Print a table of edges, and what the centre has refused them."""
+    rows = []
+    for each in found:
+        state = f"on {each.node}" if each.connected else f"away {span(time.time() - each.seen_at)}"
+        access = {"principal": each.principal, "expires": each.expires or None, "syncs": list(each.sync)}
+        traffic = {"bytes_up": each.bytes_sent, "bytes_down": each.bytes_received}
+        rows.append({"edge": each.name, "state": state, **access, **traffic})
+    print_rows(rows, "No edge node has connected.")
+    for each in found:
+        if each.problem:
+            echo(f"warning: {each.name}: {each.problem}")
+
+
+list_edges: Generated = view(edges)(_print_edges)

@@ -1,0 +1,127 @@
+"""Types that hold one value: `Register`, `MultiValue` and `Flag`."""
+
+from __future__ import annotations
+
+from typing import Any, Generic, TypeVar
+
+from coterie.errors import InvalidArgument
+from . import paths
+from .kinds import Kind, Mergeable
+from .paths import STAMP_BYTES
+
+__all__ = ["Flag", "MultiValue", "Register"]
+
+T = TypeVar("T")
+
+
+class Register(Mergeable, Generic[T]):
+    """One value, of which the last writer wins.
+
+    A write always replaces the writes that its node has seen, whatever the clocks say. Clocks only choose
+    among concurrent writes, and the others are lost. `MultiValue` keeps them all.
+    """
+
+    __slots__ = ()
+    _tag = paths.REGISTER
+
+    @property
+    def value(self) -> T | None:
+        """The value, or None if it is not set."""
+        contents = [entry[3] for entry in self._entries.at(self._kind.path)]
+        return self._decode(max(contents)[STAMP_BYTES:]) if contents else None
+
+    def set(self, value: T) -> None:
+        """Replace the value; raise `InvalidArgument` if it is of another type."""
+        draft = self._draft()
+        stamp = max(int(draft.now_s * 1000), 0).to_bytes(STAMP_BYTES)
+        draft.put(self._kind.path, stamp + self._kind.encode(value))
+
+    def clear(self) -> None:
+        """Unset the value. A concurrent `set` wins."""
+        self._draft().put(self._kind.path, None)
+
+    @classmethod
+    def _plain_type(cls, kind: Kind[Any]) -> Any:
+        return kind.codec.type | None
+
+    def _assign(self, plain: Any) -> None:
+        if plain is None:
+            self.clear()
+        else:
+            self.set(plain)
+
+    def _check(self) -> None:
+        for entry in self._own():  # A write that loses now wins if the winner is cleared.
+            self._kind.decode(entry[3][STAMP_BYTES:])
+
+    def _plain(self) -> T | None:
+        return self.value
+
+
+class MultiValue(Mergeable, Generic[T]):
+    """A register that keeps all concurrent writes, until a later write resolves the conflict."""
+
+    __slots__ = ()
+    _tag = paths.MULTI_VALUE
+
+    @property
+    def values(self) -> list[T]:
+        """The distinct concurrent values, in the same order on every node; empty if none is set."""
+        return [self._decode(content) for content in sorted({entry[3] for entry in self._own()})]
+
+    def set(self, value: T) -> None:
+        """Replace all values that this node has seen; raise `InvalidArgument` for another type."""
+        self._draft().put(self._kind.path, self._kind.encode(value))
+
+    def clear(self) -> None:
+        """Remove all values that this node has seen."""
+        self._draft().put(self._kind.path, None)
+
+    def _assign(self, plain: Any) -> None:
+        self.set(plain)
+
+    def _copy(self, other: Any) -> None:
+        if len(other.values) > 1:
+            raise InvalidArgument(
+                "a MultiValue with a conflict cannot be copied", hint="choose one of its values"
+            )
+        self._draft().put(self._kind.path, self._kind.encode(other.values[0]) if other else None)
+
+    def _restore(self, plain: Any) -> None:
+        for at, value in enumerate(plain):
+            self._draft().put(self._kind.path + b"%d" % at, self._kind.encode(value))
+
+    def _plain(self) -> list[T]:
+        return self.values
+
+
+class Flag(Mergeable):
+    """A boolean that starts off. If one node enables it while another disables it, it is on."""
+
+    __slots__ = ()
+    _tag = paths.FLAG
+
+    @property
+    def on(self) -> bool:
+        """Whether the flag is on."""
+        return bool(self._own())
+
+    def enable(self) -> None:
+        """Turn the flag on."""
+        self._draft().put(self._kind.path, b"")
+
+    def disable(self) -> None:
+        """Turn the flag off."""
+        self._draft().put(self._kind.path, None)
+
+    @classmethod
+    def _plain_type(cls, kind: Kind[Any]) -> Any:
+        return bool
+
+    def _assign(self, plain: Any) -> None:
+        if not isinstance(plain, bool):
+            raise InvalidArgument(f"a Flag is True or False, not {plain!r}")
+        self._draft().put(self._kind.path, b"" if plain else None)
+
+    def _plain(self) -> bool:
+        return self.on

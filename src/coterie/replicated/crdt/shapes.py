@@ -1,0 +1,92 @@
+"""What nodes compare to find out whether they declare compatible types for a map."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+from msgspec import inspect
+
+from coterie._core.ports.codec import fields_of
+from coterie._core.ports.codec.descriptions import LISTS
+from .kinds import Kind
+
+__all__ = ["Shape", "mismatch", "shape_of", "with_fields_of"]
+
+_MAX_DEPTH = 6
+_RECORD = ("Record",)
+
+
+class Shape(msgspec.Struct, frozen=True, array_like=True):
+    """A type, or a type within one."""
+
+    forms: tuple[str, ...]
+    """What a value may be, such as `Counter`, `int` or `object`. Empty for `Any`."""
+    required: bool = False
+    inside: dict[str, Shape] = {}
+    """Its fields, as `.name`, and its elements, as `[]`."""
+
+
+def shape_of(kind: Kind[Any]) -> Shape:
+    """Return the shape of a type."""
+    if not kind.fields:
+        base = next(cls for cls in kind.cls.__mro__ if "_tag" in vars(cls))
+        return Shape((Kind(base).name,), inside={"[]": _of_element(kind.codec.info, ())})
+    return Shape(_RECORD, inside={f".{name}": shape_of(field) for name, field in kind.fields.items()})
+
+
+def with_fields_of(shape: Shape, other: Shape) -> Shape:
+    """Return `shape` with the fields of records that only `other` has. A replica keeps their data too."""
+    if not shape.forms == other.forms == _RECORD:
+        return shape
+    own = {name: with_fields_of(each, other.inside.get(name, each)) for name, each in shape.inside.items()}
+    return Shape(_RECORD, inside=other.inside | own)
+
+
+def _of_element(info: Any, above: tuple[int, ...], *, required: bool = False) -> Shape:
+    info = info.type if isinstance(info, inspect.Metadata) else info
+    if isinstance(info, inspect.AnyType) or id(info) in above or len(above) == _MAX_DEPTH:
+        return Shape((), required)
+    above += (id(info),)
+    if isinstance(info, inspect.UnionType):
+        choices = [_of_element(each, above) for each in info.types]
+        forms = tuple(sorted({form for each in choices for form in each.forms}))
+        nested = [each.inside for each in choices if each.inside]
+        return Shape(forms, required, nested[0] if len(nested) == 1 else {})
+    if isinstance(info, inspect.EnumType | inspect.LiteralType):
+        values = info.values if isinstance(info, inspect.LiteralType) else [each.value for each in info.cls]
+        return Shape(tuple(sorted({_form(value) for value in values})), required)
+    if fields := fields_of(info):
+        inside = {f".{f.encode_name}": _of_element(f.type, above, required=f.required) for f in fields}
+        return Shape(("object",), required, inside)
+    if isinstance(info, LISTS):
+        return Shape(("list",), required, {"[]": _of_element(info.item_type, above)})
+    if isinstance(info, inspect.DictType):
+        return Shape(("dict",), required, {"[]": _of_element(info.value_type, above)})
+    items = enumerate(getattr(info, "item_types", ()))
+    return Shape(
+        (_form(info),), required, {f"[{n}]": _of_element(tp, above, required=True) for n, tp in items}
+    )
+
+
+def _form(value: object) -> str:
+    return type(value).__name__.removesuffix("Type").lower()
+
+
+def mismatch(here: Shape, there: Shape, where: str = "value") -> str:
+    """Return why two types cannot share a map, or "" if they can.
+
+    They can if they differ only in fields of records, in fields of elements that have defaults, and in
+    alternatives that one adds to a union or an enum.
+    """
+    ours, theirs = set(here.forms), set(there.forms)
+    if not (ours <= theirs or theirs <= ours):
+        return f"`{where}` is {' | '.join(here.forms)} here, but {' | '.join(there.forms)} there"
+    for name, part in (here.inside | there.inside).items() if here.inside and there.inside else ():
+        if name in here.inside and name in there.inside:
+            if found := mismatch(here.inside[name], there.inside[name], where + name):
+                return found
+        elif part.required:
+            side = "here" if name in here.inside else "there"
+            return f"`{where}{name}` exists only {side}, and has no default"
+    return ""

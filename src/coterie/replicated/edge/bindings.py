@@ -1,0 +1,214 @@
+"""What the handles of a program lead to on an edge."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from contextlib import closing
+from typing import Any, NoReturn, Self, TypeVar
+
+from coterie.errors import CoterieError, DeadlineExceeded, InvalidArgument, Outcome, TooLarge, Unavailable, Unsupported
+from coterie._core.kernel import Operations, Runtime
+from coterie._core.kernel.membership import Endpoint
+from coterie._core.ports.context import Metadata
+from coterie._core.ports.store import Commit, Entry, Page, StoreGuarantees, validate_commit, validate_key
+from coterie._core.ports.wire import Failure
+from ..crdt import Delta, Dot, Entries
+from ..merged.changes import Mutator
+from ..merged.durable import Durable
+from ..merged.local import Feed, Row, Written, patience_s, scan
+from ..merged.maps import MergedMap
+from ..merged.skew import CheckedClock
+from .client import Edge
+from .disk import Disk, check_syncable
+from .protocol import (
+    ENTRY_BYTES,
+    MAX_CALLS,
+    MAX_UPDATE_ENTRIES,
+    Read,
+    Request,
+    Scan,
+    Write,
+)
+
+__all__ = ["CentreRoute", "CentreStore", "EdgeAccess", "centre_only"]
+
+T = TypeVar("T")
+
+_MAX_UPDATE_BYTES = 512 * 1024
+"""With what else an upload has, it fits into a record of the centre's Log."""
+
+
+def centre_only(what: str) -> Unsupported:
+    """Return the error for what needs the centre's engine. A lock that held on one edge would be a trap."""
+    return Unsupported(
+        f"an edge node cannot use {what}",
+        hint="write to an eventual map, and let the centre watch it; `this_edge()` tells where code runs",
+    )
+
+
+class CentreOnly:
+    """Offers a part of a port, and refuses the rest."""
+
+    def __init__(self, what: str) -> None:
+        self._what = what
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(name) if name.startswith("__") else centre_only(self._what)
+
+
+class EdgeAccess:
+    """The binding of eventual maps, in place of `Access`. `fresh` and `durable` sync with the centre."""
+
+    has_outbox = False
+
+    def __init__(self, runtime: Runtime, disk: Disk, edge: Edge) -> None:
+        self.operations: Operations = runtime.operations
+        self.clock: CheckedClock = disk.clock
+        self._disk, self._edge = disk, edge
+
+    def _log(self, mapping: MergedMap[Any], stored: str) -> Durable:
+        key, prefixes = stored.partition("/")[2], self._edge.prefixes.get(mapping.name, ())
+        if not key.startswith(prefixes):  # An empty value would be a wrong answer.
+            check_syncable(mapping)
+            raise InvalidArgument(
+                f"this edge does not sync {f'{key!r} of' if key else 'all of'} the map {mapping.name!r}",
+                hint=f"its prefixes are: {', '.join(prefixes) or 'none'}; add one with --sync",
+            )
+        return self._disk.copies[mapping.name].log
+
+    async def _sync(self, outcome: Outcome) -> None:
+        try:
+            await self._edge.sync(timeout_s=patience_s())
+        except CoterieError as error:
+            raise type(error)(error.message, hint=error.hint, outcome=outcome) from None
+
+    async def read(self, mapping: MergedMap[Any], key: str, *, fresh: bool) -> Entries:
+        log = self._log(mapping, key)
+        if fresh:
+            await self._sync(Outcome.NOT_APPLIED)
+        return log.view.get(key)
+
+    async def write(self, mapping: MergedMap[Any], key: str, mutate: Mutator, *, durable: bool) -> Written:
+        def bounded(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+            delta, entries = mutate(entries, dot)
+            added = [change for change in (delta.changes if delta else ()) if change[2] is not None]
+            size = sum(
+                (len(path) + ENTRY_BYTES) * (1 + len(old)) + len(new or b"") for path, old, new in added
+            )
+            if size > _MAX_UPDATE_BYTES or sum(len(old) or 1 for _, old, _ in added) > MAX_UPDATE_ENTRIES:
+                raise TooLarge(f"an update of {key!r} is too large to upload", hint="split it into several")
+            return delta, entries
+
+        await self.read(mapping, key, fresh=durable)
+        if self._disk.stopping:
+            raise Unavailable("the edge is shutting down", outcome=Outcome.NOT_APPLIED)
+        written = await self._log(mapping, key).write(key, bounded)
+        if durable:
+            await self._sync(Outcome.UNKNOWN)
+        return written
+
+    async def scan(self, mapping: MergedMap[Any], prefix: str, *, fresh: bool) -> AsyncGenerator[Row, None]:
+        await self.read(mapping, prefix, fresh=fresh)
+        async for row in scan(self._log(mapping, prefix), prefix):
+            yield row
+
+    async def watch(self, mapping: MergedMap[Any], prefix: str) -> AsyncGenerator[Row | None, None]:
+        with closing(Feed(self._log(mapping, prefix), prefix)) as feed:
+            async for row in self.scan(mapping, prefix, fresh=False):
+                yield row
+            yield None
+            while (rows := await feed.poll()) is not None:
+                for row in rows:
+                    yield row
+
+
+class CentreRoute(CentreOnly):
+    """The directory, the channels and the only channel of a `ServiceBinding` that calls the centre."""
+
+    def __init__(self, edge: Edge, services: Iterable[str]) -> None:
+        super().__init__("the centre's streaming methods")
+        self.serving: Mapping[str, Sequence[Endpoint]] = dict.fromkeys(
+            services, (Endpoint("centre", "centre"),)
+        )
+        self._edge = edge
+        self._room = asyncio.Semaphore(MAX_CALLS)
+
+    async def wait_changed(self) -> None:
+        await asyncio.Event().wait()
+
+    def __getitem__(self, address: str) -> Self:
+        return self
+
+    def within(self, session: object, address: str) -> Self:
+        return self
+
+    async def request(
+        self, target: str, body: bytes, *, timeout_s: float, metadata: Metadata | None
+    ) -> bytes:
+        sent, outcome = metadata or Metadata(), Outcome.NOT_APPLIED
+        if (who := sent.principal) is not None:
+            raise Unsupported(
+                f"an edge node cannot call the centre for {who}: the call would have the edge's own rights",
+                hint="if that is what you want, call within `with acting_as(None):`",
+            )
+        told = Metadata(sent.trace, sent.idempotency_key)
+        time = asyncio.get_running_loop().time
+        try:
+            async with asyncio.timeout_at(until := time() + timeout_s), self._room:
+                left_s, outcome = max(until - time(), 0.001), Outcome.UNKNOWN
+                return await self._edge.connection().call(target, body, left_s, told)
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"the centre did not answer in {timeout_s:.3g} s", outcome=outcome
+            ) from None
+        except Unavailable as error:
+            if error.outcome is Outcome.UNKNOWN:
+                raise
+            # A refusal opens no circuit breaker, which would stay open after the edge has reconnected.
+            hint = "try again later; or run the service on the edge, with --local-services"
+            raise Failure(error.code, error.message, hint=hint, outcome=error.outcome, refused=True) from None
+
+
+class CentreStore(CentreOnly):
+    """The part of a `Store` that one strong map needs for operations on single keys, and for scans."""
+
+    def __init__(self, runtime: Runtime, edge: Edge, name: str) -> None:
+        super().__init__(f"watches or caches of the strong map {name!r}")
+        self.guarantees: StoreGuarantees = runtime.ports.store.guarantees
+        self.prefix: str = f"{runtime.app.name}/map/{name}/"
+        self._edge, self._name = edge, name
+
+    async def _ask(self, request: Request, tp: type[T]) -> T:
+        wait_s = patience_s()
+        try:
+            async with asyncio.timeout(wait_s):
+                return await self._edge.connection().ask(request, tp)
+        except TimeoutError:
+            outcome = Outcome.UNKNOWN if isinstance(request, Write) else Outcome.NOT_APPLIED
+            raise Unavailable(f"the centre did not answer in {wait_s:.3g} s", outcome=outcome) from None
+
+    async def get(self, key: str) -> Entry | None:
+        validate_key(key, self.guarantees.max_key_bytes)
+        found: Any = Entry | None
+        return await self._ask(Read(self._name, key.removeprefix(self.prefix)), found)
+
+    async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:
+        validate_key(prefix, self.guarantees.max_key_bytes)
+        return await self._ask(Scan(self._name, prefix.removeprefix(self.prefix), after, limit), Page)
+
+    async def commit(self, commit: Commit) -> int:
+        validate_commit(commit, self.guarantees)
+        key, *others = {
+            *commit.deletes,
+            *(put.key for put in commit.puts),
+            *(each.key for each in commit.checks),
+        }
+        if others or commit.fences or not (commit.puts or commit.deletes):
+            raise Unsupported(
+                f"an edge node changes one key of the strong map {self._name!r} at a time",
+                hint="that rules out fences, and writes within idempotent methods",
+            )
+        value = commit.puts[0].value if commit.puts else None
+        expect = commit.checks[0].version if commit.checks else None
+        return await self._ask(Write(self._name, key.removeprefix(self.prefix), value, expect), int)

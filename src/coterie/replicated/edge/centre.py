@@ -1,0 +1,88 @@
+"""`Centre`: what the sessions of all edges on one centre node share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from coterie.errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
+from coterie._core.kernel import Runtime
+from coterie._core.ports.context import Principal
+from ..merged.block import ReplicationBlock
+from ..merged.maps import MergedMap
+from coterie._core.state.strong import StrongMap
+from .disk import check_syncable
+from .feeds import Feeds
+from .protocol import Traffic
+from .quotas import Throttle
+from .registry import EdgeRecord, Registry
+
+__all__ = ["Centre"]
+
+_MAX_UNSAVED = 20_000
+
+
+class Centre:
+    """The maps that this node serves to edges, and its accounts of them. Raises `InvalidConfiguration`."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self.runtime: Runtime = runtime
+        self.serving: bool = False
+        names, app = runtime.config.edge_maps.replace(",", " ").split(), runtime.app
+        declared: dict[str, Any] = {**app.declared(MergedMap), **app.declared(StrongMap)}
+        for name in names:
+            if name not in declared:
+                hint = f"there are: {', '.join(declared) or 'none'}"
+                raise InvalidConfiguration(f"edge_maps: the app declares no map {name!r}", hint=hint)
+            check_syncable(declared[name])
+        self.merged: dict[str, MergedMap[Any]] = {
+            n: m for n, m in app.declared(MergedMap).items() if n in names
+        }
+        self.strong: dict[str, StrongMap[Any]] = {
+            n: m for n, m in app.declared(StrongMap).items() if n in names
+        }
+        self.registry: Registry = Registry(runtime)
+        self.traffic: Traffic = Traffic()
+        self.throttles: defaultdict[tuple[str, ...], Throttle] = defaultdict(
+            partial(Throttle, runtime.ports.clock.monotonic)
+        )
+        """By identity. They outlive connections, so that reconnecting gains nothing."""
+        self._feeds: dict[str, Feeds] = {}
+        self._unsaved = asyncio.Queue[tuple[EdgeRecord, Principal | None, int]](_MAX_UNSAVED)
+
+    def check_serving(self) -> None:
+        """Raise `Unavailable` unless the node takes new work."""
+        if not self.serving:
+            raise Unavailable("the node is starting or shutting down", outcome=Outcome.NOT_APPLIED)
+
+    def feeds(self, name: str) -> Feeds:
+        """Return the feeds of a map. Raises `Unavailable` if this node has never read it from the engine."""
+        follower = self.runtime.block(ReplicationBlock).followers[name]
+        if not follower.replica.logged.generation:
+            raise Unavailable(f"{self.runtime.name} has not reached its engine yet")
+        if name not in self._feeds or not self._feeds[name].is_current:
+            self._feeds[name] = Feeds(follower)
+        return self._feeds[name]
+
+    async def stored_bytes(self, who: Principal) -> int:
+        """Return about how much memory the entries take that `who` has uploaded, through whichever node."""
+        total = 0
+        for name in self.merged:
+            usage = await self.feeds(name).usage.by_writer()
+            writers = await self.registry.writers_of(who, usage.keys())
+            total += sum(usage[each] for each in writers)
+        return total
+
+    def remember(self, record: EdgeRecord, who: Principal | None, limit: int) -> None:
+        """Like `Registry.remember`, but later. Only reports use records, so no sync waits for the Store."""
+        if not self._unsaved.full():
+            self._unsaved.put_nowait((record, who, limit))
+
+    async def keep_saving(self) -> None:
+        """Store what `remember` is given."""
+        while True:
+            with suppress(CoterieError):
+                await self.registry.remember(*await self._unsaved.get())

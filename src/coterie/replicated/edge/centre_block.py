@@ -1,0 +1,98 @@
+"""What lets a node serve edges. It runs if `edge_maps` is set."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Generator, Iterable, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from coterie.errors import Overloaded
+from coterie._core.kernel import Block, Runtime
+from coterie._core.kernel.telemetry import Family
+from coterie._core.ports.background import Background
+from .centre import Centre
+from .registry import EDGES
+from .session import EdgeSession
+
+__all__ = ["CentreBlock"]
+
+MAX_PER_PRINCIPAL = 8
+
+
+class CentreBlock(Block):
+    """Holds a session for each connected edge, and nothing for the others."""
+
+    name = "edges"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.centre: Centre = Centre(runtime)
+        self._sessions: dict[EdgeSession, Callable[[], None]] = {}
+        self._per_principal = Counter[str]()
+        self._background = Background(runtime.ports.entropy.random, longest_pause_s=60.0)
+        EDGES.answer(runtime, lambda _: [each.record for each in self._sessions if each.record.name])
+
+    @contextmanager
+    def admit(self, session: EdgeSession, end: Callable[[], None], limit: int) -> Generator[None, None, None]:
+        """Make room for one of at most `limit` edges. `end` is called when the node shuts down."""
+        who, principal = session.who, session.record.principal
+        self.centre.check_serving()
+        if len(self._sessions) >= limit:
+            raise Overloaded(
+                f"{limit} edges are connected, which is the limit", hint="raise [gateway] max_edges"
+            )
+        if who is not None and self._per_principal[principal] >= MAX_PER_PRINCIPAL:
+            raise Overloaded(
+                f"{who} has {MAX_PER_PRINCIPAL} connections", hint="give each edge its own credential"
+            )
+        self._sessions[session] = end
+        self._per_principal[principal] += 1
+        try:
+            yield
+        finally:
+            del self._sessions[session]
+            self._per_principal[principal] -= 1
+            if not self._per_principal[principal]:
+                del self._per_principal[principal]
+            session.remember()
+
+    async def run(self) -> None:
+        self.centre.serving = True
+        self._background.run("recording edges", self.centre.keep_saving)
+        self._background.every("forgetting edges", 86400, self._sweep)
+
+    async def _sweep(self) -> None:
+        connected = {each.who.identity for each in self._sessions if each.who}
+        for identity in self.centre.throttles.keys() - connected:
+            del self.centre.throttles[identity]
+        await self.centre.registry.sweep()
+
+    async def retire(self) -> None:
+        """Send the edges to other nodes, except those that wait for calls."""
+        self.centre.serving = False
+        for session, end in self._sessions.items():
+            if not session.calls:
+                end()
+
+    async def drain(self, timeout_s: float) -> None:
+        if calls := [call for each in self._sessions for call in each.calls]:
+            await asyncio.wait(calls, timeout=timeout_s)
+        await self.leave()
+
+    async def leave(self) -> None:
+        self.centre.serving = False
+        for end in self._sessions.values():
+            end()
+
+    async def close(self) -> None:
+        await self.leave()
+        await self._background.stop()
+
+    def status(self) -> Mapping[str, Any]:
+        sent, received = self.centre.traffic.sent, self.centre.traffic.received
+        return {"connected": len(self._sessions), "bytes_sent": sent, "bytes_received": received}
+
+    def collect(self) -> Iterable[Family]:
+        return self.centre.traffic.families(connections=len(self._sessions))

@@ -1,0 +1,105 @@
+"""What a centre node checks before it believes an edge. No I/O."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from typing import Any, TypeVar
+
+import msgspec
+
+from coterie.errors import CorruptData, InvalidConfiguration, PermissionDenied, ProtocolError, TooLarge
+from coterie.access.rules import Action
+from coterie._core.ports.context import current
+from coterie.access.permissions import Permissions
+from ..crdt import Entries, Kind, paths
+from ..merged.maps import MAX_KEY_BYTES
+from ..merged.patches import Patch, Spans
+from .protocol import MAX_UPDATE_ENTRIES
+
+__all__ = ["admit", "check_kind", "check_upload", "check_value", "served"]
+
+T = TypeVar("T")
+
+MAX_VALUE_BYTES = 8 * 1024 * 1024
+"""A key must fit into one message between centre nodes."""
+_TYPES = {
+    paths.ADD_WINS,
+    paths.REMOVE_WINS,
+    paths.FLAG,
+    paths.REGISTER,
+    paths.MULTI_VALUE,
+    paths.COUNTER,
+    paths.DEADLINE,
+}
+"""Nobody could delete an entry of an unknown type."""
+_skip_value = msgspec.msgpack.Decoder(msgspec.Raw).decode
+
+
+def served(maps: Mapping[str, T], name: str) -> T:
+    """Return the map `name`, or raise `PermissionDenied`."""
+    if name not in maps:
+        hint = "add it to --edge-maps there, and declare it with the same consistency on both sides"
+        raise PermissionDenied(f"the centre does not serve the map {name!r} to edges", hint=hint)
+    return maps[name]
+
+
+def admit(action: Action, target: str) -> None:
+    """Raise `PermissionDenied` unless a rule opens `target`. The app itself needs no rule."""
+    if (who := current().principal) is not None:
+        current().bindings[Permissions].check(who, action, target)
+
+
+def check_kind(name: str, ours: Mapping[str, str], theirs: Mapping[str, str]) -> None:
+    """Raise `InvalidConfiguration` if the edge declares another mergeable type for a field."""
+    for field in ours.keys() & theirs.keys():
+        if ours[field].partition("[")[0] != theirs[field].partition("[")[0]:
+            where = f"{name}.{field}".rstrip(".")
+            raise InvalidConfiguration(
+                f"{where} is {ours[field]} in the centre, but {theirs[field]:.80} on the edge",
+                hint="run a version of the program that declares the same type",
+            )
+
+
+def check_upload(
+    patches: list[Patch], spans: Spans, prefixes: tuple[str, ...], seen: Mapping[int, int]
+) -> None:
+    """Raise `ProtocolError` or `TooLarge` for an upload that no honest edge sends."""
+    if sum(len(each.added) + len(each.removed) for each in patches) > 4 * MAX_UPDATE_ENTRIES:
+        raise TooLarge(f"an upload has more than {4 * MAX_UPDATE_ENTRIES:,} entries")
+    for writer, (after, last) in spans.items():
+        if after > seen.get(writer, 0) or last <= after:
+            raise ProtocolError("an upload leaves a gap in the numbers of its writer")
+    if len({patch.key for patch in patches}) < len(patches):
+        raise ProtocolError("an upload names a key twice")
+    for patch in patches:
+        if not patch.key.startswith(prefixes):
+            raise ProtocolError("an upload has a key that the edge does not subscribe to")
+        own = {e[:3] for e in patch.added if e[1] in spans and spans[e[1]][0] < e[2] <= spans[e[1]][1]}
+        if len(own) < len(patch.added):
+            raise ProtocolError("an upload has an entry that the edge has not written")
+
+
+def check_value(kind: Kind[Any], key: str, patch: Patch, before: Entries) -> None:
+    """Raise `CorruptData` unless every node can read and delete what a patch adds. Unknown fields pass."""
+    if not 0 < len(key.encode()) <= MAX_KEY_BYTES:
+        raise CorruptData(f"its key must have 1 to {MAX_KEY_BYTES:,} bytes")
+    if not all(paths.head(entry[0])[-1:] in _TYPES for entry in patch.added):
+        raise CorruptData("it holds an unknown type")
+    if patch.added and len(patch.applied_to(before).encode()) > MAX_VALUE_BYTES:
+        raise CorruptData(f"it has more than {MAX_VALUE_BYTES:,} bytes")
+    kind.check(Entries.of(patch.added))
+    for path, _, _, content in patch.added:
+        head = paths.head(path)
+        _check_depth(path[len(head) :])
+        _check_depth(content[paths.STAMP_BYTES :] if head.endswith(paths.REGISTER) else content)
+
+
+def _check_depth(encoded: bytes) -> None:
+    """Leave a margin: a value that only just decodes here would fail on a deeper stack, as in a rebuild."""
+    margin = sys.getrecursionlimit() // 2
+    if len(encoded) > margin // 2:
+        try:
+            _skip_value(b"\x91" * margin + encoded)  # Each byte opens an array of one element.
+        except RecursionError:
+            raise CorruptData("it is nested too deeply") from None

@@ -1,0 +1,282 @@
+"""`Edge`: keeps an edge node in sync with the centre, whenever it can reach it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import socket
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from coterie.errors import Conflict, CoterieError, InvalidArgument, Outcome, PermissionDenied, Unavailable
+from coterie._core.kernel import Runtime
+from coterie._core.ports.background import Background, backoff_s, wait_at_most
+from coterie._core.ports.context import current
+from coterie._core.ports.repeats import Repeats
+from ..crdt import VersionVector
+from ..merged.maps import MergedMap
+from .connection import CentreConnection, connect
+from .copy import Copy
+from .disk import Disk
+from .protocol import (
+    HEARTBEAT_S,
+    Exchange,
+    Hello,
+    Park,
+    Ping,
+    Resume,
+    Subscribed,
+    Traffic,
+    Welcome,
+    printable,
+)
+
+__all__ = ["Edge", "EdgeStatus", "this_edge"]
+
+_log = logging.getLogger("coterie.edge")
+_START_S = 2.0
+_GATHER_S = 0.02
+"""Changes within this time share a message."""
+_MAX_PAUSE_S = 30.0
+"""Pauses grow to this over about ten minutes, so that a short outage ends quickly."""
+_RETRY_REFUSED_S = 300.0
+PATIENCE_S = 60.0
+"""How long an edge looks for a node that has all it has seen. The only such node may be gone for good."""
+
+
+class EdgeStatus(msgspec.Struct, frozen=True):
+    """The state of an edge. Bytes are those of its messages since its start, without TLS and framing."""
+
+    centre: str
+    """The name of the node that it is connected to; empty while it is offline."""
+    pending_keys: int
+    """How many keys have changes that the centre lacks."""
+    synced_at: float | None
+    """When it last had nothing left to send or receive, in seconds since 1970."""
+    bytes_sent: int
+    bytes_received: int
+    problem: str
+
+
+def this_edge() -> Edge | None:
+    """Return the edge that the running code is on, or None in the centre."""
+    return current().bindings.get(Edge)
+
+
+class Edge:
+    """An edge node's link to the centre. Programs get it from `this_edge()`."""
+
+    def __init__(self, runtime: Runtime, disk: Disk) -> None:
+        self.name: str = runtime.config.name or socket.gethostname()[:64]
+        self.prefixes: Mapping[str, tuple[str, ...]] = {
+            name: each.subscribed for name, each in disk.copies.items()
+        }
+        """The prefixes that it subscribes to, by the name of the map."""
+        self._runtime, self._disk = runtime, disk
+        self._background = Background(runtime.ports.entropy.random, longest_pause_s=_MAX_PAUSE_S)
+        self._task: asyncio.Task[None] | None = None
+        self._connection: CentreConnection | None = None
+        self._centre = self._problem = ""
+        self._synced_at: float | None = None
+        self._traffic, self._repeats = Traffic(), Repeats()
+        self._give_up_at = math.inf
+        self._changed, self._wanted, self._progress = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._begun = self._finished = self._failures = 0  # A round syncs every map once.
+        self._waiting = 0  # Calls of `sync`.
+        self._refusals: dict[str, tuple[float, CoterieError]] = {}
+        """By map, with the time of the next attempt."""
+        for copy in disk.copies.values():
+            copy.log.on_write = self._changed.set
+
+    def status(self) -> EdgeStatus:
+        """Return the current state."""
+        pending = sum(len(copy.pending()) for copy in self._disk.copies.values())
+        sent, received = self._traffic.sent, self._traffic.received
+        return EdgeStatus(self._centre, pending, self._synced_at, sent, received, self._problem)
+
+    async def sync(self, *, timeout_s: float = 30.0) -> None:
+        """Return once the centre's engine has all earlier writes, and this edge has its changes.
+
+        It connects at once if necessary. Raises `Unavailable` if the edge is asleep or the time runs out, and
+        the centre's error if that refuses a change. Either way, the edge keeps its writes.
+        """
+        if self._task is None:
+            raise Unavailable("the edge is asleep", hint="call wake() first")
+        needed = self._begun + 1
+        self._wanted.set()
+        self._changed.set()
+        self._waiting += 1
+        try:
+            has_synced = await self._until(lambda: self._finished >= needed, timeout_s)
+        finally:
+            self._waiting -= 1
+        if not has_synced:
+            raise Unavailable(
+                f"the edge did not sync in {timeout_s:.3g} s: {self._problem or 'it is still trying'}"
+            )
+        for _, error in self._refusals.values():
+            raise error
+
+    async def sleep(self) -> None:
+        """Disconnect, and use the network no more until `wake`. The program keeps running."""
+        self._task = None
+        await self._background.stop()
+
+    def wake(self) -> None:
+        """Connect again after `sleep`."""
+        self._task = self._task or self._background.run("syncing with the centre", self._keep_connecting)
+
+    async def discard(self, mapping: MergedMap[Any], prefix: str) -> int:
+        """Undo the changes under `prefix` that the centre refuses. Return the number of keys."""
+        if mapping.name not in self._disk.copies:
+            raise InvalidArgument(f"this edge does not sync the map {mapping.name!r}")
+        return await self._disk.copies[mapping.name].discard(prefix)
+
+    # The node calls these.
+
+    async def start(self) -> None:
+        """Connect, and wait briefly for the first sync, so that the program starts with fresh values."""
+        self.wake()
+        await self._until(lambda: bool(self._finished or self._failures), _START_S)
+
+    async def stop(self) -> None:
+        """Upload what is left, and park the writer for the next start. An offline edge does neither."""
+        if self._task is not None and not self._failures:
+            self._disk.stopping = True
+            with suppress(CoterieError):
+                await self.sync(timeout_s=3)
+                if self._disk.has_written:
+                    park = Park(self._disk.writer, self._runtime.ports.entropy.secret(16))
+                    await self.connection().ask(park, bool)
+                    await self._disk.park(park)
+
+    def connection(self) -> CentreConnection:
+        """Return the connection to the centre. Raises `Unavailable` while the edge is offline."""
+        if self._connection is None:
+            reason = self._problem or (
+                "it is connecting" if self._task and not self._finished else "it is asleep"
+            )
+            raise Unavailable(
+                f"that needs the centre, and this edge is offline: {reason}",
+                hint="try again later, or use an eventual map",
+                outcome=Outcome.NOT_APPLIED,
+            )
+        return self._connection
+
+    async def _until(self, done: Callable[[], bool], timeout_s: float) -> bool:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not done():
+                    await self._progress.wait()
+        return done()
+
+    def _report(self, problem: str) -> None:
+        """Log a problem when it is new, and wake whoever waits for a sync."""
+        problem = printable(problem, 1000)
+        if problem != self._problem and self._repeats.admit(problem, self._runtime.ports.clock.monotonic()):
+            _log.warning(
+                "%s",
+                f"the edge cannot sync, and keeps trying: {problem}" if problem else "the edge is in sync",
+            )
+        self._problem = problem
+        self._progress.set()
+        self._progress.clear()
+
+    async def _keep_connecting(self) -> None:
+        config, entropy = self._runtime.config, self._runtime.ports.entropy
+        urls = config.edge.split(",")
+        index = entropy.randbelow(len(urls))
+        while True:
+            self._wanted.clear()
+            try:
+                await self._connect(urls[index % len(urls)])
+                pause_s = config.sync_every_s
+            except Exception as error:  # noqa: BLE001 - after a senseless answer, try the next URL too
+                index, self._failures = index + 1, self._failures + 1
+                self._report(str(error) if isinstance(error, CoterieError) else repr(error))
+                longest_s = max(min(self._failures / 2, _MAX_PAUSE_S), config.sync_every_s)
+                pause_s = backoff_s(self._failures // len(urls), first_s=0.1, longest_s=longest_s)
+                pause_s *= 0.5 + 0.5 * entropy.random()  # Edges that lose a node together return one by one.
+            await wait_at_most(self._wanted, pause_s)
+
+    async def _connect(self, url: str) -> None:
+        config, links = self._runtime.config, self._runtime.ports.links
+        assert links is not None  # noqa: S101 - this is an edge
+        async with connect(links, config, url, self._traffic, self._changed) as connection:
+            try:
+                await self._greet(connection)
+                await self._round(connection)
+                while not config.sync_every_s or self._disk.stopping:
+                    await asyncio.sleep(_GATHER_S)
+                    await wait_at_most(self._changed, HEARTBEAT_S)
+                    await self._round(connection)
+            finally:
+                self._connection, self._centre = None, ""
+
+    async def _greet(self, connection: CentreConnection) -> None:
+        disk, declared, maps = self._disk, self._runtime.app.declared(MergedMap), {}
+        now = self._runtime.ports.clock.monotonic()
+        for name, copy in disk.copies.items():
+            await copy.log.flush()  # The last connection may have ended in the middle of a write.
+            copy.centre = VersionVector()
+            horizon = copy.scope.horizon if now < self._give_up_at else (0, 0)
+            maps[name] = Subscribed(
+                copy.scope.prefixes, declared[name].kind.description, copy.unknown_writers(), horizon
+            )
+        try:
+            welcome = await connection.ask(Hello(self._runtime.app.name, self.name, maps), Welcome)
+        except Conflict:
+            self._give_up_at = min(self._give_up_at, now + PATIENCE_S)
+            raise
+        self._connection, self._centre, self._give_up_at = connection, printable(welcome.node, 64), math.inf
+        disk.clock.follow(welcome.time_s, welcome.doubt_s)
+        self._refusals.clear()  # This node may have other rules.
+        parked, disk.parked = disk.parked, None
+        if parked is not None and await connection.ask(Resume(parked.writer, parked.token), bool):
+            disk.write_as(parked.writer)
+        for name, copy in disk.copies.items():
+            copy.centre.update(zip(maps[name].follow, welcome.numbers[name], strict=True))
+            if copy.scope.horizon[0] not in {0, welcome.horizons[name][0]} or copy.centre_has_gone_back:
+                await copy.begin_generation()
+                await copy.save(welcome.horizons[name])
+                raise Conflict(
+                    f"the centre's engine was restored, so the edge sends its part of {name!r} again"
+                )
+            await copy.save(welcome.horizons[name])
+            await connection.reconcile(copy)
+
+    async def _round(self, connection: CentreConnection) -> None:
+        self._begun += 1
+        if self._wanted.is_set():
+            self._refusals.clear()
+        self._changed.clear()
+        self._wanted.clear()
+        for name, copy in self._disk.copies.items():
+            await self._sync_map(connection, name, copy)
+        if not self._disk.copies:
+            await connection.ask(Ping(), bool)
+        self._finished, self._failures = self._begun, 0
+        if not self._refusals:
+            self._synced_at = self._runtime.ports.clock.time()
+        self._report("; ".join(str(error) for _, error in self._refusals.values()))
+
+    async def _sync_map(self, connection: CentreConnection, name: str, copy: Copy) -> None:
+        now = self._runtime.ports.clock.monotonic()
+        if name in self._refusals and self._refusals[name][0] <= now:
+            del self._refusals[name]
+        while name not in self._refusals:
+            request, more = copy.next_upload()
+            try:
+                more |= await connection.exchange(copy, replace(request, fresh=self._waiting > 0))
+            except (PermissionDenied, InvalidArgument) as error:
+                self._refusals[name] = now + _RETRY_REFUSED_S, error
+            else:
+                if not more:
+                    return
+        # Downloads continue while uploads are refused.
+        await connection.exchange(copy, Exchange(name, fresh=self._waiting > 0))

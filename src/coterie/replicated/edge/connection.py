@@ -1,0 +1,140 @@
+"""`CentreConnection`: the requests of an edge to one centre node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import asynccontextmanager, suppress
+from typing import TypeVar
+
+import msgspec
+
+from coterie._core.kernel.error_registry import ErrorRegistry
+from coterie.errors import CoterieError, DeadlineExceeded, ProtocolError, TooLarge, Unavailable
+from coterie._core.kernel import NodeConfig
+from coterie._core.ports.background import cancel_and_wait
+from coterie._core.ports.wire import Channel, Failure, Links, Metadata
+from ..crdt import EMPTY, Entries, paths
+from ..merged.patches import Patch
+from .copy import Copy
+from .deflated import Deflated
+from .protocol import (
+    MAX_BODY_BYTES,
+    MAX_RANGES,
+    MAX_REPLY_BYTES,
+    SILENCE_S,
+    SYNC,
+    Changes,
+    Compare,
+    Exchange,
+    Fetch,
+    Fetched,
+    Range,
+    Request,
+    Traffic,
+    decode,
+)
+from .ranges import EVERYTHING, Digests
+
+__all__ = ["CentreConnection", "connect"]
+
+T = TypeVar("T")
+
+
+@asynccontextmanager
+async def connect(
+    links: Links, config: NodeConfig, url: str, traffic: Traffic, changed: asyncio.Event
+) -> AsyncGenerator[CentreConnection, None]:
+    """Connect to a centre node. `changed` is set when that has news, and when the connection breaks."""
+    from .websocket import dial  # aiohttp takes long to load.
+
+    async def listen() -> None:
+        with suppress(CoterieError, Failure):
+            async for _ in channel.stream(SYNC, b"", timeout_s=None):
+                changed.set()
+        changed.set()
+
+    async with dial(config, url) as link, links.call(Deflated(link, MAX_REPLY_BYTES, traffic.add)) as channel:
+        listening = asyncio.create_task(listen())
+        try:
+            yield CentreConnection(channel)
+        finally:
+            await cancel_and_wait([listening])
+
+
+class CentreConnection:
+    """The methods raise `Unavailable`, with the true outcome, once the connection is broken."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
+        self._turn = asyncio.Lock()
+
+    async def call(
+        self, target: str, body: bytes, timeout_s: float, metadata: Metadata | None = None
+    ) -> bytes:
+        """Send a request as `Channel.request` does. Raises `TooLarge` beyond `MAX_BODY_BYTES`."""
+        if len(body) > MAX_BODY_BYTES:
+            raise TooLarge(f"a request of an edge must have fewer than {MAX_BODY_BYTES:,} bytes")
+        return await self._channel.request(target, body, timeout_s=timeout_s, metadata=metadata)
+
+    async def ask(self, request: Request, tp: type[T]) -> T:
+        """Return the centre's answer, or raise its error."""
+        try:
+            async with self._turn:
+                answer: T = decode(await self.call(SYNC, msgspec.msgpack.encode(request), SILENCE_S), tp)
+        except Failure as failure:
+            raise ErrorRegistry().from_failure(failure) from None
+        except DeadlineExceeded as error:
+            raise Unavailable(
+                f"the centre did not answer in {SILENCE_S:g} s", outcome=error.outcome
+            ) from None
+        return answer
+
+    async def reconcile(self, copy: Copy) -> None:
+        """Make the mirror equal to what the centre node had when it answered the `Hello`."""
+        digests, unknown = await Digests.of(copy.mirror()), [EVERYTHING]
+        while unknown:
+            ranges, unknown, small = unknown[:MAX_RANGES], unknown[MAX_RANGES:], list[Range]()
+            compare = Compare(copy.log.name, [(each, digests.fingerprint(each)) for each in ranges])
+            for span, differs in zip(ranges, await self.ask(compare, list[bool]), strict=True):
+                if differs:
+                    unknown += (parts := digests.split(span))
+                    small += [] if parts else [span]
+            await self._fetch(copy, digests, sorted(small))
+        await copy.receive((), {})
+
+    async def _fetch(self, copy: Copy, digests: Digests, ranges: list[Range]) -> None:
+        """Download the keys that differ. Each page is stored at once, so it is never downloaded again."""
+        while ranges:
+            keys = [key for span in ranges for key in digests.keys(span)]
+            page = await self.ask(
+                Fetch(copy.log.name, ranges, [digests.by_key[key] for key in keys]), Fetched
+            )
+            _check_download(copy, page.keys)
+            mirrors = {
+                keys[index]: EMPTY for index in page.outdated if not page.next or keys[index] < page.next
+            }
+            await copy.rebase(mirrors | {patch.key: Entries.of(patch.added) for patch in page.keys})
+            ranges = [
+                (max(low, page.next), high)
+                for low, high in ranges
+                if page.next and not "" < high <= page.next
+            ]
+
+    async def exchange(self, copy: Copy, request: Exchange) -> bool:
+        """Upload what `request` holds, and take in the centre's changes. Return what `Copy.rebase` does."""
+        changes = await self.ask(request, Changes)
+        _check_download(copy, changes.patches)
+        if request.patches or changes.patches:
+            await copy.save(changes.horizon)
+        return await copy.receive(request.patches + changes.patches, changes.numbers)
+
+
+def _check_download(copy: Copy, patches: Iterable[Patch]) -> None:
+    """Keep malformed entries off the disk. They would also break every later sync with a sound centre."""
+    prefixes = tuple(copy.scope.prefixes)
+    for patch in patches:
+        if not patch.key.startswith(prefixes) or len({each[:3] for each in patch.added}) < len(patch.added):
+            raise ProtocolError("the centre sent an entry twice, or one that the edge does not subscribe to")
+        for path, _, _, content in patch.added:
+            paths.check(path, content)

@@ -1,0 +1,239 @@
+"""What an edge and a centre node say to each other, over the common wire. No I/O.
+
+Calls of services are as between nodes. The requests below go to the target `SYNC`, one at a time. The stream
+of that name tells the edge when the centre has changes for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, Any, TypeAlias
+
+import msgspec
+from msgspec import Meta
+
+from coterie.errors import ProtocolError
+from coterie._core.kernel.telemetry import Family, counters, gauge
+from ..merged.patches import Patch
+
+__all__ = [
+    "BATCH_BYTES",
+    "ENTRY_BYTES",
+    "FIRST_WRITER",
+    "HEARTBEAT_S",
+    "MAX_BODY_BYTES",
+    "MAX_CALLS",
+    "MAX_FOLLOWED",
+    "MAX_RANGES",
+    "MAX_REPLY_BYTES",
+    "MAX_REQUEST_BYTES",
+    "MAX_SPANS",
+    "MAX_UPDATE_ENTRIES",
+    "SILENCE_S",
+    "SYNC",
+    "Changes",
+    "Compare",
+    "Exchange",
+    "Fetch",
+    "Fetched",
+    "Hello",
+    "Horizon",
+    "Park",
+    "Ping",
+    "Range",
+    "Read",
+    "Request",
+    "Resume",
+    "Scan",
+    "Subscribed",
+    "Traffic",
+    "Welcome",
+    "Write",
+    "decode",
+    "printable",
+]
+
+FIRST_WRITER = 2**62
+"""Edges draw their writer ids from here upwards, and nodes below. So an edge cannot write as a node."""
+MAX_REQUEST_BYTES = 4 * 1024 * 1024
+MAX_BODY_BYTES = 3 * 1024 * 1024
+"""The limit of a request, and of the result of a call. A frame also fits the small messages before it."""
+MAX_REPLY_BYTES = 64 * 1024 * 1024
+BATCH_BYTES = 128 * 1024
+"""About how much data one message carries before compression. A broken connection loses at most that."""
+MAX_UPDATE_ENTRIES = 10_000
+"""How many entries one update may add or replace. The centre applies an upload without a pause."""
+MAX_RANGES = 256
+MAX_SPANS = 64
+MAX_FOLLOWED = 20_000
+ENTRY_BYTES = 24
+"""The most that an entry takes besides its path and its content."""
+HEARTBEAT_S = 25.0
+"""How often an idle edge sends a request. Proxies often close a connection after 30 or 60 silent seconds."""
+SILENCE_S = 60
+"""How long an edge waits for an answer."""
+MAX_CALLS = 16
+"""How many calls an edge has under way. Further ones wait."""
+SYNC = "_"
+
+Number: TypeAlias = Annotated[int, Meta(ge=0, le=2**48)]
+Writer: TypeAlias = Annotated[int, Meta(ge=1, le=2**63 - 1)]
+EdgeWriter: TypeAlias = Annotated[int, Meta(ge=FIRST_WRITER, le=2**63 - 1)]
+Key: TypeAlias = Annotated[str, Meta(max_length=2048)]
+Followed: TypeAlias = Annotated[list[Writer], Meta(max_length=MAX_FOLLOWED)]
+"""Writers whose numbers the edge needs. The rest of the centre's version vector never travels."""
+Horizon: TypeAlias = tuple[int, int]
+"""A generation of a map's Log, and how many records a node has read."""
+Range: TypeAlias = tuple[Key, Key]
+"""The keys from the first one up to, but excluding, the second one. An empty second key means no bound."""
+
+
+class Traffic(msgspec.Struct):
+    """The bytes of messages, after compression."""
+
+    sent: int = 0
+    received: int = 0
+
+    def add(self, sent: int, received: int) -> None:
+        """Count further bytes."""
+        self.sent += sent
+        self.received += received
+
+    def families(self, *, connections: int) -> Iterable[Family]:
+        """Return the metrics that both sides have."""
+        yield gauge("coterie_edge_connections", "Open connections between edges and the centre.", connections)
+        yield counters(
+            "coterie_edge_bytes_total",
+            "Bytes of the messages between edges and the centre, after compression.",
+            ("direction",),
+            {("sent",): self.sent, ("received",): self.received},
+        )
+
+
+class Message(msgspec.Struct, frozen=True, array_like=True):
+    """Later versions may add fields at the end."""
+
+
+class Subscribed(Message, frozen=True):
+    """The part of a map that an edge syncs, and the type that it declares for each field."""
+
+    prefixes: Annotated[list[Key], Meta(min_length=1, max_length=256)]
+    kind: dict[str, str]
+    follow: Followed
+    horizon: Horizon
+
+
+class Hello(Message, frozen=True, tag=1):
+    """The first request."""
+
+    app: Key
+    name: Annotated[str, Meta(max_length=64, pattern=r"^[^\x00-\x20\x7f-\x9f/]+\Z")]
+    maps: dict[Key, Subscribed]
+
+
+class Welcome(Message, frozen=True):
+    """The name of the node, and for each map the numbers of the followed writers, in their order."""
+
+    node: str
+    numbers: dict[str, list[int]]
+    horizons: dict[str, Horizon]
+    time_s: Annotated[int, Meta(ge=0, le=2**37)]
+    doubt_s: Annotated[int, Meta(ge=0, le=2**37)] = 0
+
+
+class Ping(Message, frozen=True, tag=0):
+    """Keeps the connection of an edge that syncs no map alive."""
+
+
+class Compare(Message, frozen=True, tag=2):
+    """Gives the XOR of the key digests in each range. The answer says for each range whether it differs."""
+
+    map: Key
+    ranges: Annotated[list[tuple[Range, int]], Meta(max_length=MAX_RANGES)]
+
+
+class Fetch(Message, frozen=True, tag=3):
+    """Asks for the keys in some ascending ranges, except for those whose digests the edge has."""
+
+    map: Key
+    ranges: Annotated[list[Range], Meta(max_length=MAX_RANGES)]
+    digests: list[int]
+
+
+class Fetched(Message, frozen=True):
+    """Whole keys, the positions of the digests that are outdated, and the key to continue at, if any."""
+
+    keys: list[Patch]
+    outdated: list[int]
+    next: str
+
+
+class Exchange(Message, frozen=True, tag=4):
+    """Uploads changes, and asks for those of the centre. See `Spans`."""
+
+    map: Key
+    spans: Annotated[dict[EdgeWriter, tuple[Number, Number]], Meta(max_length=MAX_SPANS)] = {}
+    patches: Annotated[list[Patch], Meta(max_length=2 * BATCH_BYTES // ENTRY_BYTES)] = []
+    follow: Followed = []
+    fresh: bool = False
+    """Whether the node first reads the Log to its end."""
+
+
+class Changes(Message, frozen=True):
+    """Everything that the edge lacks, and those numbers of followed writers that have changed."""
+
+    patches: list[Patch]
+    numbers: dict[int, int]
+    horizon: Horizon
+
+
+class Park(Message, frozen=True, tag=5):
+    """The edge stops. Whoever shows `token` may continue as this writer, once."""
+
+    writer: EdgeWriter
+    token: Annotated[bytes, Meta(min_length=16, max_length=16)]
+
+
+class Resume(Park, frozen=True, tag=6):
+    """Asks to continue as a parked writer. The answer says whether the edge may."""
+
+
+class Read(Message, frozen=True, tag=7):
+    """Reads a key of a strong map."""
+
+    map: Key
+    key: Key
+
+
+class Scan(Message, frozen=True, tag=8):
+    """Reads a page of a strong map."""
+
+    map: Key
+    prefix: Key
+    after: Key
+    limit: Annotated[int, Meta(ge=1)]
+
+
+class Write(Message, frozen=True, tag=9):
+    """Writes a key of a strong map, or deletes it if there is no value."""
+
+    map: Key
+    key: Key
+    value: bytes | None
+    expect: Annotated[int, Meta(ge=0, le=2**63 - 1)] | None
+
+
+Request: TypeAlias = Hello | Ping | Compare | Fetch | Exchange | Park | Resume | Read | Scan | Write
+
+
+def printable(text: str, limit: int) -> str:
+    """Return text from the other side in a form that is safe for logs and terminals."""
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text[:limit])
+
+
+def decode(data: bytes, tp: Any) -> Any:
+    """Decode a message. Raises `ProtocolError`."""
+    try:
+        return msgspec.msgpack.decode(data, type=tp)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ProtocolError(f"a malformed message: {error}"[:200]) from error

@@ -1,0 +1,64 @@
+"""Finds the keys in which two copies differ, in bytes that grow with the difference.
+
+This is range-based set reconciliation (Meyer, 2023). It needs no history, so the centre keeps nothing for an
+absent edge, and any centre node can answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from collections.abc import Iterable, Mapping
+from hashlib import blake2b
+from itertools import accumulate, pairwise
+from operator import xor
+
+from ..crdt import Entries
+from .protocol import Range
+
+__all__ = ["EVERYTHING", "Digests"]
+
+EVERYTHING: Range = ("", "")
+_FANOUT = 8
+
+
+class Digests:
+    """The digest of each key of one copy."""
+
+    def __init__(self, by_key: Mapping[str, int]) -> None:
+        self.by_key: Mapping[str, int] = by_key
+        self._keys = sorted(by_key)
+        self._sums = list(accumulate((by_key[key] for key in self._keys), xor, initial=0))
+
+    @classmethod
+    async def of(cls, rows: Iterable[tuple[str, Entries]]) -> Digests:
+        """Hash the keys that have entries. Other tasks run in between."""
+        by_key = {}
+        for count, (key, entries) in enumerate(rows, 1):
+            if entries:
+                hashed = blake2b(key.encode() + b"\xff" + entries.encode(), digest_size=8)
+                by_key[key] = int.from_bytes(hashed.digest())
+            if count % 500 == 0:
+                await asyncio.sleep(0)
+        return cls(by_key)
+
+    def _bounds(self, span: Range) -> tuple[int, int]:
+        low, high = span
+        return bisect_left(self._keys, low), bisect_left(self._keys, high) if high else len(self._keys)
+
+    def keys(self, span: Range) -> list[str]:
+        """Return the keys in a range, in order."""
+        return self._keys[slice(*self._bounds(span))]
+
+    def fingerprint(self, span: Range) -> int:
+        """Return the XOR of the digests in a range."""
+        start, end = self._bounds(span)
+        return self._sums[start] ^ self._sums[end]
+
+    def split(self, span: Range) -> list[Range]:
+        """Return equal parts of a range, or nothing if it is cheaper to list its digests."""
+        start, end = self._bounds(span)
+        if end - start <= 3 * _FANOUT:
+            return []
+        cuts = (self._keys[start + (end - start) * part // _FANOUT] for part in range(1, _FANOUT))
+        return list(pairwise((span[0], *cuts, span[1])))

@@ -1,0 +1,149 @@
+"""What the centre's Store knows of edges: who owns each writer, and when each edge was last seen."""
+
+from __future__ import annotations
+
+import hmac
+from collections import defaultdict
+from collections.abc import Set
+from contextlib import suppress
+from typing import TypeVar
+
+import msgspec
+
+from coterie.errors import Conflict, PermissionDenied, Unavailable
+from coterie._core.kernel import Attempts, Runtime
+from coterie._core.kernel.commits import joined
+from coterie._core.kernel.questions import Question
+from coterie._core.kernel.table import Table
+from coterie._core.ports.context import Principal
+from coterie._core.ports.store import ABSENT
+from ..merged.messenger import digest_of
+
+__all__ = ["EDGES", "EdgeRecord", "Registry"]
+
+T = TypeVar("T")
+
+_MAX_LOOKUPS = 20
+_FORGET_AFTER_S = 90 * 86400.0
+
+
+class EdgeRecord(msgspec.Struct):
+    """An edge and its latest connection. Bytes are those of that connection, as the edge counts them."""
+
+    name: str
+    principal: str
+    node: str
+    sync: list[str]
+    seen_at: float
+    """When it last sent a request, in seconds since 1970."""
+    bytes_sent: int
+    bytes_received: int
+    problem: str
+    connected: bool
+    expires: float | None = None
+    """When its API key or client certificate expires, in seconds since 1970."""
+
+
+class _Owner(msgspec.Struct, frozen=True, array_like=True):
+    identity: tuple[str, ...]
+    token: bytes = b""
+
+
+def _identity(who: Principal | None) -> tuple[str, ...]:
+    return () if who is None else who.identity
+
+
+EDGES = Question[None, list[EdgeRecord]]("edges")
+"""Which edges are connected to a node."""
+
+
+class Registry:
+    """A principal of None is the app itself."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._ports, self._store = runtime.ports, runtime.ports.store
+        prefix = f"{runtime.app.name}/edge/"
+        self._claims = Table(self._store, f"{prefix}writer/", _Owner, "the owner of an edge's writer")
+        self._seen = Table(self._store, f"{prefix}seen/", EdgeRecord, "an edge")
+        self._counts = Table(self._store, f"{prefix}count/", int, "a principal's edges")
+        self._owners: dict[int, tuple[str, ...]] = {}
+        self._unowned: set[int] = set()  # Their data was imported from another cluster.
+        self._writers = defaultdict[tuple[str, ...], set[int]](set)
+
+    def owner(self, writer: int) -> tuple[str, ...] | None:
+        """Return the identity that a writer belongs to, if this node has looked it up."""
+        return self._owners.get(writer)
+
+    async def writers_of(self, who: Principal, among: Set[int]) -> set[int]:
+        """Return the writers of `who`, including all that are `among` the given ones."""
+        unknown = sorted(among - self._owners.keys() - self._unowned)
+        for start in [""] if len(unknown) > _MAX_LOOKUPS else map(str, unknown):
+            for writer, owner in (await self._claims.all(start)).items():
+                self._learn(int(writer), owner)
+        self._unowned.update(each for each in unknown if each not in self._owners)
+        return self._writers[who.identity]
+
+    def _learn(self, writer: int, owner: _Owner) -> None:
+        identity = self._owners[writer] = owner.identity
+        self._writers[identity].add(writer)
+
+    async def _create(self, table: Table[T], key: str, value: T, who: Principal | None, limit: int) -> T:
+        """Write `key` unless it exists, count it towards the `limit` of `who`, and return its value."""
+        counter = str(digest_of(_identity(who)))
+        async for _ in Attempts(self._ports.entropy):
+            if (row := await table.get(key)) is not None:
+                return row.value
+            commit = table.put(key, value, expect=ABSENT)
+            if who is not None:
+                _, count, version = await self._counts.get(counter) or (counter, 0, ABSENT)
+                if count >= limit:
+                    hint = "raise [gateway] max_edge_writers in the centre; the edge keeps its changes"
+                    raise PermissionDenied(f"{who} has used up its {limit:,} writers", hint=hint)
+                commit = joined(commit, self._counts.put(counter, count + 1, expect=version))
+            with suppress(Conflict):
+                await self._store.commit(commit)
+                return value
+        raise Unavailable(f"too many edges of {who} are registering at once")
+
+    async def claim(self, writer: int, who: Principal | None, limit: int) -> None:
+        """Give a new writer to `who` for good. Raises `PermissionDenied` if it is somebody else's."""
+        if writer not in self._owners:
+            stored = await self._create(self._claims, str(writer), _Owner(_identity(who)), who, limit)
+            self._learn(writer, stored)
+        if who is not None and self._owners[writer] != who.identity:
+            raise PermissionDenied(
+                f"{who} may not upload the changes of another principal",
+                hint="when you replace the credential of an edge, keep its name",
+            )
+
+    async def swap_token(self, writer: int, who: Principal | None, old: bytes, new: bytes) -> bool:
+        """Replace the token of a writer if it is `old`. Of several copies of a disk, only one succeeds."""
+        row = await self._claims.get(str(writer))
+        if (
+            row is not None
+            and row.value.identity == _identity(who)
+            and hmac.compare_digest(row.value.token, old)
+        ):
+            with suppress(Conflict):
+                await self._store.commit(
+                    self._claims.put(row.key, _Owner(_identity(who), new), expect=row.version)
+                )
+                return True
+        return False
+
+    async def remember(self, record: EdgeRecord, who: Principal | None, limit: int) -> None:
+        """Store what operators see of an edge while it is away."""
+        key = str(digest_of((record.principal, record.name)))
+        value = msgspec.structs.replace(record, connected=False)
+        if await self._create(self._seen, key, value, who, limit) != value:
+            await self._store.commit(msgspec.structs.replace(self._seen.put(key, value), relaxed=True))
+
+    async def records(self) -> list[EdgeRecord]:
+        """Return all edges that were seen in the last 90 days."""
+        return list((await self._seen.all()).values())
+
+    async def sweep(self) -> None:
+        """Delete the records of edges that have been away for 90 days. They can still return."""
+        for key, record in (await self._seen.all()).items():
+            if record.seen_at < self._ports.clock.time() - _FORGET_AFTER_S:
+                await self._store.commit(self._seen.delete(key))

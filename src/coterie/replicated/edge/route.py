@@ -1,0 +1,93 @@
+"""`/edge`: the WebSocket over which edge nodes sync. See docs/edge.md."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from .centre_block import CentreBlock
+from .session import EdgeSession
+from coterie.errors import InvalidArgument, NotFound, PermissionDenied, Unavailable
+from coterie._core.kernel import Runtime
+from coterie._core.ports.context import Principal
+from coterie._core.ports.ranges import DAY_S
+from coterie._core.security.api_keys import ApiKeys
+from coterie.access.permissions import Permissions
+from coterie._core.gateway.access import Access, unauthorized
+from coterie._core.gateway.config import GatewayConfig
+from coterie._core.gateway.exchange import NDJSON, Exchange
+from coterie._core.gateway.guard import RequestGuard
+from coterie._core.gateway.request import Receive, Send
+
+__all__ = ["serve_edge"]
+
+
+class _AsgiLink:
+    def __init__(self, receive: Receive, send: Send) -> None:
+        self._receive, self._send = receive, send
+
+    async def send(self, message: bytes) -> None:
+        await self._send({"type": "websocket.send", "bytes": message})
+
+    async def receive(self) -> bytes:
+        message: bytes | None = (await self._receive()).get("bytes")
+        if message is None:
+            raise Unavailable("the edge has left")
+        return message
+
+
+def _is_device(runtime: Runtime, who: Principal | None) -> bool:
+    """Return whether the key of `who` may be renewed. Those of people and of operators' tools must expire."""
+    if who is None or who.kind != "service":
+        return False
+    return not any(
+        runtime.bindings[Permissions].holds(who, each) for each in ("coterie:console", "coterie:operate")
+    )
+
+
+async def serve_edge(
+    runtime: Runtime | None,
+    access: Access,
+    exchange: Exchange,
+    guard: RequestGuard,
+    receive: Receive,
+    *,
+    config: GatewayConfig,
+) -> None:
+    """Authenticate an edge, and serve it until it leaves or its credential ends. Its key is renewed."""
+    if b"origin" in exchange.headers or b"sec-fetch-site" in exchange.headers:
+        access.denied("connect", "as an edge", "the request comes from a web page")
+        raise PermissionDenied("only edge nodes connect here, and no web pages")
+    if not await access.check(exchange):
+        return
+    access.authorize(exchange, "connect", "as an edge")
+    if runtime is None or not runtime.config.edge_maps:
+        raise NotFound(
+            "this node serves no edges", hint="start it with --edge-maps and the names of the maps"
+        )
+    if not exchange.websocket:
+        raise InvalidArgument("this path takes a WebSocket", hint="a proxy must pass the Upgrade header on")
+    block, who = runtime.block(CentreBlock), exchange.principal
+    session = EdgeSession(block.centre, who, _AsgiLink(receive, exchange.send), config)
+
+    async def renew() -> None:
+        if exchange.credential and config.api_keys and _is_device(runtime, who):
+            with suppress(Unavailable):
+                exchange.expires = await ApiKeys(runtime).renew(exchange.credential) or exchange.expires
+        if who is not None and who.kind != "user":  # An identity provider renews its tokens all the time.
+            session.record.expires = exchange.expires
+
+    async def check_credential() -> None:
+        await access.authenticate(exchange)
+        if exchange.principal != who:
+            raise unauthorized("the session has ended", b"Bearer")
+        if exchange.expires < runtime.ports.clock.time() + 2 * DAY_S:  # Or the next connection does it.
+            await renew()
+
+    await renew()
+    guard.answered()  # The session has time limits of its own.
+    with block.admit(session, guard.close, config.max_edges), suppress(OSError):
+        guard.keep_checking(check_credential, config.heartbeat_s)
+        await exchange.start_stream(NDJSON)
+        async with asyncio.timeout(DAY_S):  # A new handshake picks up rotated certificates.
+            await session.serve()

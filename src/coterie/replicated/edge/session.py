@@ -1,0 +1,329 @@
+"""`EdgeSession`: a centre node answers one edge. It trusts nothing that the edge sends."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import AsyncGenerator, Awaitable, Coroutine
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+import msgspec
+
+from coterie.services import ServiceBlock
+from coterie._core.kernel.outcomes import withheld
+from coterie.errors import Conflict, CorruptData, CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Overloaded, PermissionDenied, ProtocolError, RemoteError, TooLarge, Unsupported
+from coterie._core.ports.background import ignore_error
+from coterie._core.ports.context import CURRENT, Call, Metadata, Principal
+from coterie._core.ports.wire import Failure, Handlers, Link, Request
+from coterie._core.security.permission_block import describe
+from ..crdt import tree
+from ..merged.block import ReplicationBlock
+from ..merged.local import engine_in_time
+from ..merged.logged import Uploaded
+from ..merged.patches import Patch
+from . import protocol, relay
+from .centre import Centre
+from .checks import admit, check_kind, check_upload, check_value, served
+from .deflated import Deflated
+from .feeds import Feed
+from .protocol import SYNC, Changes, Exchange, Hello, Read, Scan, Welcome, Write, printable
+from .quotas import sizes
+from .registry import EdgeRecord
+
+__all__ = ["EdgeSession", "Limits"]
+
+T = TypeVar("T")
+
+_log = logging.getLogger("coterie.edge")
+
+_HELLO_S = 15.0
+_FRAME_S = 0.0005
+"""What the wire may spend on one frame, and on each of its calls that fails. A frame holds up to 1,024."""
+_BYTE_S = 2e-8
+"""What the wire may spend on decoding one byte."""
+_MAX_TARGET_BYTES = 2048
+"""A node remembers the targets that it has been called with."""
+_MAX_METADATA_BYTES = 32 * 1024
+"""It is kept while its request waits, and takes twenty times as much once it is decoded."""
+_DISCARD = "or undo the change with this_edge().discard()"
+
+
+class Limits(Protocol):
+    """The settings of the gateway that apply to edges."""
+
+    @property
+    def max_edge_bytes(self) -> int: ...
+    @property
+    def max_edge_writers(self) -> int: ...
+    @property
+    def max_body_bytes(self) -> int: ...
+    @property
+    def max_timeout_s(self) -> float: ...
+
+
+class EdgeSession:
+    """`who` is None for an edge that has the rights of the app itself."""
+
+    def __init__(self, centre: Centre, who: Principal | None, link: Link, limits: Limits) -> None:
+        self.who: Principal | None = who
+        self.record: EdgeRecord = EdgeRecord("", describe(who), centre.runtime.name, [], 0, 0, 0, "", True)
+        self.calls: set[asyncio.Task[bytes]] = set()
+        """Its calls of services that are running."""
+        self._limits = limits
+        self._centre, self._runtime = centre, centre.runtime
+        self._link = Deflated(link, protocol.MAX_REQUEST_BYTES, self._count)
+        self._throttle = None if who is None else centre.throttles[who.identity]
+        self._feeds: dict[str, Feed] = {}
+        self._subscriptions = ExitStack()
+        self._changed, self._turn = asyncio.Event(), asyncio.Lock()
+        self._nudged = self._has_begun = False
+        self._waiting = 0
+        self._refusals: dict[str, str] = {}  # By map.
+
+    async def serve(self) -> None:
+        """Answer requests until the edge leaves, falls silent, or breaks the protocol."""
+        runtime, links = self._runtime, self._runtime.ports.links
+        assert links is not None  # noqa: S101 - this is a centre
+        handlers = Handlers(request=self._handle, stream=self._nudges, failure=self._shown)
+        token = CURRENT.set(Call(runtime.name, runtime.bindings, None, Metadata(principal=self.who)))
+        try:
+            with self._subscriptions:
+                async with links.answer(self, handlers) as lost:
+                    await asyncio.wait([lost], timeout=_HELLO_S)
+                    if self.record.name:
+                        await lost
+        finally:
+            CURRENT.reset(token)
+
+    async def send(self, message: bytes) -> None:
+        """Send a message. This session is the `Link` that the wire uses."""
+        await self._metered(self._link.send(message))
+
+    async def receive(self) -> bytes:
+        """Return the next message, as a `Link` does. A busy principal has to wait."""
+        if self._throttle is None:
+            return await self._link.receive()
+        while pause_s := self._throttle.pause_s:  # noqa: ASYNC110
+            await asyncio.sleep(pause_s + 0.001)
+        message = await self._metered(self._link.receive())
+        self._throttle.charge(_FRAME_S + len(message) * _BYTE_S)
+        return message
+
+    def remember(self) -> None:
+        """Have the edge's record saved, if it has said hello."""
+        if self.record.name:
+            self._centre.remember(self.record, self.who, self._limits.max_edge_writers)
+
+    def _metered(self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        return work if self._throttle is None else self._throttle.metered(work)
+
+    def _count(self, sent: int, received: int) -> None:
+        self._centre.traffic.add(sent, received)
+        self.record.bytes_received += sent
+        self.record.bytes_sent += received
+        if received:
+            self.record.seen_at = self._runtime.ports.clock.time()
+
+    def _shown(self, error: BaseException) -> Failure:
+        """Return what an edge may know of an error. An undeclared one may hold secrets."""
+        if self._throttle is not None:
+            self._throttle.charge(_FRAME_S)
+        failure = self._runtime.block(ServiceBlock).app.errors.to_failure(error)
+        if failure.code == RemoteError.code:
+            return Failure(failure.code, "an internal error of the centre; its log has the details")
+        if instead := withheld(error):
+            failure.message, failure.hint = instead, ""
+        failure.traceback = ""
+        return failure
+
+    async def _nudges(self, request: Request) -> AsyncGenerator[bytes, None]:
+        """Yield when the edge is behind, and then not before its next exchange."""
+        if request.target != SYNC or request.body or request.metadata:
+            raise Unsupported("an edge cannot call streaming methods")
+        while await self._changed.wait():
+            async with self._turn:
+                self._changed.clear()
+                is_due = not self._nudged and any(feed.behind for feed in self._feeds.values())
+                self._nudged |= is_due
+            if is_due:
+                yield b""
+
+    async def _handle(self, request: Request) -> bytes:
+        if len(request.target.encode()) > _MAX_TARGET_BYTES:
+            raise TooLarge(f"the target of a call has more than {_MAX_TARGET_BYTES:,} bytes")
+        if len(msgspec.msgpack.encode(request.metadata)) > _MAX_METADATA_BYTES:
+            raise TooLarge(f"the metadata of a call has more than {_MAX_METADATA_BYTES:,} bytes")
+        return await self._metered(
+            self._sync(request.body) if request.target == SYNC else self._call(request)
+        )
+
+    async def _sync(self, body: bytes) -> bytes:
+        if self._waiting > 1:  # One may have been cancelled, and not have ended yet.
+            raise Overloaded("an edge sends one such request at a time")
+        self._waiting, request = self._waiting + 1, None
+        try:
+            async with asyncio.timeout(2 * protocol.SILENCE_S), self._turn:
+                request = protocol.decode(body, protocol.Request)
+                return msgspec.msgpack.encode(await self._answer(request))
+        except (PermissionDenied, InvalidArgument) as error:
+            if isinstance(request, Exchange) and request.map in self._feeds:
+                self.record.problem = self._refusals[request.map] = printable(error.message, 300)
+            raise
+        except Exception as error:
+            if not isinstance(error, CoterieError):
+                _log.exception("a request of the edge %r has failed", self.record.name)
+            raise
+        finally:
+            self._waiting -= 1
+
+    def _check_hello(self, *, is_hello: bool) -> None:
+        if self._has_begun if is_hello else not self.record.name:
+            raise ProtocolError("an edge must say hello first, and only once")
+        self._has_begun = True
+
+    async def _answer(self, request: protocol.Request) -> object:
+        self._check_hello(is_hello=isinstance(request, Hello))
+        match request:
+            case Hello():
+                return self._greet(request)
+            case protocol.Compare():
+                return await served(self._feeds, request.map).compare(request)
+            case protocol.Fetch():
+                return await served(self._feeds, request.map).fetch(request)
+            case Exchange():
+                return await self._exchange(served(self._feeds, request.map), request)
+            case protocol.Park():
+                old, new = (
+                    (request.token, b"") if isinstance(request, protocol.Resume) else (b"", request.token)
+                )
+                return await self._centre.registry.swap_token(request.writer, self.who, old, new)
+            case Read():
+                return await relay.read(served(self._centre.strong, request.map), request)
+            case Scan():
+                return await relay.scan(served(self._centre.strong, request.map), request)
+            case Write():
+                return await relay.write(served(self._centre.strong, request.map), request)
+        return True
+
+    def _greet(self, hello: Hello) -> Welcome:
+        centre, runtime, numbers = self._centre, self._runtime, {}
+        if hello.app != runtime.app.name:
+            raise InvalidConfiguration(f"the centre runs the app {runtime.app.name!r}, not {hello.app!r}")
+        for name, wanted in hello.maps.items():
+            mapping = served(centre.merged, name)
+            admit("read", name)
+            for prefix in wanted.prefixes:
+                runtime.operations.authorize("read", name, "", partial(dict, prefix=prefix))
+            check_kind(name, mapping.kind.description, wanted.kind)
+            feeds = centre.feeds(name)
+            generation, count = feeds.horizon()
+            if wanted.horizon[0] and (
+                wanted.horizon[1] > count if wanted.horizon[0] == generation else feeds.follower.is_cut_off
+            ):
+                raise Conflict(
+                    f"{runtime.name} lacks changes of {name!r} that the edge has seen on another node"
+                )
+            feed = self._feeds[name] = Feed(feeds, wanted.prefixes, self._changed.set)
+            feeds.add(feed)
+            self._subscriptions.callback(feeds.remove, feed)
+            numbers[name] = list(feed.numbers(wanted.follow).values())
+            self.record.sync += [
+                f"{name}={printable(each, 80)}" if each else name for each in feed.prefixes[:8]
+            ]
+        self.record.name = printable(hello.name, 64)
+        self.remember()
+        horizons = {name: centre.feeds(name).horizon() for name in hello.maps}
+        if not hello.maps:
+            return Welcome(runtime.name, numbers, horizons, round(runtime.ports.clock.time()))
+        clock = runtime.block(ReplicationBlock).messenger.clock
+        return Welcome(runtime.name, numbers, horizons, round(clock.now()), round(clock.doubt_s))
+
+    async def _exchange(self, feed: Feed, request: Exchange) -> Changes:
+        if request.fresh:
+            async with engine_in_time(feed.follower, has_written=False):
+                await feed.follower.read_to_end()
+        if request.spans or request.patches:
+            admit("write", request.map)
+            check_upload(request.patches, request.spans, feed.prefixes, feed.log.seen)
+            patches = []
+            for count, patch in enumerate(request.patches, 1):
+                patches.append(self._checked(feed, patch))
+                if count % 200 == 0:
+                    await asyncio.sleep(0)
+            for writer in request.spans:
+                await self._centre.registry.claim(writer, self.who, self._limits.max_edge_writers)
+            await self._charge(feed, patches)
+            async with engine_in_time(feed.follower, has_written=True):
+                await feed.follower.read(0)
+                await feed.follower.append(Uploaded(feed.log.generation, patches, request.spans))
+            if any(feed.log.seen.get(each, 0) != last for each, (_, last) in request.spans.items()):
+                raise Conflict("part of the upload has arrived through another node")
+            self._refusals.pop(request.map, None)
+            self.record.problem = max(self._refusals.values(), default="")
+        self._nudged = False
+        self._changed.set()  # Other maps may have changed since the last nudge.
+        return feed.changes(request.patches, request.follow)
+
+    def _checked(self, feed: Feed, patch: Patch) -> Patch:
+        """Return a patch as the log takes it, or raise if the edge may not make it."""
+        mapping, stored = self._centre.merged[feed.name], feed.base + patch.key
+        hint = f"the key is {patch.key!r}; fix the cause, {_DISCARD}"
+        try:
+            self._runtime.operations.authorize("write", mapping.name, patch.key)
+            check_value(mapping.kind, patch.key, patch, feed.log.get(stored))
+        except PermissionDenied as error:
+            raise PermissionDenied(error.message, hint=hint) from None
+        except CorruptData as error:
+            # The reason may quote the value, so it goes into the hint, which observers do not see.
+            message = f"the centre refuses a value of {mapping.name!r}"
+            raise InvalidArgument(message, hint=f"{error.message}; {hint}") from None
+        # An entry that the Log lacks may be in the tail of a node, which would then differ from the others.
+        return Patch(stored, patch.added, [each for each in patch.removed if feed.log.seen.covers(each[1:])])
+
+    async def _charge(self, feed: Feed, patches: list[Patch]) -> None:
+        """Raise if the patches exceed a quota. A full principal may still remove and replace its entries."""
+        centre, who, limit = self._centre, self.who, self._limits.max_edge_bytes
+        if who is not None:
+            stored, growth = await centre.stored_bytes(who), 0
+            for patch in patches:
+                removed, root = set(patch.removed), feed.log.get(patch.key).root
+                found = {tree.first(root, each) for each in removed}
+                freed = sizes(patch.key, (each for each in found if each and each[:3] in removed))
+                growth += sizes(patch.key, patch.added).total()
+                growth -= sum(
+                    size for each, size in freed.items() if centre.registry.owner(each) == who.identity
+                )
+            # Replacing the same entries on several nodes at once does add some, so that has a limit too.
+            allowed = limit if growth > 0 else 2 * limit
+            if stored + growth > allowed and any(patch.added for patch in patches):
+                raise TooLarge(
+                    f"{who} has used up its quota of {limit:,} bytes in the centre",
+                    hint=f"delete old keys in the centre, raise [gateway] max_edge_bytes, {_DISCARD}",
+                )
+
+    async def _call(self, request: Request) -> bytes:
+        self._check_hello(is_hello=False)
+        self._centre.check_serving()
+        if len(request.body) > (limit := self._limits.max_body_bytes):
+            raise TooLarge(
+                f"the arguments have more than {limit:,} bytes", hint="raise [gateway] max_body_bytes"
+            )
+        loop = asyncio.get_running_loop()
+        timeout_s = min(self._limits.max_timeout_s, (request.deadline or math.inf) - loop.time())
+        if len(self.calls) >= 2 * protocol.MAX_CALLS:
+            raise Overloaded(f"{len(self.calls)} calls of this edge are still running")
+
+        async def invoke() -> bytes:
+            return await self._metered(relay.invoke(self._runtime, request, timeout_s))
+
+        self.calls.add(call := asyncio.create_task(invoke()))
+        call.add_done_callback(self.calls.remove)
+        call.add_done_callback(ignore_error)  # The edge may have left.
+        # A call with a key goes on when it is cancelled, so it has to keep its place.
+        body = await (asyncio.shield(call) if request.metadata and request.metadata.idempotency_key else call)
+        if len(body) > (limit := protocol.MAX_BODY_BYTES):
+            raise TooLarge(f"a result for an edge has more than {limit:,} bytes", outcome=Outcome.UNKNOWN)
+        return body

@@ -1,0 +1,97 @@
+"""`OnRows`: keeps each entry of a large map in a row. Writers do not coordinate: their rows merge.
+
+An update reads the key, runs the function, and sends the difference as one batch. A step records its batch
+before it sends it, and a replay sends the same one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import msgspec
+
+from coterie._core.kernel.executions import Step, recorded
+from coterie._core.ports import Entropy, Store
+from coterie._core.ports.codec import ENCODER, record_decoder
+from coterie._core.ports.rows import Row, Rows
+from coterie._core.ports.store import Commit
+from ..crdt import Dot, Entries, VersionVector, collect, may_have_garbage
+from ..crdt.counters import is_total, missed_resets
+from ..merged.changes import Mutator
+
+__all__ = ["OnRows"]
+
+TOMBSTONES_S = 3600.0
+"""After this time, an update removes the tombstones that it finds."""
+
+
+class _Batch(msgspec.Struct, array_like=True):
+    dot: Dot
+    added: list[Row]
+    removed: list[Row]
+    after: bytes = b""
+    """In the record of a step, the resulting entries."""
+
+
+_read_batch = record_decoder(_Batch, "an update of a large map")
+
+
+class OnRows:
+    """One writer. The caller makes its updates of a key one after the other."""
+
+    def __init__(self, rows: Rows, store: Store | None, entropy: Entropy, now: Callable[[], float]) -> None:
+        self.place: str = rows.place
+        self._rows, self._store, self._entropy, self._now = rows, store, entropy, now
+        self._number = 0
+        self._retire()
+
+    def _retire(self) -> None:
+        """Become a new writer. A batch of the former one may still arrive, and replace its later totals."""
+        self._writer = 2 + int.from_bytes(self._entropy.secret(7))
+
+    async def read(self, key: str, *, fresh: bool) -> Entries:
+        """Return the entries of a key."""
+        return Entries.of(await self._rows.read(key, quorum=fresh))
+
+    async def write(self, key: str, mutate: Mutator, step: Step, *, durable: bool) -> Entries:
+        """Change a key. A type with a counter must be `durable`, since a writer has to see its own total."""
+        before = await self.read(key, fresh=durable)
+        self._number = max(self._number + 1, int(self._now() * 1e6))
+        delta, after = mutate(before, dot := (self._writer, self._number))
+        if delta is not None and may_have_garbage(after, ()):
+            long_ago = self._number - int(TOMBSTONES_S * 1e6)
+            _, after = collect(after, dot, VersionVector((each[1], long_ago) for each in after))
+        old, new = set(before), set(after)
+        # Only a total is needed after its removal, and a register may be large.
+        removed = [each if is_total(each[0]) else (*each[:3], b"") for each in sorted(old - new)]
+        batch = _Batch(dot, sorted(new - old), removed)
+        try:
+            if step.keeps_answers and self._store is not None:
+                batch.after = after.encode()
+                await step.commit(Commit(), self._store.commit, ENCODER.encode(batch))
+                await recorded("send", partial(self._send, key, batch, quorum=True), None)
+            else:
+                await self._send(key, batch, quorum=durable)
+        except BaseException:
+            if dot[0] == self._writer and any(is_total(each[0]) for each in (*batch.added, *removed)):
+                self._retire()
+            raise
+        return after
+
+    async def finish(self, key: str, answer: bytes) -> Entries:
+        """Send the batch that a step has recorded, unless its journal says that it has arrived."""
+        batch = _read_batch(answer)
+
+        async def send_late() -> None:
+            # A reset may have removed the total that it continues, and its tombstone may be gone by now.
+            present = await self._rows.read(key, quorum=True)
+            batch.added += [*missed_resets(batch.removed, batch.added, present, batch.dot)]
+            await self._send(key, batch, quorum=True)
+
+        await recorded("send", send_late, None)
+        return Entries.decode(batch.after)
+
+    async def _send(self, key: str, batch: _Batch, *, quorum: bool) -> None:
+        if batch.added or batch.removed:
+            await self._rows.write(key, batch.added, batch.removed, quorum=quorum)

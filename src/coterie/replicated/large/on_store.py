@@ -1,0 +1,53 @@
+"""`OnStore`: keeps each key of a large map in one entry of the Store."""
+
+from __future__ import annotations
+
+from coterie.errors import Conflict
+from coterie._core.kernel.executions import Step
+from coterie._core.ports import Store
+from coterie._core.ports.store import Check, Commit, Put, version_of
+from ..crdt import EMPTY, Entries, VersionVector, collect
+from ..merged.changes import Mutator
+
+__all__ = ["OnStore"]
+
+_WRITER = 1
+"""Updates take turns, so one writer serves all. A counter has one total, and nothing needs a tombstone."""
+
+
+class OnStore:
+    """Every read is fresh here, and every write durable."""
+
+    place = "the Store"
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    async def read(self, key: str, *, fresh: bool) -> Entries:
+        """Return the entries of a key."""
+        entry = await self._store.get(key)
+        return EMPTY if entry is None else Entries.decode(entry.value)
+
+    async def write(self, key: str, mutate: Mutator, step: Step, *, durable: bool) -> Entries:
+        """Change a key, in one commit with the record of `step`."""
+        while True:
+            entry = await self._store.get(key)
+            before = EMPTY if entry is None else Entries.decode(entry.value)
+            dot = _WRITER, 1 + max((each[2] for each in before), default=0)
+            delta, after = mutate(before, dot)
+            if delta is None and not step.keeps_answers:
+                return after
+            _, after = collect(after, dot, VersionVector([dot]))
+            encoded, checks = after.encode(), (Check(key, version_of(entry)),)
+            commit = Commit((Put(key, encoded),), (), checks) if after else Commit((), (key,), checks)
+            try:
+                await step.commit(commit, self._store.commit, encoded)
+            except Conflict as error:
+                if type(error) is not Conflict:
+                    raise
+            else:
+                return after
+
+    async def finish(self, key: str, answer: bytes) -> Entries:
+        """Return the entries that a step has recorded."""
+        return Entries.decode(answer)

@@ -1,0 +1,165 @@
+"""`Access`: takes an operation to this node's replica, or for a mere caller to that of some node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import aclosing
+from typing import Any, TypeAlias, TypeVar
+
+from coterie.errors import DeadlineExceeded, NotHereYet, Outcome, Unavailable
+from coterie._core.kernel import Operations, Runtime
+from coterie._core.kernel.executions import Ask, Execution
+from coterie._core.kernel.members import MemberState, members_of
+from coterie._core.ports.context import current
+from ..crdt import Entries
+from ..crdt.shapes import Shape, mismatch, shape_of
+from .changes import Mutator
+from .local import LocalReplica, Row, Written
+from .messenger import Contact, Messenger, digest_of
+from .outbox import Outbox
+from .remote import RemoteReplica
+from .schema import incompatible
+from .skew import CheckedClock
+from .spec import MapSpec
+
+__all__ = ["Access", "Source"]
+
+T = TypeVar("T")
+Source: TypeAlias = LocalReplica | RemoteReplica
+
+_SHUN_S = 5.0
+_MAX_NODES = 5
+"""How many nodes a mere caller tries for one operation."""
+
+
+class Access:
+    """The binding of every merged map. A mere caller has no `local` replica. Keys are stored as `map/key`."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        messenger: Messenger,
+        local: LocalReplica | None,
+        outboxes: Mapping[str, Outbox],
+    ) -> None:
+        self.operations: Operations = runtime.operations
+        self.clock: CheckedClock = messenger.clock
+        self.has_outbox: bool = bool(outboxes)
+        """Whether `write_once` works here."""
+        self._runtime, self._messenger, self._local, self._outboxes = runtime, messenger, local, outboxes
+        self._time = asyncio.get_running_loop().time
+        self._failed_at: dict[str, float] = {}
+        self._checked: set[str] = set()
+
+    async def read(self, mapping: MapSpec[Any], key: str, *, fresh: bool) -> Entries:
+        """Return the entries of a key."""
+        return await self._run(mapping, lambda source: source.read(mapping.log, key, fresh=fresh), reads=True)
+
+    async def write(self, mapping: MapSpec[Any], key: str, mutate: Mutator, *, durable: bool) -> Written:
+        """Change a key."""
+        return await self._run(
+            mapping, lambda source: source.write(mapping.log, key, mutate, durable=durable), reads=False
+        )
+
+    async def write_once(
+        self, mapping: MapSpec[Any], key: str, mutate: Mutator, execution: Execution, ask: Ask, *, fresh: bool
+    ) -> Entries:
+        """Change a key as a step of `execution`. That is always durable."""
+
+        async def write(source: Source) -> Entries:
+            if fresh and not execution.is_replaying:
+                await source.read(mapping.log, key, fresh=True)
+            return await self._outboxes[mapping.log].write(execution, ask, key, mutate)
+
+        return await self._run(mapping, write, reads=False)
+
+    async def scan(self, mapping: MapSpec[Any], prefix: str, *, fresh: bool) -> AsyncGenerator[Row, None]:
+        """Yield the keys that start with `prefix`, in order."""
+        source = await self._choose(mapping, fresh=fresh)
+        async with aclosing(source.scan(mapping.log, prefix)) as rows:
+            async for row in rows:
+                yield row
+
+    async def watch(self, mapping: MapSpec[Any], prefix: str) -> AsyncGenerator[Row | None, None]:
+        """Yield all keys that start with `prefix`, then None, then each key that changes.
+
+        It ends when changes may have been missed.
+        """
+        source, watcher = await self._choose(mapping, fresh=False), self._runtime.ports.entropy.identifier()
+        try:
+            await source.subscribe(watcher, mapping.log, prefix)
+            async with aclosing(source.scan(mapping.log, prefix)) as existing:
+                async for row in existing:
+                    yield row
+            yield None
+            while (rows := await source.poll(watcher)) is not None:
+                for row in rows:
+                    yield row
+        finally:
+            source.unsubscribe(watcher)
+
+    async def _choose(self, mapping: MapSpec[Any], *, fresh: bool) -> Source:
+        async def probe(source: Source) -> Source:
+            await source.read(mapping.log, "", fresh=fresh)
+            return source
+
+        return await self._run(mapping, probe, reads=True)
+
+    async def _run(self, mapping: MapSpec[Any], work: Callable[[Source], Awaitable[T]], *, reads: bool) -> T:
+        """Call `work` with one replica after the other, until one has not refused."""
+        if self._local is not None:
+            return await work(self._local)
+        timeout = asyncio.timeout_at(current().deadline)
+        try:
+            async with timeout:
+                return await self._on_a_node(mapping, work)
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+            outcome = Outcome.NOT_APPLIED if reads else Outcome.UNKNOWN
+            raise DeadlineExceeded("no node answered before the deadline", outcome=outcome) from None
+
+    async def _on_a_node(self, mapping: MapSpec[Any], work: Callable[[Source], Awaitable[T]]) -> T:
+        problems = list[Unavailable]()
+        for node in self._nodes(mapping.log):
+            try:
+                await self._check_type(mapping, node)
+                return await work(RemoteReplica(node, self._messenger))
+            except Unavailable as error:
+                if error.__cause__ is not None:  # It was no refusal.
+                    self._failed_at[node.address] = self._time()
+                if error.outcome is not Outcome.NOT_APPLIED:
+                    raise
+                problems.append(error)
+        if problems:
+            raise next((each for each in problems if isinstance(each, NotHereYet)), problems[-1])
+        message = f"no node with a copy of the map {mapping.name!r} is running"
+        raise Unavailable(message, hint="start one", outcome=Outcome.NOT_APPLIED)
+
+    async def _check_type(self, mapping: MapSpec[Any], node: Contact) -> None:
+        """Raise `InvalidConfiguration` if the nodes could not read what this caller writes."""
+        if mapping.name not in self._checked:
+            try:
+                theirs = await self._messenger.ask(node, "type", mapping.name, Shape)
+            except Unavailable as error:
+                error.outcome = Outcome.NOT_APPLIED
+                raise
+            if reason := mismatch(shape_of(mapping.kind), theirs):
+                raise incompatible(mapping.name, f"the node {node.name}", reason)
+            self._checked.add(mapping.name)
+
+    def _nodes(self, log: str) -> list[Contact]:
+        """Return whom to ask. Callers spread over the nodes, and each stays with one while it answers."""
+        since, members = self._time() - _SHUN_S, members_of(self._runtime)
+        self._failed_at = {address: at for address, at in self._failed_at.items() if at > since}
+        self._messenger.channels.retain(each.address for each in members)
+        ranked = sorted(
+            (each for each in members if log in each.copies and each.state is not MemberState.STARTING),
+            key=lambda each: (
+                each.address in self._failed_at,
+                each.state is not MemberState.SERVING,
+                digest_of((self._runtime.id, each.name)),
+            ),
+        )
+        return [Contact(each.name, each.address) for each in ranked[:_MAX_NODES]]

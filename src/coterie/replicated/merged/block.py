@@ -1,0 +1,270 @@
+"""How a node runs eventual and causal maps."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, NoReturn
+
+from coterie.errors import CoterieError, InvalidConfiguration, Unavailable, Unsupported
+from coterie._core.kernel import Block, Runtime
+from coterie._core.kernel.clock import ClusterClock
+from coterie._core.kernel.membership import MembershipBlock, MemberState
+from coterie._core.kernel.questions import TIMEOUT_S
+from coterie._core.kernel.telemetry import Family
+from coterie._core.ports.background import Background
+from ..crdt.shapes import Shape, shape_of
+from .access import Access
+from .causal import CausalAccess
+from .directories import Orphans, open_storage
+from .follower import Follower
+from .frontier import Frontier
+from .gossip import Gossip
+from .inspection import Inspector, ReplicaReport
+from .keeper import Keeper
+from .local import LocalReplica
+from .maps import MergedMap
+from .messenger import Contact, Messenger
+from .outbox import Outbox
+from .remote import serve_callers
+from .replica import Replica
+from .schema import check_against_disk, check_declaration
+from .spec import CAUSAL
+from .storage import Storage
+
+__all__ = ["ReplicationBlock"]
+
+_log = logging.getLogger("coterie.replication")
+
+_GOSSIP_S = 1.0
+_SETTLE_S = 0.05
+_CLOCK_S = 60.0
+_LEAVE_S = 4.0
+"""Less than the time that all blocks have for leaving, so that the others can still give back leases."""
+
+
+class ReplicationBlock(Block):
+    """Keeps this node's replicas. On a mere caller, it finds those of the nodes."""
+
+    name = "replication"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.maps: Mapping[str, MergedMap[Any]] = runtime.app.declared(MergedMap)
+        self.messenger: Messenger = Messenger(runtime)
+        self.followers: dict[str, Follower] = {}
+        """By log. A mere caller has none, and no `storage`."""
+        self.storage: Storage[Replica] | None = None
+        self.contacts: list[Contact] = []
+        """Further nodes for `reports` to ask."""
+        self._membership = runtime.block(MembershipBlock)
+        self._background = Background(runtime.ports.entropy.random, longest_pause_s=1.0)
+        self._keepers: dict[str, Keeper] = {}
+        self._keeping: dict[str, Background] = {}
+        self._inspector: Inspector | None = None
+        self._gossip: Gossip | None = None
+        self._local: LocalReplica | None = None
+        self._is_following = False
+
+    async def open(self) -> None:
+        runtime, frontier = self.runtime, None
+        if runtime.node and self.maps:
+            await self._open_replicas()
+        if causal := [name for name, each in self.maps.items() if each.log == CAUSAL and self.followers]:
+            frontier = Frontier(runtime.name, self.followers[CAUSAL], self.messenger.counters, causal[0])
+        store, entropy = runtime.ports.store, runtime.ports.entropy
+        outboxes = {log: Outbox(store, entropy, keeper) for log, keeper in self._keepers.items()}
+        eventual = Access(runtime, self.messenger, self._local, outboxes)
+        in_sessions = CausalAccess(runtime, self.messenger, self._local, outboxes, frontier)
+        for each in self.maps.values():
+            runtime.bindings[Access, each] = in_sessions if each.log == CAUSAL else eventual
+            # A transaction asks for the binding of a strong map, and gets this error instead.
+            runtime.bindings.refuse(each, each.no_transactions)
+
+    async def _open_replicas(self) -> None:
+        runtime, log = self.runtime, self.runtime.ports.log
+        if log is None:
+            raise Unsupported(
+                f"the map {min(self.maps)!r} keeps its changes in the engine's Log, and this engine has none",
+                hint="add one that does: etcd+postgres, for instance",
+            )
+        storage = self.storage = await open_storage(
+            runtime, dict.fromkeys(each.log for each in self.maps.values())
+        )
+        for name, replica in storage.logs.items():
+            follower = self.followers[name] = Follower(runtime, log, replica)
+            self._keepers[name] = Keeper(runtime, follower, [m for m in self.maps.values() if m.log == name])
+        self._local = LocalReplica(runtime.name, self.followers, self.messenger.counters)
+        try:
+            await self._connect(storage)
+        except Unavailable:
+            # An empty copy would give wrong answers. One that a node has used before is merely stale.
+            if runtime.ports.connected is None and not all(
+                e.logged.generation for e in storage.logs.values()
+            ):
+                raise
+            for each in self.maps.values():
+                if remembered := storage.meta.get(f"declared/{each.name}"):
+                    check_against_disk(each, remembered, storage.directory)
+            later = partial(self._connect_later, storage)
+            self._background.run("reading the Log of eventual and causal maps", later)
+        serve_callers(self._local, self.messenger)
+        self.messenger.serve("type", str, self._tell_type)
+        gossip = self._gossip = Gossip(runtime, self.messenger, storage, self.followers)
+        self._inspector = Inspector(
+            runtime, self.messenger, storage, self.followers, gossip, background=self._background
+        )
+        runtime.copies = tuple(self.followers)
+
+    async def _tell_type(self, name: str) -> Shape:
+        if name not in self.maps:
+            raise Unavailable(f"{self.runtime.name} does not declare the map {name!r:.80}")
+        return shape_of(self.maps[name].kind)
+
+    async def _connect(self, storage: Storage[Replica]) -> None:
+        """Catch up with the engine, check the declarations against it, and begin to follow it."""
+        for follower in self.followers.values():
+            await follower.read_to_end()
+        for each in self.maps.values():
+            is_in_use = partial(self._is_in_use, each)
+            declared = await check_declaration(self.runtime, each, each.consistency, is_in_use)
+            with suppress(Unavailable):  # A node with a full disk still serves reads.
+                await storage.put_meta(f"declared/{each.name}", declared)
+        for follower in self.followers.values():
+            self._background.run(f"following {follower.replica} in the engine", follower.run)
+        self._is_following = True
+
+    def _is_in_use(self, mapping: MergedMap[Any]) -> bool:
+        others = (each for each in self._membership.members if each.id != self.runtime.id)
+        keys = self.followers[mapping.log].replica.view.snapshot().items(f"{mapping.name}/")
+        return any(mapping.log in each.copies for each in others) or any(keys)
+
+    async def _connect_later(self, storage: Storage[Replica]) -> None:
+        try:
+            await self._connect(storage)
+        except InvalidConfiguration as error:
+            self.runtime.fail(error)
+
+    async def run(self) -> None:
+        if self.storage is None or self._gossip is None:
+            return
+        await self._compare_clocks()  # Before the first write.
+        background = self._background
+        background.run(
+            "choosing the keepers of eventual and causal maps", partial(self._follow_members, self._gossip)
+        )
+        await self._gossip.greet()
+        background.run("comparing clocks", self._follow_clock)
+        background.every(
+            "gossiping", self.runtime.config.gossip_s or _GOSSIP_S, partial(self._gossip_round, self._gossip)
+        )
+        background.every("maintaining the replica", 1, partial(self._maintain, self.storage))
+        background.every("adopting unused replicas", 2, Orphans(self.runtime, self.storage).adopt)
+
+    async def _gossip_round(self, gossip: Gossip) -> None:
+        if gossip.is_needed or not self._is_following:
+            self._background.run("trading with a peer", gossip.trade)  # A dead one does not delay the next.
+        else:
+            self.messenger.channels.retain(())
+
+    async def _maintain(self, storage: Storage[Replica]) -> None:
+        if self._local is not None:
+            self._local.expire()
+        await storage.maintain()
+
+    async def _compare_clocks(self) -> None:
+        cluster = self.runtime.bindings[ClusterClock]
+        now = await cluster.now()
+        self.messenger.clock.follow(now, doubt_s=await cluster.after(0) - cluster.time())
+
+    async def _follow_clock(self) -> NoReturn:
+        while True:
+            await asyncio.sleep(_CLOCK_S)
+            await self._compare_clocks()
+
+    async def _follow_members(self, gossip: Gossip) -> NoReturn:
+        """Be the keeper of each log that no member with a lower id copies, and remember some peers."""
+        changed = asyncio.Event()
+        self._membership.followers.append(lambda _: changed.set())
+        while True:
+            changed.clear()
+            members, me = list(self._membership.members), self.runtime.id
+            before = [each for each in members if each.id < me and each.state is MemberState.SERVING]
+            for log, keeper in self._keepers.items():
+                is_mine = self._membership.membership.joined and not any(
+                    log in each.copies for each in before
+                )
+                if is_mine and log not in self._keeping:
+                    self._keeping[log] = Background(self.runtime.ports.entropy.random, longest_pause_s=5.0)
+                    for name, duty in keeper.duties().items():
+                        self._keeping[log].run(f"{name} of {keeper.follower.replica}", duty)
+                elif not is_mine and log in self._keeping:
+                    await self._keeping.pop(log).stop()
+            await gossip.remember()
+            await changed.wait()
+            await asyncio.sleep(_SETTLE_S * (1 + len(members) / 10))
+
+    async def reports(self, *, with_census: bool = False) -> dict[str, ReplicaReport | None]:
+        """Ask all nodes with copies. A member that gives no answer has None, and others are left out.
+
+        Nodes that have lost the engine are no members, so each node also names the peers that it remembers.
+        """
+        members = {e.name: Contact(e.name, e.address) for e in self._membership.members if e.copies}
+        me = [Contact(self.runtime.name, self.runtime.address)] if self.followers else []
+        found: dict[str, ReplicaReport | None] = dict.fromkeys(members)
+
+        async def ask(node: Contact) -> list[Contact]:
+            with suppress(CoterieError):
+                report = await self.messenger.ask(node, "report", with_census, ReplicaReport, TIMEOUT_S.get())
+                found[node.name] = report
+                return report.peers
+            return []
+
+        known = [*self.contacts, *(self._gossip.peers() if self._gossip else ()), *members.values(), *me]
+        nodes = {each.name: each for each in known}
+        named = {
+            each.name: each for peers in await asyncio.gather(*map(ask, nodes.values())) for each in peers
+        }
+        await asyncio.gather(*(ask(each) for name, each in named.items() if name not in nodes))
+        return dict(sorted(found.items()))
+
+    def status(self) -> Mapping[str, Any]:
+        return {} if self._inspector is None else self._inspector.status()
+
+    def collect(self) -> Iterable[Family]:
+        return () if self._inspector is None else self._inspector.collect()
+
+    async def leave(self) -> None:
+        """Wait for the tail. A node that cannot deliver its changes fails: its disk may go with it."""
+        if self.storage is None:
+            return
+        with suppress(TimeoutError, CoterieError):
+            async with asyncio.timeout(_LEAVE_S):
+                for follower in self.followers.values():
+                    if follower.replica.staged.changes:
+                        await follower.replica.flush()
+                    await follower.delivered(follower.replica.view.ahead.copy())
+        if error := _left_behind(self.storage):
+            _log.error("%s", error)
+
+    async def close(self) -> None:
+        await self._background.stop()
+        for keeping in self._keeping.values():
+            await keeping.stop()
+        await self.messenger.channels.close()
+        if self.storage is not None:
+            await self.storage.close()
+            # Not in `leave`: without the engine, the time for that may run out before this block's turn.
+            self.runtime.left_behind = _left_behind(self.storage)
+
+
+def _left_behind(storage: Storage[Replica]) -> Unavailable | None:
+    if not (left := sum(len(each.own) for each in storage.logs.values())):
+        return None
+    return Unavailable(
+        f"{left:,} of this node's changes to eventual or causal maps have not reached the engine",
+        hint=f"they are in {storage.directory}: start a node on it again",
+    )

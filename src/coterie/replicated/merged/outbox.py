@@ -1,0 +1,113 @@
+"""`Outbox`: makes an update a step of its execution, so that code which runs again does not repeat it.
+
+The step's record and the update, as an intent without a dot, are one commit in the Store. The keeper relays
+the intent to the Log, and the step goes on when it has come back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import msgspec
+
+from coterie.errors import CoterieError
+from coterie._core.kernel.executions import Ask, Execution, RecordedStep, RecordKind, diverged
+from coterie._core.ports import Entropy, Store
+from coterie._core.ports.codec import ENCODER
+from coterie._core.ports.store import Commit, Put
+from ..crdt import Delta, Dot, Entries
+from .changes import NO_DOT, Change, Mutator
+from .keeper import Keeper
+from .local import engine_in_time
+
+__all__ = ["Outbox", "change_once"]
+
+_PATIENCE_S = 1.0
+"""How long a step waits for the keeper, before its own node takes a turn."""
+_read_answer = msgspec.msgpack.Decoder(tuple[bytes, str]).decode
+
+
+class Outbox:
+    """The outbox of one log."""
+
+    def __init__(self, store: Store, entropy: Entropy, keeper: Keeper) -> None:
+        self._store, self._entropy, self._keeper = store, entropy, keeper
+        self._follower, self._replica = keeper.follower, keeper.follower.replica
+
+    async def write(self, execution: Execution, ask: Ask, key: str, mutate: Mutator) -> Entries:
+        """Change a key for an execution, which knows the change by `ask`."""
+
+        async def write(step: RecordedStep, mutate: Mutator) -> Entries:
+            entries, name = await self._commit(step, key, mutate)
+            await self._come_back(name, is_new=True)
+            return entries
+
+        async def finish(answer: bytes) -> Entries:
+            encoded, name = _read_answer(answer)
+            await self._come_back(name, is_new=False)
+            return Entries.decode(encoded)
+
+        return await change_once(execution, ask, mutate, write, finish)
+
+    async def _commit(self, step: RecordedStep, key: str, mutate: Mutator) -> tuple[Entries, str]:
+        before, causes = self._replica.view.get(key), self._replica.view.ahead.copy()
+        delta, entries = mutate(before, NO_DOT)
+        puts: tuple[Put, ...] = ()
+        name = ""
+        if delta is not None:
+            name = f"{self._replica.logged.head.count:016}.{self._entropy.identifier()}"
+            intent = self._follower.codec.payload_hook.encode(ENCODER.encode(Change.of(key, before, delta)))
+            puts = (Put(self._keeper.outbox + name, intent),)
+        async with engine_in_time(self._follower, has_written=False):
+            await self._follower.delivered(causes)  # An intent must not overtake what its function has seen.
+        await step.commit(Commit(puts), self._store.commit, ENCODER.encode((entries.encode(), name)))
+        return entries, name
+
+    async def _come_back(self, name: str, *, is_new: bool) -> None:
+        """Return when this node's replica has the intent."""
+        if not name:
+            return
+        async with engine_in_time(self._follower, has_written=True):
+            if is_new:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_PATIENCE_S):
+                        await self._replica.relayed(name)
+                        return
+            while await self._store.get(self._keeper.outbox + name) is not None:
+                await self._keeper.relay()
+            await self._follower.read_to_end()
+
+
+async def change_once(
+    execution: Execution,
+    ask: Ask,
+    mutate: Mutator,
+    write: Callable[[RecordedStep, Mutator], Awaitable[Entries]],
+    finish: Callable[[bytes], Awaitable[Entries]],
+) -> Entries:
+    """Make a change as a step: `write` it, or `finish` it with the answer that an earlier attempt recorded.
+
+    If the program's function raises, the step records the value, so that a replay raises in the same way.
+    """
+    failed_on: list[Entries] = []
+
+    def noted(before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+        try:
+            return mutate(before, dot)
+        except Exception as error:
+            failed_on.extend(() if isinstance(error, CoterieError) else [before])
+            raise
+
+    async with RecordedStep(execution, ask) as step:
+        if step.record is None:
+            try:
+                return await write(step, noted)
+            finally:
+                for before in failed_on:
+                    await step.saw(before.encode())
+        if step.record.kind is RecordKind.EFFECT:
+            return await finish(step.answer)
+        mutate(Entries.decode(step.answer), NO_DOT)
+        raise diverged(f"the function of {ask.name!r} has failed in an earlier attempt, and does not now")

@@ -1,0 +1,73 @@
+"""Refuses to start a node whose declarations contradict the data in the engine."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from coterie.errors import Conflict, InvalidConfiguration
+from coterie._core.kernel import Runtime
+from coterie._core.kernel.table import Table
+from coterie._core.ports.codec import ENCODER, record_decoder
+from coterie._core.ports.store import ABSENT
+from ..crdt.shapes import Shape, mismatch, shape_of, with_fields_of
+from coterie._core.state.strong.prefixes import declarations_prefix, entries_prefix, other_consistency
+from .spec import MapSpec
+
+__all__ = ["check_against_disk", "check_declaration", "incompatible"]
+
+
+class _Declared(msgspec.Struct, frozen=True):
+    consistency: str
+    shape: Shape
+    """With the fields of all versions, since their data stays."""
+
+
+_read_declared = record_decoder(_Declared, "the declaration of a map")
+
+
+def incompatible(name: str, other: str, reason: str) -> InvalidConfiguration:
+    """Return the error for a map whose type differs from that of `other`."""
+    return InvalidConfiguration(
+        f"the type of the map {name!r} is incompatible with that of {other}: {reason}",
+        hint="restore the type, or declare a map or field with a new name and copy the values",
+    )
+
+
+def check_against_disk(mapping: MapSpec[Any], remembered: bytes, directory: object) -> None:
+    """Without the engine, go by what `check_declaration` returned last. Peers could not read another type."""
+    _check_consistency(mapping.name, mapping.consistency, theirs := _read_declared(remembered))
+    if reason := mismatch(shape_of(mapping.kind), theirs.shape):
+        raise incompatible(mapping.name, f"the data in {directory}", reason)
+
+
+async def check_declaration(
+    runtime: Runtime, mapping: MapSpec[Any], consistency: str, is_in_use: Callable[[], bool]
+) -> bytes:
+    """Record how a map is declared; return that. Raises `InvalidConfiguration` if its data differs."""
+    store, name = runtime.ports.store, mapping.name
+    table = Table(store, declarations_prefix(runtime.app.name), _Declared, "the declaration of a map")
+    while True:
+        row, ours = await table.get(name), _Declared(consistency, shape_of(mapping.kind))
+        if row is None:
+            if (await store.scan(entries_prefix(runtime.app.name, name), limit=1)).entries:
+                raise other_consistency(name, consistency, "strong")
+        else:
+            _check_consistency(name, consistency, theirs := row.value)
+            if not (reason := mismatch(ours.shape, theirs.shape)):
+                ours = _Declared(ours.consistency, with_fields_of(ours.shape, theirs.shape))
+            elif is_in_use():
+                raise incompatible(name, "its data", reason)
+            if ours == theirs:
+                return ENCODER.encode(ours)
+        with suppress(Conflict):
+            await store.commit(table.put(name, ours, expect=ABSENT if row is None else row.version))
+            return ENCODER.encode(ours)
+
+
+def _check_consistency(name: str, ours: str, theirs: _Declared) -> None:
+    if theirs.consistency != ours:
+        raise other_consistency(name, ours, theirs.consistency)

@@ -1,0 +1,68 @@
+"""`MapSpec`: what a program has declared of a merged map, and where the engine keeps it."""
+
+from __future__ import annotations
+
+from typing import Generic, TypeVar
+
+from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie._core.ports.ranges import DAY_S, Range
+from ..crdt import EMPTY, Entries, Kind, Mergeable, kind_of
+from ..crdt.deadlines import has_expired
+
+__all__ = ["CAUSAL", "MapSpec", "describe_log", "prefix_of", "topic_of"]
+
+M = TypeVar("M", bound=Mergeable)
+
+CAUSAL = "_causal"
+"""The name of the log that all causal maps share. An eventual map has a log of its own name."""
+
+
+class MapSpec(Generic[M]):
+    """All that replicas need to know of a map. `MergedMap` adds the operations."""
+
+    def __init__(
+        self,
+        name: str,
+        tp: type[M],
+        *,
+        consistency: str = "eventual",
+        ttl_s: float | None = None,
+    ) -> None:
+        if consistency not in {"eventual", "causal"}:
+            raise InvalidConfiguration(
+                f"the consistency of the map {name!r} must be strong, eventual or causal, not {consistency!r}"
+            )
+        if ttl_s is not None:
+            Range(1, 3660 * DAY_S, unit="seconds").number(f"ttl_s of the map {name!r}", ttl_s)
+        self.name: str = name
+        self.type: type[M] = tp
+        self.kind: Kind[M] = kind_of(tp)
+        self.consistency: str = consistency
+        self.ttl_s: float | None = ttl_s
+        self.log: str = CAUSAL if consistency == "causal" else name
+
+    def visible(self, entries: Entries, now_s: float) -> Entries:
+        """Return the entries of a key, or none if it has expired."""
+        return EMPTY if self.ttl_s and has_expired(entries, now_s) else entries
+
+    def no_transactions(self) -> InvalidArgument:
+        """Return the error for using this map in a transaction."""
+        return InvalidArgument(
+            f"the {self.consistency} map {self.name!r} cannot be part of a transaction",
+            hint="update it after the transaction, or in the handler of an event that it publishes",
+        )
+
+
+def describe_log(log: str) -> str:
+    """Return what to call a log in a message. Users know only the names of their maps."""
+    return "the causal maps" if log == CAUSAL else f"the map {log!r}"
+
+
+def topic_of(app: str, log: str) -> str:
+    """Return the topic of a log in the engine. No topic of a program begins with an underscore."""
+    return f"{app}._copies.{log}"
+
+
+def prefix_of(app: str, log: str) -> str:
+    """Return what the keys of a log's snapshot and outbox begin with in the Store."""
+    return f"{app}/copies/{log}/"

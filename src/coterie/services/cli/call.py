@@ -1,0 +1,86 @@
+"""`coterie services call`: one call to a service of a running cluster."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from msgspec import Meta
+
+from .. import MethodSpec
+from coterie.errors import Outcome, Unavailable
+from coterie._core.gateway.admin.registry import Cli
+from ..admin import find_method, methods_of, replies, signature_of
+from coterie._core.node import App
+from coterie._core.cli.generator import Program, command
+from coterie._core.cli.options import connected, no_node, read_json, run_async
+from coterie._core.cli.output import declared, echo, print_json, print_line, print_table
+
+__all__ = ["call"]
+
+
+@command("services call")
+def call(
+    program: Program,
+    method: str | None = None,
+    arguments: str = "{}",
+    *,
+    timeout_s: Annotated[float | None, Meta(gt=0, le=86400), Cli("--timeout")] = None,
+) -> None:
+    """Call a method of a service of TARGET, or list what can be called.
+
+    METHOD is Service.method, and ARGUMENTS a JSON object by parameter name; `-` reads it from standard input.
+    Prints the result as JSON; the items of a stream as they come, one a line.
+
+    Options:
+        --timeout SECONDS: How long to wait at most. [default: 5 for a result, no end for a stream]
+
+    Examples:
+        coterie services call examples/shop.py                                    # lists the methods
+        coterie services call examples/shop.py Shop.available '{"sku": "tea"}'
+        coterie services call examples/shop.py Shop.restock '{"sku": "tea", "quantity": 10}'
+        coterie services call examples/shop.py Shop.follow '{"sku": "tea"}'        # streams until Ctrl-C
+        coterie services call examples/shop.py Shop.buy - < order.json
+    """
+    app = program.app
+    if method is None:
+        _list(app, json_=program.json)
+        return
+    spec = find_method(app, method)
+    text = read_json(arguments, "ARGUMENTS", f"for instance '{_sample(spec)}', in quotes for the shell")
+    try:
+        values = spec.decode_named(text)
+        run_async(_call(program, spec, values, timeout_s))
+    except Exception as error:
+        told = declared(app, error)
+        if told is None:
+            raise
+        raise told from error
+
+
+def _list(app: App, *, json_: bool) -> None:
+    found = [(name, signature_of(spec), spec.doc) for name, spec in sorted(methods_of(app).items())]
+    if json_:
+        facts = [{"method": name, "signature": signature, "doc": doc} for name, signature, doc in found]
+        print_json({"app": app.name, "methods": facts})
+    elif not found:
+        echo(f"the app {app.name!r} has no service")
+    else:
+        rows = [(name + signature, (doc.splitlines() or [""])[0]) for name, signature, doc in found]
+        print_table(("method", ""), rows)
+
+
+def _sample(spec: MethodSpec) -> str:
+    names = ", ".join(f'"{parameter.name}": ...' for parameter in spec.parameters)
+    return f"{{{names}}}"
+
+
+async def _call(program: Program, method: MethodSpec, arguments: Any, timeout_s: float | None) -> None:
+    app, config = program.app, program.config
+    async with connected(app, config, timeout_s=timeout_s) as connection:
+        try:
+            async for reply in replies(app, method, arguments):
+                print_line(reply)
+        except Unavailable as error:
+            if error.outcome is Outcome.NOT_APPLIED and not await connection.status():
+                raise no_node(app, config, program.target) from error
+            raise

@@ -1,0 +1,183 @@
+"""`coterie services endpoints`: the nodes as a file that Envoy watches (EDS, a `ClusterLoadAssignment`)."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import os
+import socket
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from coterie.errors import InvalidArgument, Outcome, Unavailable
+from coterie._core.kernel import Runtime
+from coterie._core.kernel.members import Member, MemberState, members_of
+from coterie._core.kernel.membership import MembershipBlock
+from coterie._core.ports.background import Background
+from coterie._core.cli.generator import File, Program, command
+from coterie._core.cli.output import note, visible
+
+__all__ = ["assignment", "parse_shares", "write_endpoints"]
+
+Address = tuple[str, int]
+"""An IP address and a port."""
+
+_TYPE = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
+
+
+@command("services endpoints")
+def write_endpoints(
+    program: Program,
+    *,
+    to: File,
+    watch: bool = False,
+    grpc: bool = False,
+    zone: str = "",
+    share: dict[str, str] | None = None,
+) -> None:
+    """Write the nodes that take requests into a file for Envoy, as the cluster with the app's name.
+
+    The file is replaced in one step. It stays as it is while the engine is away or no node takes requests.
+
+    Options:
+        --to FILE: The file that Envoy watches.
+        --watch: Keep it up to date until Ctrl-C.
+        --grpc: List the ports for gRPC instead of those for HTTP.
+        --zone NAME: Envoy's zone. The nodes of other zones stand by.
+        --share: The percentage of the requests that goes to the nodes with this --release. Repeat it for
+            each release that runs; together they make 100.
+
+    Examples:
+        coterie services endpoints shop.py --to eds.json --watch
+        coterie services endpoints shop.py --to eds.json --watch --zone a --share 1.4=90 --share 1.5=10
+    """
+    shares = parse_shares(share or {})
+
+    async def update(runtime: Runtime) -> list[str]:
+        """Write the file, and return the hosts that are missing from it because they have no address."""
+        wanted = [each for each in _serving(runtime, grpc=grpc) if not shares or shares.get(each.release)]
+        nodes, unknown = await _resolve(wanted, grpc=grpc)
+        if not nodes and not watch:
+            raise Unavailable(
+                f"no node takes requests, so {to} stays as it is",
+                hint="a node needs a port, a host name that resolves, and a share if there are any",
+                outcome=Outcome.NOT_APPLIED,
+            )
+        if not nodes and to.exists():  # Envoy does not start without a file.
+            note(f"no node takes requests, so {to} stays as it is")
+        elif _replace(to, json.dumps(assignment(program.app.name, nodes, zone, shares), indent=1)):
+            names = sorted(each.name for each in nodes.values())
+            program.report(visible(f"{to} lists {', '.join(names) or 'no node'}"), nodes=names)
+        return unknown
+
+    async def run(runtime: Runtime) -> None:
+        _check_releases(_serving(runtime, grpc=grpc), shares)
+        changed = asyncio.Event()
+        runtime.block(MembershipBlock).followers.append(lambda _: changed.set())
+
+        async def follow(ready: Callable[[], None]) -> None:
+            while True:
+                changed.clear()
+                unknown = await update(runtime)
+                if watch:
+                    ready()
+                if unknown:
+                    raise Unavailable(f"{to} lacks {', '.join(unknown)}: no such host is known")
+                ready()
+                await changed.wait()
+
+        background = Background(runtime.ports.entropy.random)
+        try:
+            await background.start(f"writing {to}", follow)
+            if watch:
+                await asyncio.Event().wait()
+        finally:
+            await background.stop()
+
+    (program.run if watch else program.ask)(run)
+
+
+def parse_shares(given: Mapping[str, str]) -> dict[str, float]:
+    """Return the percentage of each release. Raises `InvalidArgument` unless they make 100."""
+    hint = "name each release once, as in --share 1.4=90 --share 1.5=10"
+    shares: dict[str, float] = {}
+    for release, text in given.items():
+        try:
+            shares[release] = float(text.removesuffix("%"))
+        except ValueError:
+            shares[release] = math.nan
+        if not 0 <= shares[release] <= 100:
+            raise InvalidArgument(f"the share of {release!r} must be from 0 to 100, not {text!r}", hint=hint)
+    if shares and not math.isclose(total := sum(shares.values()), 100):
+        raise InvalidArgument(f"the shares must make 100, not {total:g}", hint=hint)
+    return shares
+
+
+def assignment(
+    cluster: str, nodes: Mapping[Address, Member], zone: str, shares: Mapping[str, float]
+) -> dict[str, Any]:
+    """Return what Envoy reads. The nodes of a release divide its share by their weights.
+
+    Shares come before `zone`: a release that has no node there is called in the other zones. Otherwise a
+    zone with only a canary in it would send it everything.
+    """
+    releases = {at: each.release if shares else "" for at, each in nodes.items()}
+    near = {releases[at] for at, each in nodes.items() if zone and each.zone == zone}
+    priorities = {at: int(releases[at] in near and each.zone != zone) for at, each in nodes.items()}
+    totals: defaultdict[tuple[int, str], float] = defaultdict(float)
+    for at, each in nodes.items():
+        totals[priorities[at], releases[at]] += each.weight
+    groups = defaultdict(list)
+    for at, each in sorted(nodes.items()):
+        percent = shares.get(releases[at], 100) * each.weight / totals[priorities[at], releases[at]]
+        endpoint = {"address": {"socket_address": {"address": at[0], "port_value": at[1]}}}
+        weighted = {"endpoint": endpoint, "load_balancing_weight": max(1, round(1000 * percent))}
+        groups[priorities[at], each.zone].append(weighted)
+    localities = [
+        {"priority": priority, "locality": {"zone": name}, "lb_endpoints": endpoints}
+        for (priority, name), endpoints in sorted(groups.items())
+    ]
+    return {"resources": [{"@type": _TYPE, "cluster_name": cluster, "endpoints": localities}]}
+
+
+def _serving(runtime: Runtime, *, grpc: bool) -> list[Member]:
+    serving = (each for each in members_of(runtime) if each.state is MemberState.SERVING)
+    return [each for each in serving if (each.grpc if grpc else each.http)]
+
+
+def _check_releases(members: Sequence[Member], shares: Mapping[str, float]) -> None:
+    """Refuse a release without a share. If its name was mistyped, the canary would get all requests."""
+    for each in members:
+        if shares and each.release not in shares:
+            raise InvalidArgument(
+                f"{each.name} runs the release {each.release!r}, which has no share",
+                hint=f"if it is to get no requests, add --share {each.release}=0",
+            )
+
+
+async def _resolve(members: Sequence[Member], *, grpc: bool) -> tuple[dict[Address, Member], list[str]]:
+    """Return the members by address, and the hosts that have none. Envoy refuses a file with a host name."""
+    nodes, unknown = {}, []
+    for each in sorted(members, key=lambda each: each.started):  # A new node may have the port of a dead one.
+        url = urlsplit(f"//{each.grpc}" if grpc else each.http)
+        try:
+            found = await asyncio.get_running_loop().getaddrinfo(url.hostname, None, type=socket.SOCK_STREAM)
+        except OSError:
+            unknown.append(str(url.hostname))
+        else:
+            nodes[str(min(found)[4][0]), url.port or 0] = each  # IPv4, if the host has that.
+    return nodes, unknown
+
+
+def _replace(file: Path, text: str) -> bool:
+    """Rename `text` into place, which is all that Envoy notices. Return whether it is new."""
+    if file.exists() and file.read_bytes() == text.encode():
+        return False
+    draft = file.with_name(f".{file.name}.{os.getpid()}")
+    draft.write_text(text)
+    draft.replace(file)
+    return True

@@ -1,0 +1,70 @@
+"""What an app offers to other apps, and what it asks of them. `coterie.services.exports` enforces it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Protocol
+
+import msgspec
+
+from coterie.errors import InvalidConfiguration
+from coterie._core.kernel.declarations import checked_name
+from coterie._core.kernel.membership import Endpoint
+from coterie._core.ports.wire import Handlers
+
+__all__ = ["VERSION", "Export", "Gatekeeper", "Provider", "Route"]
+
+VERSION = r"[0-9]{1,6}\.[0-9]{1,6}"
+
+
+class Export(msgspec.Struct, frozen=True):
+    """A service that other apps may call, with its versions, each `MAJOR.MINOR`."""
+
+    name: str
+    versions: Sequence[str]
+
+    def __post_init__(self) -> None:
+        for version in self.versions:
+            _parse(version)
+
+    def satisfies(self, wanted: str) -> bool:
+        """Return whether one of its versions has the major number of `wanted`, and at least its minor one."""
+        major, minor = _parse(wanted)
+        return any(each[0] == major and each[1] >= minor for each in map(_parse, self.versions))
+
+
+class Provider(msgspec.Struct, frozen=True):
+    """The app that a client calls. Without `addresses`, its nodes are found in the engine."""
+
+    app: str
+    version: str
+    addresses: Sequence[str]
+    identity: str = ""
+
+    def __post_init__(self) -> None:
+        checked_name("the app that exports a service", self.app)
+        _parse(self.version)
+
+
+class Route(Protocol):
+    """Leads a client to another app, or from an edge node to the centre, and not to this app's members."""
+
+    def endpoints(self, service: str) -> Sequence[Endpoint]:
+        """Return where `service` is answered."""
+        ...
+
+
+class Gatekeeper(Protocol):
+    """Decides what callers from other apps may do on this node."""
+
+    def guarded(self, handlers: Handlers) -> Handlers:
+        """Return handlers that pass on to `handlers` only what is allowed."""
+        ...
+
+
+def _parse(version: object) -> tuple[int, int]:
+    if not isinstance(version, str) or not re.fullmatch(VERSION, version):
+        raise InvalidConfiguration(f'the version of an export is text such as "1.2", not {version!r}')
+    major, _, minor = version.partition(".")
+    return int(major), int(minor)

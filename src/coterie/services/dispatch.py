@@ -1,0 +1,528 @@
+"""Answers calls: runs the method that a request names, and encodes its result."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
+from functools import partial
+from typing import Any, NamedTuple
+
+from msgspec.structs import astuple, replace
+
+from coterie.errors import CoterieError, DeadlineExceeded, InvalidArgument, NotFound, Outcome, Overloaded, RemoteError, most_similar
+from coterie._core.kernel import Execution, Operations, PolicyEvent, PolicyEventKind
+from coterie._core.kernel.executions import OUTAGES, called_without_effects, is_cancelled, is_panic
+from coterie._core.kernel.sessions.calls import answer, answer_stream
+from coterie.replicated.merged.session import Session, Sessions, check_claims
+from coterie._core.kernel.synchronous import as_async
+from coterie._core.kernel.telemetry import Family
+from coterie._core.kernel.telemetry.failures import Failures
+from coterie._core.kernel.telemetry.logs import describe, logged_as
+from coterie._core.kernel.telemetry.tracing import is_tracing, traced_items
+from coterie._core.ports.annotations import signature_of
+from coterie._core.ports.bindings import Bindings
+from coterie._core.ports.clock import Clock
+from coterie._core.ports.codec import UNREADABLE, Buffer
+from coterie._core.ports.context import CURRENT, Call, Metadata
+from coterie._core.ports.wire import Failure, Handlers, Request
+from .resilience import Limiter, Priority
+from coterie._core.ports.stepping import within
+from coterie._core.kernel.outcomes import Redirect, StreamCutoff, correct_outcome, count_outage, log_undeclared, too_late
+from coterie._core.kernel.error_registry import ErrorRegistry
+from .replies import Replies
+from .spec import Admission, MethodSpec, ServiceSpec
+from .statistics import FAULTS, MethodStatistics, call_families
+from .tracing import server_span, traced_answer
+
+__all__ = ["Dispatcher", "Hosted", "Receiver"]
+
+_COME_BACK_S = 0.01
+"""After this time a caller that was refused may try again: another node may have room at once."""
+_MAX_TARGETS = 10_000
+"""For how many targets the node remembers how to read a call. Each set of arguments makes another one."""
+_TICK_S = 0.001
+"""The resolution of uvloop's timers: a deadline may pass this much early."""
+_LAST_MOMENT = 0.05
+"""A call that is cancelled with this share of its time left has missed its deadline: a caller's clock starts
+before the request arrives, so its cancellation may come first."""
+
+
+class Receiver(NamedTuple):
+    """What answers a method in place of an instance of its service, and recognises repeated calls itself."""
+
+    receive: Callable[..., Awaitable[bytes]]
+    """Takes the arguments by position, and returns the encoded reply."""
+    forward: Callable[[MethodSpec, tuple[Any, ...], Call], Coroutine[Any, Any, Any]]
+    """Makes the calls of `Dispatcher.invoke`, which may belong on another node."""
+
+
+class Hosted:
+    """A method of a service that this node hosts, prepared for its calls."""
+
+    __slots__ = ("call", "encode", "limiters", "priority", "receives", "spec", "statistics")
+
+    def __init__(
+        self,
+        spec: MethodSpec,
+        instance: object,
+        receiver: Receiver | None,
+        limiters: tuple[Limiter, ...],
+        priority: Priority,
+    ) -> None:
+        self.spec: MethodSpec = spec
+        self.call: Callable[..., Any] = receiver.receive if receiver else _by_position(spec, instance)
+        """Calls the method with its arguments by position."""
+        self.encode: Callable[[Any], bytes] = bytes if receiver else spec.result.encode
+        self.receives: bool = receiver is not None
+        """Whether a receiver answers it, and so makes sure that effects happen only once."""
+        self.limiters: tuple[Limiter, ...] = limiters
+        """A call enters them in this order: that of the method, then that of its service."""
+        self.priority: Priority = priority
+        self.statistics: MethodStatistics = MethodStatistics()
+
+
+Accepted = tuple[Hosted, Callable[[Buffer], tuple[Any, ...]]]
+"""A method, and what reads the arguments of a call to it."""
+
+
+class Dispatcher:
+    """Answers calls to the services that a node hosts, wherever they come from.
+
+    All calls run in `run`, whether they come over the wire, over HTTP or from code on the node itself, and
+    all streams in `iterate`.
+
+    `instances` has the instance of each hosted service by name; `bindings` is what the handles find
+    in `current()` while a method runs. Latencies are measured with `clock`, or with the loop's time,
+    which uvloop keeps in milliseconds. `answers` are those to the questions of other nodes.
+    `receivers` answer the methods with these targets, in place of the instances. `failures` learns of
+    the calls that fail by the service's fault.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        specs: Mapping[str, ServiceSpec],
+        instances: Mapping[str, object],
+        *,
+        bindings: Bindings,
+        errors: ErrorRegistry,
+        clock: Clock | None = None,
+        replies: Replies | None = None,
+        operations: Operations | None = None,
+        admission: Admission | None = None,
+        answers: Mapping[str, Callable[[bytes], Awaitable[bytes]]] | None = None,
+        receivers: Mapping[str, Receiver] | None = None,
+        failures: Failures | None = None,
+    ) -> None:
+        self._node = node
+        self._bindings = bindings
+        self._errors = errors
+        self._replies = replies
+        self._failures = failures
+        self._operations = operations or Operations()
+        self._sessions = bindings.get(Sessions) is not None
+        self._answers = {} if answers is None else answers
+        self._loop_time = asyncio.get_running_loop().time
+        self._time = self._loop_time if clock is None else clock.monotonic
+        self._receivers = receivers or {}
+        self.limiters: dict[str, Limiter] = {}
+        self._methods: dict[str, Hosted] = {}
+        for spec in specs.values():
+            self._host(spec, instances[spec.name], spec.admission or admission)
+        self._unary: dict[str, Accepted] = {}
+        self._streams: dict[str, Accepted] = {}
+        self.cutoff: StreamCutoff = StreamCutoff()
+
+    def _host(self, spec: ServiceSpec, instance: object, admission: Admission | None) -> None:
+        of_service = self._limiter(spec.name, admission)
+        for method in spec.methods.values():
+            # The method's limiter is first: a call that waits for it takes no room from the other methods.
+            limiters = (*self._limiter(method.target, method.admission), *of_service)
+            receiver = self._receivers.get(method.target)
+            self._methods[method.target] = Hosted(method, instance, receiver, limiters, method.priority)
+
+    def _limiter(self, name: str, admission: Admission | None) -> tuple[Limiter, ...]:
+        if admission is None:
+            return ()
+        limiter = Limiter(admission.limit, admission.queue, name=f"{name} on {self._node}")
+        self.limiters[name] = limiter
+        return (limiter,)
+
+    def handlers(self) -> Handlers:
+        """Return the functions that a listener of the wire calls."""
+        return Handlers(request=self._request, stream=self._stream, failure=self._failure)
+
+    @property
+    def calls(self) -> int:
+        """How many calls were answered or are being answered."""
+        return sum(hosted.statistics.began for hosted in self._methods.values())
+
+    @property
+    def pending(self) -> int:
+        """How many calls are being answered."""
+        return sum(hosted.statistics.pending for hosted in self._methods.values())
+
+    async def run(
+        self,
+        hosted: Hosted,
+        arguments: tuple[Any, ...],
+        here: Call,
+        finish: Callable[[Any], Any],
+        *,
+        limited: bool = True,
+    ) -> Any:
+        """Run a method for the call `here`, which becomes the current one, and return `finish(result)`.
+
+        The caller enforces the deadline. Only a `limited` call is subject to the limits of the service.
+        Raises what the method and `finish` raise, and `Overloaded` or `DeadlineExceeded`, both not applied,
+        if the limits do not admit the call.
+        """
+        CURRENT.set(here)
+        if here.session is not None:
+            await check_claims(here)
+        if hosted.limiters and limited:
+            return await self._run_limited(hosted, arguments, here, finish)
+        statistics, time = hosted.statistics, self._time
+        began = time()
+        statistics.began += 1
+        try:
+            sent = here.metadata
+            if sent is not None and (sent.caller or hosted.spec.keeps_replies) and not hosted.receives:
+                return finish(await self._run_once(hosted, arguments, here, sent))
+            return finish(await hosted.call(*arguments))
+        except Redirect:
+            raise
+        except Exception as error:
+            correct_outcome(error, self._errors, here)
+            log_undeclared(error, self._errors, hosted.spec.target, here)
+            self._failed(hosted, error, here)
+            raise
+        except BaseException as error:
+            if _is_stray(error):
+                log_undeclared(error, self._errors, hosted.spec.target, here)
+                raise self._as_failure(hosted, error, here) from error
+            if self._is_late(here, time() - began):
+                late = too_late(hosted.spec, Outcome.UNKNOWN)
+                self._failed(hosted, late.with_traceback(error.__traceback__), here)
+            raise
+        finally:
+            statistics.ended(time() - began)
+
+    async def _run_limited(
+        self, hosted: Hosted, arguments: tuple[Any, ...], here: Call, finish: Callable[[Any], Any]
+    ) -> Any:
+        """Run a method as soon as its limiters admit the call."""
+        try:
+            await self._enter(hosted, here.deadline)
+        except DeadlineExceeded as error:
+            self._report(hosted, error, here)
+            raise
+        began, took_s, dropped = self._time(), None, False
+        try:
+            result = await Dispatcher.run(self, hosted, arguments, here, finish, limited=False)
+            took_s = self._time() - began
+        except (Overloaded, DeadlineExceeded, TimeoutError):
+            dropped = True  # A call that takes too long is a sign of overload.
+            raise
+        except asyncio.CancelledError:
+            dropped = self._is_late(here, self._time() - began)
+            raise
+        finally:
+            for limiter in hosted.limiters:
+                limiter.leave(took_s, dropped=dropped)
+        return result
+
+    def _is_late(self, here: Call, took_s: float) -> bool:
+        """Return whether a call was cancelled because its deadline has passed."""
+        early_s = max(_TICK_S, _LAST_MOMENT * took_s)
+        return here.deadline is not None and self._loop_time() >= here.deadline - early_s
+
+    def _failed(self, hosted: Hosted, error: BaseException, here: Call) -> None:
+        """Count the error of a call that had begun."""
+        hosted.statistics.failed(code := self._code(error))
+        if code in FAULTS:
+            self._report(hosted, error, here)
+
+    def _report(self, hosted: Hosted, error: BaseException, here: Call) -> None:
+        """Tell the doctor of a call that has failed by the service's fault."""
+        if self._failures is not None:
+            target, outage = hosted.spec.target, isinstance(error, OUTAGES)
+            self._failures.add("method", target, hosted.statistics, describe(error), outage=outage)
+            if outage:
+                count_outage(error, target, here)
+
+    def _as_failure(self, hosted: Hosted, stray: BaseException, here: Call) -> RemoteError:
+        """Count a stray error of a method, and return the ordinary one that its caller gets instead."""
+        name = type(stray).__name__
+        what = f"has raised {name}" if is_panic(stray) else "waited for something that was cancelled"
+        error = RemoteError(f"{hosted.spec.target} {what}", type_name=name)
+        self._failed(hosted, error, here)
+        return error
+
+    async def iterate(
+        self,
+        hosted: Hosted,
+        arguments: tuple[Any, ...],
+        here: Call,
+        finish: Callable[[Any], Any],
+        *,
+        until: float | None,
+    ) -> AsyncGenerator[Any, None]:
+        """Run a streaming method for the call `here`, and yield `finish(item)` for each of its items.
+
+        Raises what the method raises, and `DeadlineExceeded` at `until`, a time of the loop's clock.
+        """
+        if (sent := here.metadata) is not None and sent.caller is not None:
+            here.metadata, here.execution = (
+                replace(sent, caller=None),
+                called_without_effects(hosted.spec.target),
+            )
+        if here.session is not None:
+            await check_claims(here)
+        statistics = hosted.statistics
+        began = self._time()
+        statistics.began += 1
+        try:
+            # `inner` differs from `here` while the method yields within `acting_as` or the like.
+            items, inner = hosted.call(*arguments), here
+            try:
+                while True:
+                    # A generator runs in the context of the code that asks for the next item.
+                    token = CURRENT.set(inner)
+                    try:
+                        item = finish(await self.cutoff.next(items, hosted.spec, until))
+                    except StopAsyncIteration:
+                        return
+                    finally:
+                        inner = CURRENT.get()
+                        CURRENT.reset(token)
+                    yield item
+            finally:
+                token = CURRENT.set(inner)  # Its cleanup acts for the same principal.
+                try:
+                    await items.aclose()
+                finally:
+                    CURRENT.reset(token)
+        except Exception as error:
+            correct_outcome(error, self._errors, here)
+            log_undeclared(error, self._errors, hosted.spec.target, here)
+            self._failed(hosted, error, here)
+            raise
+        except BaseException as error:
+            if _is_stray(error):
+                log_undeclared(error, self._errors, hosted.spec.target, here)
+                raise self._as_failure(hosted, error, here) from error
+            raise
+        finally:
+            statistics.ended(self._time() - began)
+
+    async def invoke(
+        self,
+        method: MethodSpec,
+        arguments: Any,
+        *,
+        timeout_s: float,
+        metadata: Metadata | None,
+        session: Session | None = None,
+    ) -> Any:
+        """Call a hosted method with typed arguments (either Struct of `method`) and return its result.
+
+        Raises what the method raises, and `DeadlineExceeded` after `timeout_s`.
+        """
+        until = self._loop_time() + timeout_s
+        here = Call(self._node, self._bindings, until, metadata, session=session)
+        if (receiver := self._receivers.get(method.target)) is not None:
+            work = receiver.forward(method, astuple(arguments), here)
+        else:
+            work = self.run(self._methods[method.target], astuple(arguments), here, _unchanged)
+        return await within(work, until, partial(too_late, method, Outcome.UNKNOWN))
+
+    def stream(
+        self,
+        method: MethodSpec,
+        arguments: Any,
+        *,
+        timeout_s: float,
+        metadata: Metadata | None,
+        session: Session | None = None,
+    ) -> AsyncIterator[Any]:
+        """Call a hosted streaming method with typed arguments and iterate over its items."""
+        until = self._loop_time() + timeout_s
+        here = Call(self._node, self._bindings, until, metadata, session=session)
+        return self.iterate(self._methods[method.target], astuple(arguments), here, _unchanged, until=until)
+
+    # The wire calls the two below for every request, each in a context of its own, and enforces the deadline.
+
+    def _request(self, request: Request) -> Coroutine[Any, Any, bytes]:
+        target = request.target
+        if target not in self._unary and self._resolve(target, streaming=False) is None:
+            return self._answer_question(target, request.body)
+        hosted, arguments = self.accept(target, request.body)
+        here = Call(self._node, self._bindings, request.deadline, request.metadata)
+        if is_tracing():
+            work = traced_answer(partial(self.run, hosted, arguments, here, hosted.encode), hosted.spec, here)
+        else:
+            work = self.run(hosted, arguments, here, hosted.encode)
+        if self._in_session(here):
+            return answer(here, work, self._failure)
+        return work
+
+    def _in_session(self, here: Call) -> bool:
+        """A node without causal maps still passes on the session of its caller."""
+        return self._sessions or (here.metadata is not None and here.metadata.causal is not None)
+
+    async def _answer_question(self, target: str, body: bytes) -> bytes:
+        if target not in self._answers:
+            raise self._unknown(target, streaming=False)
+        return await self._answers[target](body)
+
+    def _stream(self, request: Request) -> AsyncGenerator[bytes, None]:
+        hosted, arguments = self.accept(request.target, request.body, streaming=True)
+        here = Call(self._node, self._bindings, request.deadline, request.metadata)
+        items = self.iterate(hosted, arguments, here, hosted.encode, until=None)
+        if is_tracing():
+            items = traced_items(items, server_span(hosted.spec, here))
+        if self._in_session(here):
+            return answer_stream(here, items, self._failure)
+        return items
+
+    def method(self, target: str) -> MethodSpec | None:
+        """Return the hosted method with a name such as `Shop.buy`, if there is one."""
+        return hosted.spec if (hosted := self._methods.get(target)) else None
+
+    def accept(self, target: str, body: bytes, *, streaming: bool = False) -> tuple[Hosted, tuple[Any, ...]]:
+        """Return the method and the arguments of a call; raise a refusal if this node does not know them."""
+        known = self._streams if streaming else self._unary
+        accepted = known.get(target) or self._resolve(target, streaming=streaming)
+        if accepted is None:
+            raise self._unknown(target, streaming=streaming)
+        hosted, decode = accepted
+        try:
+            return hosted, decode(body)
+        except (*UNREADABLE, NotFound) as error:
+            raise self._unreadable(hosted, target, error) from error
+
+    def _resolve(self, target: str, *, streaming: bool) -> Accepted | None:
+        """Return how calls to `target` are read, or None if there is no such method."""
+        hosted = self._methods.get(target.partition("(")[0])
+        if hosted is None or hosted.spec.streaming != streaming:
+            return None
+        try:
+            accepted = hosted, hosted.spec.decoder(target)
+        except NotFound as error:
+            hosted.statistics.refused(error.code)
+            raise _refusal(error) from None
+        known = self._streams if streaming else self._unary
+        if len(known) < _MAX_TARGETS:
+            known[target] = accepted
+        return accepted
+
+    def _failure(self, error: BaseException) -> Failure:
+        """Return `error` as it is sent to another process; log it if it arose outside of a method."""
+        if logged_as(error) is None:
+            log_undeclared(error, self._errors, "a request", Call(self._node, self._bindings))
+        return self._errors.to_failure(error)
+
+    @staticmethod
+    def _unreadable(hosted: Hosted, target: str, error: BaseException) -> Failure:
+        """Return the refusal of arguments that are not of the declared types, at least in this version."""
+        refused = error if isinstance(error, NotFound) else hosted.spec.bad_argument(target, str(error))
+        hosted.statistics.refused(refused.code)
+        return _refusal(refused)
+
+    async def _enter(self, hosted: Hosted, deadline: float | None) -> None:
+        """Enter the limiters of a method; raise `Overloaded` or `DeadlineExceeded`, both not applied."""
+        entered: list[Limiter] = []
+        try:
+            for limiter in hosted.limiters:
+                await limiter.enter(hosted.priority, deadline)
+                entered.append(limiter)
+        except BaseException as error:
+            for limiter in entered:
+                limiter.leave(None)
+            if not isinstance(error, CoterieError):
+                raise
+            # The call did not begin. `retry_after_s` lets the caller go to another node.
+            if isinstance(error, Overloaded) and error.retry_after_s is None:
+                error.retry_after_s = _COME_BACK_S
+            hosted.statistics.refused(error.code)
+            if isinstance(error, Overloaded):
+                self._operations.event(PolicyEvent(PolicyEventKind.SHED, hosted.spec.target))
+            raise
+
+    async def _run_once(self, hosted: Hosted, arguments: tuple[Any, ...], here: Call, sent: Metadata) -> Any:
+        """Run a method as an execution, or return the reply that the first call with the same key had."""
+        key, caller, replies = sent.idempotency_key, sent.caller, self._replies
+        if caller is not None:
+            here.metadata = replace(sent, caller=None)
+        if caller is not None and not caller.prefix:
+            here.execution = called_without_effects(hosted.spec.target)
+            return await hosted.call(*arguments)
+        if replies is not None and caller is not None and not hosted.spec.keeps_replies:
+            caller = replace(caller, resent=True) if sent.retry else caller
+            execution = here.execution = replies.execution_for(caller)
+            return await execution.answer(partial(hosted.call, *arguments), replies.is_kept)
+        if key is None or replies is None:
+            return await hosted.call(*arguments)
+
+        async def work(execution: Execution) -> bytes:
+            here.execution = execution
+            with self._operations.begin("execute", hosted.spec.target, key):
+                reply = hosted.encode(
+                    await execution.answer(partial(hosted.call, *arguments), replies.is_kept)
+                )
+            return replies.payload_hook.encode(reply)
+
+        reply = await replies.run(hosted.spec, key, arguments, work, caller)
+        return hosted.spec.decode_result(replies.payload_hook.decode_result(reply))
+
+    def _unknown(self, target: str, *, streaming: bool) -> Failure:
+        target = target.partition("(")[0]
+        hosted = self._methods.get(target)
+        if hosted is not None:
+            kind = "one result" if streaming else "a stream"
+            return _refusal(InvalidArgument(f"{target} returns {kind}; the caller expected otherwise"))
+        near = most_similar(target, self._methods)
+        hint = f"did you mean {near}?" if near else f"it has: {', '.join(sorted(self._methods)) or 'none'}"
+        return _refusal(NotFound(f"the node {self._node!r} has no method {target!r}", hint=hint))
+
+    def _code(self, error: BaseException) -> str:
+        """Return the code under which an error is counted."""
+        found = self._errors.find(error)
+        if found is not None:
+            return found[0]
+        return error.code if isinstance(error, CoterieError) else "internal"
+
+    @property
+    def statistics(self) -> dict[str, MethodStatistics]:
+        """What each method has done, by its target."""
+        return {name: hosted.statistics for name, hosted in self._methods.items()}
+
+    def collect(self) -> Iterable[Family]:
+        """Return failures and calls under way by method, and limits by service."""
+        return call_families(self.statistics, self.limiters)
+
+
+def _by_position(method: MethodSpec, instance: object) -> Callable[..., Any]:
+    """Return a method of `instance` as a function that takes all arguments by position."""
+    function: Callable[..., Any] = as_async(getattr(instance, method.name))
+    if all(each.kind is not each.KEYWORD_ONLY for each in signature_of(function).parameters.values()):
+        return function
+    names = [parameter.name for parameter in method.parameters]
+    return lambda *arguments: function(**dict(zip(names, arguments, strict=True)))
+
+
+def _refusal(error: CoterieError) -> Failure:
+    """Return `error` as the answer to a call that has reached no method: another node may be asked."""
+    return Failure(
+        error.code, error.message, hint=error.hint or "", outcome=Outcome.NOT_APPLIED, refused=True
+    )
+
+
+def _is_stray(error: BaseException) -> bool:
+    """Return whether `error` would end the task or the process, although nobody has asked for that."""
+    return is_panic(error) or (isinstance(error, asyncio.CancelledError) and not is_cancelled())
+
+
+def _unchanged(result: Any) -> Any:
+    return result

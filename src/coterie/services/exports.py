@@ -1,0 +1,256 @@
+"""Calls between apps. A node of another app reaches exported services only, as the principal `app:NAME`.
+
+Such a call names both apps and the version in its target: `web>billing@1.2/Billing.charge`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager
+from fnmatch import translate
+from typing import Any, cast
+
+import msgspec
+
+from . import ServiceBlock
+from .contracts import VERSION, Export, Gatekeeper, Provider, Route
+from .declarations import ServiceDeclarations
+from coterie._core.kernel.outcomes import withheld
+from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound, Outcome, PermissionDenied, RemoteError
+from coterie._core.kernel import Block, Channels, Runtime
+from coterie._core.kernel.membership import Endpoint, MemberDirectory
+from coterie._core.kernel.membership.membership import Membership
+from coterie._core.kernel.telemetry.tracing import carrier_in
+from coterie._core.ports.codec import UNREADABLE
+from coterie._core.ports.context import Metadata, Principal
+from coterie._core.ports.wire import Channel, Failure, Handlers, Request
+from coterie.access.permissions import Permissions
+from coterie._core.security.pki.credentials import NodeCredentials
+
+__all__ = ["ExportBlock"]
+
+_TARGET = re.compile(rf"([\w-]{{1,64}})>([\w-]{{1,64}})@({VERSION})/(.*)", re.ASCII | re.DOTALL)
+_TRUST_DOMAIN = re.compile(r"spiffe://[\w.-]+/")
+_NOT_ISOLATED = "without certificates, an app that can call the exports has full access to this app"
+
+_log = logging.getLogger("coterie.security")
+
+
+class ExportBlock(Block):
+    """Runs if the app exports a service or calls an export, or if its nodes accept further `tls_peers`."""
+
+    name = "exports"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self._credentials = credentials = cast("NodeCredentials | None", runtime.ports.credentials)
+        self._isolated = credentials is not None and not credentials.from_key
+        self._routes: list[_Route] = []
+        for client in cast("ServiceDeclarations", runtime.app).tuned:
+            if client.provider is not None:
+                route = _Route(runtime, client.service.name, client.provider)
+                runtime.bindings[Route, client] = route
+                self._routes.append(route)
+        runtime.bindings[Gatekeeper] = self
+
+    def guarded(self, handlers: Handlers) -> Handlers:
+        """Return handlers that let other apps call only what is exported."""
+        return _Guard(self.runtime, self._credentials, handlers).handlers()
+
+    async def open(self) -> None:
+        if (credentials := self._credentials) is not None:
+            providers = [(each, _identity_of(each.provider, credentials)) for each in self._routes]
+            # Only the app that we mean may answer at an address, so that no peer can pose as another.
+            credentials.expect(
+                "providers", lambda at: [identity for route, identity in providers if at in route]
+            )
+            credentials.expect("unregistered", lambda _: credentials.members)
+        if self.runtime.node and "warning" in self.status():
+            _log.warning(
+                "%s. If its team should not have that, give each app its own certificates", _NOT_ISOLATED
+            )
+        for route in self._routes:
+            await self.runtime.with_engine(route.open)
+
+    async def close(self) -> None:
+        for route in self._routes:
+            await route.close()
+
+    def status(self) -> Mapping[str, Any]:
+        app, config = self.runtime.app, self.runtime.config
+        status = {name: " and ".join(each.versions) for name, each in app.declared(Export).items()}
+        if status and not self._isolated and config.cluster_key:
+            status["warning"] = _NOT_ISOLATED
+        return status
+
+
+def _identity_of(provider: Provider, credentials: NodeCredentials) -> str:
+    """Return the pattern that the certificates of a provider must match."""
+    if provider.identity:
+        return provider.identity
+    if domain := _TRUST_DOMAIN.match(credentials.identity):
+        return f"{domain[0]}app/{provider.app}/node/*"
+    raise InvalidConfiguration(
+        f"{credentials.identity} is not a SPIFFE ID, so the identity of the app {provider.app} is unknown",
+        hint="name the one in its certificates: app.client(..., identity=...)",
+    )
+
+
+class _Guard:
+    """Stands between the wire and the handlers of a node."""
+
+    def __init__(self, runtime: Runtime, credentials: NodeCredentials | None, inner: Handlers) -> None:
+        members = [] if credentials is None else [*credentials.members]
+        if credentials is None or credentials.from_key:
+            members.append("")  # A connection without TLS has no identity.
+        self._members = re.compile("|".join(map(translate, members)))
+        domain = _TRUST_DOMAIN.match("" if credentials is None else credentials.identity)
+        self._apps = domain and re.compile(rf"{re.escape(domain[0])}app/([^/]+)/node/")
+        self._app = runtime.app.name
+        self._exports = runtime.app.declared(Export)
+        self._permissions: Permissions = runtime.bindings.get(Permissions) or Permissions(runtime.app)
+        self._inner = inner
+        self._services = runtime.block(ServiceBlock)
+
+    def handlers(self) -> Handlers:
+        return msgspec.structs.replace(
+            self._inner, request=self._request, stream=self._stream, takes_datagrams_of=self._is_member
+        )
+
+    def _is_member(self, identity: str) -> bool:
+        return self._members.match(identity) is not None
+
+    def _principal(self, identity: str, claimed: str) -> Principal:
+        """Return who calls an export. The name of an app counts only within this node's trust domain."""
+        if self._apps and (certified := self._apps.match(identity)):
+            return Principal("app", certified[1])
+        return Principal("app", claimed) if self._is_member(identity) else Principal("cert", identity)
+
+    def _request(self, request: Request) -> Coroutine[Any, Any, bytes]:
+        return self._answer(request) if self._admit(request) else self._inner.request(request)
+
+    def _stream(self, request: Request) -> AsyncGenerator[bytes, None]:
+        return self._items(request) if self._admit(request) else self._inner.stream(request)
+
+    async def _answer(self, request: Request) -> bytes:
+        with self._hiding_bugs():
+            return await self._inner.request(request)
+
+    async def _items(self, request: Request) -> AsyncGenerator[bytes, None]:
+        with self._hiding_bugs():
+            async with aclosing(self._inner.stream(request)) as items:
+                async for item in items:
+                    yield item
+
+    @contextmanager
+    def _hiding_bugs(self) -> Iterator[None]:
+        """Keep the message and the traceback of an undeclared error within this app."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - logged, and sent to the caller
+            failure = self._inner.failure(error)
+            if failure.code == RemoteError.code:
+                failure = Failure(failure.code, f"an internal error of {self._app}; its log has the details")
+            elif message := withheld(error):
+                failure.message, failure.hint = message, ""
+            raise failure from None
+
+    def _admit(self, request: Request) -> bool:
+        """Return whether another app calls. If so, check the call, and replace its target and principal."""
+        if (parts := _TARGET.fullmatch(request.target)) is None:
+            if self._is_member(request.identity):
+                return False
+            raise PermissionDenied(
+                f"{request.identity} may only call the services that {self._app} exports",
+                hint=f"use app.client(..., app={self._app!r}, version=...), or add it to tls_members",
+            )
+        caller, provider, version, target = parts.groups()
+        who = self._principal(request.identity, caller)
+        method = target.partition("(")[0]
+        export = self._exports.get(method.partition(".")[0])
+        if export is None or provider != self._app:
+            raise _not_here(f"this node of {self._app} does not export {method[:200]!r} of {provider}")
+        if not export.satisfies(version):
+            raise _not_here(
+                f"{provider} exports {export.name} {' and '.join(export.versions)}, not {version}"
+            )
+        self._permissions.check(who, "call", method)
+        if (dispatcher := self._services.dispatcher) is not None and (spec := dispatcher.method(method)):
+            try:
+                spec.arguments_json.screen.msgpack(request.body)
+            except UNREADABLE as error:
+                raise InvalidArgument(f"{self._app} refuses the arguments: {error}") from None
+        metadata = request.metadata or Metadata()
+        request.target = target
+        # A request id is free text that would appear in this app's logs. A session belongs to one app.
+        request.metadata = msgspec.structs.replace(
+            metadata,
+            principal=who,
+            request_id=None,
+            causal=None,
+            callers=(),
+            caller=None,
+            trace=carrier_in((metadata.trace or {}).items()),
+        )
+        return True
+
+
+def _not_here(message: str) -> Failure:
+    """Return a refusal after which the caller tries the other nodes: some may be upgraded already."""
+    return Failure(NotFound.code, message, outcome=Outcome.NOT_APPLIED, refused=True)
+
+
+class _Route(Channels):
+    """The channels of one client to the nodes of another app, and its directory of them."""
+
+    def __init__(self, runtime: Runtime, service: str, provider: Provider) -> None:
+        ports = runtime.ports
+        super().__init__(ports.wire)
+        self.provider = provider
+        self.serving: Mapping[str, Sequence[Endpoint]] = {
+            service: tuple(Endpoint(each, each) for each in provider.addresses)
+        }
+        self._prefix = f"{runtime.app.name}>{provider.app}@{provider.version}/"
+        self._members = Membership(
+            ports.store,
+            f"{provider.app}/member/",
+            clock=ports.clock,
+            entropy=ports.entropy,
+            on_event=self._refresh,
+        )
+        self.wait_changed = self._members.wait_changed
+
+    def __missing__(self, address: str) -> Channel:
+        channel = self[address] = _Prefixed(self._wire.connect(address), self._prefix)
+        return channel
+
+    def _refresh(self, _event: object) -> None:
+        self.serving = MemberDirectory(self._members).serving
+        self.retain(each.address for each in self._members.view.members.values())
+
+    async def open(self) -> None:
+        if not self.provider.addresses:
+            await self._members.start()
+
+    async def close(self) -> None:
+        await asyncio.gather(self._members.close(), super().close())
+
+
+class _Prefixed:
+    """A channel that puts `prefix` before each target."""
+
+    def __init__(self, inner: Channel, prefix: str) -> None:
+        self._inner = inner
+        self._prefix = prefix
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+    def request(self, target: str, body: bytes, **options: Any) -> Coroutine[Any, Any, bytes]:
+        return self._inner.request(self._prefix + target, body, **options)
+
+    def stream(self, target: str, body: bytes, **options: Any) -> AsyncIterator[bytes]:
+        return self._inner.stream(self._prefix + target, body, **options)

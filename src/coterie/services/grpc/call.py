@@ -1,0 +1,130 @@
+"""A call of gRPC as a request to the gateway, which authenticates, limits, traces and answers it."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import suppress
+from urllib.parse import quote
+
+import msgspec
+from grpc import StatusCode
+
+from coterie.errors import DeadlineExceeded, InvalidArgument
+from coterie._core.gateway.exchange import PEER
+from coterie._core.gateway.problems import HttpError, Problem, ResponseHeaders, coterie_problem, internal_problem
+from coterie._core.gateway.request import Disconnected, Message
+from .connection import Stream
+from .schema import Rpc
+
+__all__ = ["GrpcCall"]
+
+_CODES = {
+    400: StatusCode.INVALID_ARGUMENT,
+    401: StatusCode.UNAUTHENTICATED,
+    403: StatusCode.PERMISSION_DENIED,
+    404: StatusCode.NOT_FOUND,
+    408: StatusCode.DEADLINE_EXCEEDED,
+    413: StatusCode.RESOURCE_EXHAUSTED,
+    422: StatusCode.INVALID_ARGUMENT,
+    429: StatusCode.RESOURCE_EXHAUSTED,
+    431: StatusCode.RESOURCE_EXHAUSTED,
+    501: StatusCode.UNIMPLEMENTED,
+    502: StatusCode.UNKNOWN,
+    503: StatusCode.UNAVAILABLE,  # Meshes repeat this code. The gateway has 503 only for `not_applied`.
+    504: StatusCode.DEADLINE_EXCEEDED,
+}
+_HEADERS = {b"authorization", b"idempotency-key", b"coterie-seen", b"coterie-stale"}
+_HEADERS |= {b"traceparent", b"tracestate", b"baggage", b"x-request-id"}
+"""The metadata that the gateway gets to see."""
+_TRAILERS = {b"coterie-seen", b"retry-after", b"x-request-id"}
+_TIMEOUT = re.compile(rb"([0-9]{1,8})([HMSmun])")
+_UNITS_S = {b"H": 3600, b"M": 60, b"S": 1, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
+# Streams are asked for as server-sent events: unlike lines of JSON, they never mistake an item for an error.
+_ITEM, _ERROR = b"data: ", b"event: error\ndata: "
+_MAX_DETAIL_BYTES = 2000
+"""A byte can become three, and clients refuse trailers beyond 8 KiB."""
+_UNSENDABLE = msgspec.structs.replace(
+    internal_problem(""), detail="The result cannot be sent as protobuf.", hint="see the log of the node"
+)
+
+
+class GrpcCall:
+    """One call. It reads its request only when the gateway asks for that, after authentication."""
+
+    def __init__(self, stream: Stream) -> None:
+        self.stream: Stream = stream
+        self.problem: Problem | None = None
+        """What the call will end with; None for success."""
+        self._shared = stream.connection.shared
+        self._rpc: Rpc | None = None
+        self._was_read = False
+        self._status = 0
+        self._trailers: ResponseHeaders = []
+
+    async def answer(self, rpc: Rpc, timeout: bytes | None) -> None:
+        """Call a method, and send its response or its stream. `timeout` is the header `grpc-timeout`."""
+        self._rpc, method, config = rpc, rpc.method, self._shared.config
+        headers = [(b"content-type", b"application/json"), (b"accept", b"text/event-stream")]
+        if timeout is not None:
+            if (given := _TIMEOUT.fullmatch(timeout)) is None:
+                raise HttpError(400, "grpc-timeout must be a number with a unit, such as 500m")
+            most_s = config.stream_timeout_s if method.streaming else config.max_timeout_s
+            timeout_s = min(max(int(given[1]) * _UNITS_S[given[2]], 1e-6), most_s)
+            headers.append((b"coterie-timeout", b"%.9f" % timeout_s))
+        await self.request("POST", f"/{method.service}/{method.name}", *headers)
+
+    async def request(self, method: str, path: str, *more: tuple[bytes, bytes]) -> int:
+        """Send the gateway a request with the caller's credentials, and return the status of its answer."""
+        headers = [each for each in self.stream.headers if each[0] in _HEADERS]
+        # The check of the host is against web pages, which cannot speak gRPC.
+        headers += [(b"host", (self._shared.config.trusted_hosts or ["localhost"])[0].encode()), *more]
+        scope = {"type": "http", "method": method, "path": path, "query_string": b"", "headers": headers}
+        await self._shared.app({**scope, PEER: self.stream.connection.peer}, self._receive, self._send)
+        return self._status
+
+    def end(self) -> None:
+        """Send the status."""
+        if (problem := self.problem) is None:
+            self.stream.end([(b"grpc-status", b"0"), *self._trailers])
+            return
+        other = StatusCode.FAILED_PRECONDITION if problem.status < 500 else StatusCode.INTERNAL
+        detail = f"{problem.detail} ({problem.hint})" if problem.hint else problem.detail
+        texts = {
+            b"grpc-status": str(_CODES.get(problem.status, other).value[0]),
+            b"grpc-message": detail.encode()[:_MAX_DETAIL_BYTES].decode(errors="ignore"),
+            b"coterie-code": problem.code,
+            b"coterie-outcome": problem.outcome,
+        }
+        own = [(name, quote(text, safe="/:[]").encode()) for name, text in texts.items() if text]
+        self.stream.end(own + self._trailers)
+
+    async def _receive(self) -> Message:
+        if self._was_read or self._rpc is None:
+            await asyncio.Event().wait()  # The call is cancelled when its client leaves.
+        self._was_read = True
+        self._shared.silent.discard(self.stream.connection)  # Until now, it would make way for another.
+        if (request := await self.stream.read()) is None or self._rpc is None:
+            raise InvalidArgument("the call has no request")
+        return {
+            "type": "http.request",
+            "body": self._rpc.arguments(request, self._shared.config.max_body_bytes),
+        }
+
+    async def _send(self, message: Message) -> None:
+        if message["type"] == "http.response.start":
+            self._status = message["status"]
+            self._trailers = [each for each in message["headers"] if each[0] in _TRAILERS]
+            return
+        body: bytes = message["body"]
+        if self._status != 200 or body.startswith(_ERROR):
+            with suppress(msgspec.ValidationError):  # `/readyz` has a body of its own.
+                self.problem = msgspec.json.decode(body.removeprefix(_ERROR), type=Problem)
+        elif self._rpc is not None and (body.startswith(_ITEM) or not self._rpc.method.streaming):
+            self.problem = _UNSENDABLE  # The gateway logs why, if the next line raises.
+            response, self.problem = self._rpc.response(body.removeprefix(_ITEM)), None
+            try:
+                await self.stream.write(response)
+            except DeadlineExceeded as error:
+                self.problem = coterie_problem(error, 504)[0]
+                raise Disconnected from None

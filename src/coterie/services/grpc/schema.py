@@ -1,0 +1,323 @@
+"""The services as protobuf, and the translation between its messages and the gateway's JSON.
+
+It is derived from the JSON schemas, so that gRPC and OpenAPI cannot disagree.
+"""
+
+from __future__ import annotations
+
+import base64
+import math
+import re
+import zlib
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+from google.protobuf import descriptor_pool, message_factory
+from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto
+from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
+from google.protobuf.message import DecodeError, Message
+from google.protobuf.unknown_fields import UnknownFieldSet
+
+from ..spec import MethodSpec, ServiceSpec
+from coterie.errors import InvalidArgument, InvalidConfiguration, TooLarge
+from coterie._core.ports.codec.schemas import Schema
+from ..http.openapi import MethodSchemas
+
+__all__ = ["ProtoSchema", "Rpc", "field_number"]
+
+_NULL: Schema = {"type": "null"}
+_UNION: Schema = {"anyOf": []}
+
+
+def field_number(name: str) -> int:
+    """Return the number of the field that has this name in JSON. Every client depends on the formula.
+
+    It lies above protobuf's reserved numbers, and its tag has at most four bytes.
+    """
+    return 20_000 + zlib.crc32(name.encode()) % (2**25 - 20_000)
+
+
+class Rpc(NamedTuple):
+    """A method, with functions from its request to JSON, and from the JSON of a result to its response."""
+
+    method: MethodSpec
+    arguments: Callable[[bytes, int], bytes]
+    """It also takes the limit for the JSON, in bytes. Raises `InvalidArgument` or `TooLarge`."""
+    response: Callable[[bytes], bytes]
+
+
+def _same(value: Any) -> Any:
+    return value
+
+
+class _Type(NamedTuple):
+    """A type of protobuf, with functions from its values to those of JSON, and back."""
+
+    name: str
+    code: Field.Type.ValueType
+    read: Callable[[Any], Any] = _same
+    write: Callable[[Any], Any] = _same
+    zero: object = ...
+    """What a required field is if a message lacks it; `...` if that is an error."""
+
+
+def _finite(number: float) -> float:
+    if not math.isfinite(number):
+        raise ValueError(f"{number} is not a finite number")
+    return number
+
+
+_SCALARS = {
+    "boolean": _Type("Bool", Field.TYPE_BOOL, zero=False),
+    "integer": _Type("Int64", Field.TYPE_INT64, zero=0),
+    "number": _Type("Double", Field.TYPE_DOUBLE, _finite, zero=0.0),
+    "string": _Type("String", Field.TYPE_STRING, zero=""),
+    "base64": _Type("Bytes", Field.TYPE_BYTES, _same, base64.b64decode, ""),
+}
+_JSON = _Type(
+    "Json",
+    Field.TYPE_STRING,
+    msgspec.json.Decoder(msgspec.Raw).decode,
+    lambda value: msgspec.json.encode(value).decode(),
+)
+"""For what protobuf cannot describe."""
+
+
+class ProtoSchema:
+    """The schema of an app. Raises `InvalidConfiguration` if two names or numbers in it would be the same."""
+
+    def __init__(self, app: str, services: Iterable[ServiceSpec]) -> None:
+        package, services = _identifier(app), list(services)
+        self.file: FileDescriptorProto = FileDescriptorProto(
+            name=f"{package}.proto", package=package, syntax="proto3"
+        )
+        self.rpcs: dict[str, Rpc] = {}
+        """By their path, such as `/shop.Shop/Buy`."""
+        self.comments: dict[str, str] = {}
+        """For `Service`, `Service.Method`, `Message` and `Message.field`."""
+        self._schemas = MethodSchemas([each for service in services for each in service.methods.values()])
+        self._types: dict[object, _Type] = {}
+        self._classes: dict[str, type[Message]] = {}
+        self._room = 0
+        """How much longer the JSON of the present request may get. Absent fields take room there."""
+        for service in services:
+            self._add_service(service)
+        self.pool: descriptor_pool.DescriptorPool = descriptor_pool.DescriptorPool()
+        try:
+            messages = self.pool.AddSerializedFile(self.file.SerializeToString()).message_types_by_name
+        except TypeError as error:
+            problem = str(error).partition("pool: ")[2] or error
+            raise InvalidConfiguration(
+                f"two names of {app} are the same in protobuf: {problem}", hint="rename one of them"
+            ) from error
+        self._classes.update({name: message_factory.GetMessageClass(each) for name, each in messages.items()})
+
+    def _add_service(self, service: ServiceSpec) -> None:
+        described = self.file.service.add(name=_camel(service.name))
+        self.comments[described.name] = service.doc
+        for method in service.methods.values():
+            rpc = described.method.add(name=_camel(method.name), server_streaming=method.streaming)
+            stem, result = described.name + rpc.name, self._schemas.of(method.returns)
+            request = self._message(f"{stem}Request", self._schemas.arguments(method), source=method)
+            fields = {} if result == _NULL else _holding(result)
+            response = self._message(f"{stem}Response", fields, source=(method, "result"))
+            rpc.input_type, rpc.output_type = self._full_name(request), self._full_name(response)
+            self.comments[f"{described.name}.{rpc.name}"] = method.doc
+            self.rpcs[f"/{self.file.package}.{described.name}/{rpc.name}"] = self._rpc(
+                method, request, response
+            )
+
+    def _rpc(self, method: MethodSpec, request: _Type, response: _Type) -> Rpc:
+        def arguments(data: bytes, max_bytes: int) -> bytes:
+            self._room = max_bytes
+            try:
+                return msgspec.json.encode(request.read(self._classes[request.name].FromString(data)))
+            except DecodeError:
+                raise InvalidArgument(f"the request is not a valid {request.name}") from None
+            except TooLarge:
+                raise
+            except (ValueError, RecursionError) as error:
+                raise InvalidArgument(f"{method.target}: {error}") from None
+
+        def respond(result: bytes) -> bytes:
+            message: Message = response.write({"value": msgspec.json.decode(result)})
+            return message.SerializeToString()
+
+        return Rpc(method, arguments, respond)
+
+    def _message(self, name: str, schema: Schema, *, source: object) -> _Type:
+        """Return the message for an object. Each `source` gets its own, so that a shared name is refused."""
+        if source in self._types:
+            return self._types[source]
+        by_number: dict[int, tuple[str, _Type]] = {}
+        by_name: dict[str, tuple[str, _Type]] = {}
+        absent: dict[str, object] = {}
+
+        def read(message: Message) -> dict[str, object]:
+            if len(unknown := UnknownFieldSet(message)):  # The method might store its argument without it.
+                raise ValueError(f"{name} has no field {unknown[0].field_number} of that type here")
+            self._room -= least_bytes
+            if self._room < 0:
+                raise TooLarge("as JSON, the request would be larger than max_body_bytes")
+            found = absent.copy()
+            for field, value in message.ListFields():
+                json_name, kind = by_number[field.number]
+                try:
+                    found[json_name] = kind.read(value)
+                except TooLarge:
+                    raise
+                except ValueError as error:
+                    raise ValueError(f"{json_name}: {error}") from None
+            return found
+
+        def write(value: Mapping[str, object]) -> Message:
+            given = ((by_name[each], item) for each, item in value.items() if each in by_name)
+            return self._classes[name](
+                **{to: kind.write(item) for (to, kind), item in given if item is not None}
+            )
+
+        # It is registered before its fields, since it may contain itself.
+        made = self._types[source] = _Type(name, Field.TYPE_MESSAGE, read, write)
+        message = self.file.message_type.add(name=name)
+        self.comments[name] = schema.get("description", "")
+        for json_name, described in schema.get("properties", {}).items():
+            if (number := field_number(json_name)) in by_number:
+                raise InvalidConfiguration(
+                    f"the fields {by_number[number][0]!r} and {json_name!r} of {name} would have the same "
+                    "number in protobuf",
+                    hint="rename the newer one; a field's number is a hash of its name",
+                )
+            field = message.field.add(name=_identifier(json_name), number=number, label=Field.LABEL_OPTIONAL)
+            required = json_name in schema.get("required", ())
+            kind = self._field(message, field, described, required=required)
+            by_number[number], by_name[json_name] = (json_name, kind), (field.name, kind)
+            if required and kind.zero is not ...:
+                absent[json_name] = kind.zero
+        least_bytes = 2 + sum(len(each) + 4 for each in absent)
+        return made
+
+    def _field(self, message: DescriptorProto, field: Field, schema: Schema, *, required: bool) -> _Type:
+        """Give a field its type, and return how its whole value is read and written."""
+        plain, nullable = self._without_null(schema)
+        items = _items(plain)
+        # protobuf does not tell an empty list from none. Where that matters, a message wraps the list.
+        if items is None or nullable or not (required or schema.get("default") in ([], {})):
+            kind = self._single(plain)
+            if nullable or not required:  # Otherwise 0 would be taken for None, or for the default.
+                field.proto3_optional, field.oneof_index = True, len(message.oneof_decl)
+                message.oneof_decl.add(name=f"_{field.name}")
+            whole = kind._replace(zero=None) if nullable else kind
+        elif plain["type"] == "array":
+            field.label, kind = Field.LABEL_REPEATED, self._single(items)
+            whole = _list_of(kind)
+        else:
+            field.label, value = Field.LABEL_REPEATED, self._single(items)
+            entry = message.nested_type.add(name=f"{_camel(field.name)}Entry", options={"map_entry": True})
+            entry.field.add(name="key", number=1, type=Field.TYPE_STRING, label=Field.LABEL_OPTIONAL)
+            self._assign(entry.field.add(name="value", number=2, label=Field.LABEL_OPTIONAL), value)
+            kind, whole = _Type(f"{message.name}.{entry.name}", Field.TYPE_MESSAGE), _map_of(value)
+        self._assign(field, kind)
+        self.comments[f"{message.name}.{field.name}"] = _remark(plain, whole)
+        return whole
+
+    def _assign(self, field: Field, kind: _Type) -> None:
+        field.type = kind.code
+        if kind.code == Field.TYPE_MESSAGE:
+            field.type_name = self._full_name(kind)
+
+    def _single(self, schema: Schema) -> _Type:
+        """Return a type that holds the whole value, and so can also be an item of a list or a map."""
+        plain, nullable = self._without_null(schema)
+        if nullable:
+            inner = self._single(plain)
+            return inner if inner is _JSON else self._wrapper("Optional", inner, schema)
+        if (items := _items(plain)) is not None:
+            return self._wrapper(
+                "ListOf" if plain["type"] == "array" else "MapOf", self._single(items), plain
+            )
+        if "properties" in plain and not plain.get("additionalProperties") and "$ref" in plain:
+            return self._message(_camel(plain["$ref"].rpartition("/")[2]), plain, source=plain["$ref"])
+        return _scalar(plain)
+
+    def _wrapper(self, prefix: str, inner: _Type, schema: Schema) -> _Type:
+        name = prefix + inner.name
+        kind = self._message(name, _holding({**schema, "default": None}), source=(name, inner.code))
+        self.comments[f"{name}.value"] = ""  # All kinds of strings share it.
+        return kind._replace(
+            read=lambda message: kind.read(message)["value"], write=lambda value: kind.write({"value": value})
+        )
+
+    def _without_null(self, schema: Schema) -> tuple[Schema, bool]:
+        """Return what a value is unless it is null, with a `$ref` looked up, and whether it can be null."""
+        options = schema.get("anyOf", [schema])
+        others = [each for each in options if each != _NULL]
+        plain, nullable = others[0] if len(others) == 1 else {"anyOf": others}, len(others) < len(options)
+        if "$ref" in plain:
+            named = self._schemas.components[str(plain["$ref"]).rpartition("/")[2]]
+            is_record = "properties" in named or "enum" in named  # An alias of a list may hold itself.
+            return ({**named, "$ref": plain["$ref"]} if is_record else _UNION), nullable
+        if None in (choices := plain.get("enum", ())):
+            return {"enum": [each for each in choices if each is not None]}, True
+        is_any = not plain.keys() & {"type", "enum", "const", "anyOf", "oneOf"}
+        return (_UNION, True) if is_any else (plain, nullable)
+
+    def _full_name(self, kind: _Type) -> str:
+        return f".{self.file.package}.{kind.name}"
+
+
+def _holding(schema: Schema) -> Schema:
+    return {"properties": {"value": schema}, "required": ["value"]}
+
+
+def _items(schema: Schema) -> Schema | None:
+    """Return the schema of the items of a list or the values of a dict; None for anything else."""
+    if schema.get("type") == "array" and "prefixItems" not in schema:
+        items = schema.get("items", {})
+    elif schema.get("type") == "object" and "properties" not in schema:
+        items = schema.get("additionalProperties")
+    else:
+        return None
+    return items if isinstance(items, dict) else None
+
+
+def _scalar(schema: Schema) -> _Type:
+    if choices := schema.get("enum", [schema["const"]] if "const" in schema else None):
+        kinds = {{str: "string", int: "integer"}.get(type(each), "") for each in choices}
+        kind = _SCALARS.get(kinds.pop(), _JSON) if len(kinds) == 1 else _JSON
+        return kind._replace(zero=choices[0]) if len(choices) == 1 and kind is not _JSON else kind
+    return _SCALARS.get(str(schema.get("contentEncoding") or schema.get("type")), _JSON)
+
+
+def _list_of(item: _Type) -> _Type:
+    return item._replace(
+        read=lambda items: [item.read(each) for each in items],
+        write=lambda items: [item.write(each) for each in items],
+        zero=(),
+    )
+
+
+def _map_of(value: _Type) -> _Type:
+    return value._replace(
+        read=lambda values: {key: value.read(each) for key, each in values.items()},
+        write=lambda values: {key: value.write(each) for key, each in values.items()},
+        zero={},
+    )
+
+
+def _remark(schema: Schema, kind: _Type) -> str:
+    """Return what the reader of the schema has to know about a string."""
+    if kind.name == _JSON.name:
+        return "As JSON."
+    if "enum" in schema:
+        return f"One of: {', '.join(map(str, schema['enum']))}."
+    return f"Format: {schema['format']}." if "format" in schema else ""
+
+
+def _identifier(name: str) -> str:
+    spelled = "".join(each if each.isascii() else f"u{ord(each):04x}" for each in name)
+    return re.sub(r"^(?=\d)|\W", "_", spelled)
+
+
+def _camel(name: str) -> str:
+    return _identifier("".join(part[:1].upper() + part[1:] for part in _identifier(name).split("_")) or "_")

@@ -1,0 +1,108 @@
+"""Serves the gateway's methods, health checks and reflection to clients of gRPC."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from functools import partial
+from typing import ClassVar
+
+import msgspec
+from google.protobuf.message import DecodeError
+from grpc_health.v1 import health_pb2
+from grpc_reflection.v1alpha import reflection, reflection_pb2
+from h2.exceptions import ProtocolError
+
+from coterie.errors import CoterieError, DeadlineExceeded
+from coterie._core.gateway.accepted import Accepted, too_many_connections
+from coterie._core.gateway.app import Gateway
+from coterie._core.gateway.config import GatewayConfig
+from coterie._core.gateway.problems import STATUSES, HttpError, coterie_problem, http_problem, internal_problem
+from coterie._core.gateway.server import Listener
+from .call import GrpcCall
+from .connection import GrpcConnection, Stream
+from .schema import ProtoSchema
+
+__all__ = ["GrpcServer"]
+
+_log = logging.getLogger("coterie.gateway")
+_HEALTH = "grpc.health.v1.Health"
+_REFLECTION = {f"/grpc.reflection.{each}.ServerReflection/ServerReflectionInfo" for each in ("v1", "v1alpha")}
+"""The messages of both versions are the same."""
+
+
+class GrpcServer(Listener):
+    """A second port of a gateway, with the same limits and certificates."""
+
+    protocol: ClassVar[str] = "gRPC"
+    alpn: ClassVar[tuple[str, ...]] = ("h2",)
+
+    def __init__(self, app: str, gateway: Gateway, config: GatewayConfig, address: str) -> None:
+        super().__init__(gateway, msgspec.structs.replace(config, address=address))
+        schema = ProtoSchema(app, gateway.services.values())
+        schema.pool.AddSerializedFile(health_pb2.DESCRIPTOR.serialized_pb)
+        services = [f"{schema.file.package}.{each.name}" for each in schema.file.service]
+        self._rpcs = schema.rpcs
+        self._reflection = reflection.aio.ReflectionServicer([*services, _HEALTH], schema.pool)
+
+    def _connection_maker(self) -> Callable[[], Accepted]:
+        return partial(GrpcConnection, self._shared, self._serve, self.gateway.monotonic)
+
+    async def _serve(self, stream: Stream) -> None:
+        call = GrpcCall(stream)
+        try:
+            await self._route(call)
+        except HttpError as error:
+            call.problem = http_problem(error)
+        except CoterieError as error:
+            call.problem = coterie_problem(error, STATUSES.get(type(error), 500))[0]
+        except ProtocolError:  # The client has left.
+            return
+        except Exception:  # noqa: BLE001 - the gateway answers errors itself, so this is a bug
+            _log.exception("the gateway failed while it answered a call of gRPC")
+            call.problem = internal_problem("gRPC")
+        with suppress(ProtocolError):
+            call.end()
+
+    async def _route(self, call: GrpcCall) -> None:
+        headers, connection = dict(call.stream.headers), call.stream.connection
+        path = headers.get(b":path", b"").decode("latin-1")
+        # A web page of another site cannot send these types.
+        if headers.get(b"content-type") not in {b"application/grpc", b"application/grpc+proto"}:
+            raise HttpError(501, "this port takes only gRPC, with protobuf")
+        if path.startswith(f"/{_HEALTH}/"):
+            await self._check_health(call, path)
+        elif connection in self._shared.excess:
+            connection.retire()
+            raise too_many_connections()
+        elif (rpc := self._rpcs.get(path)) is not None:
+            await call.answer(rpc, headers.get(b"grpc-timeout"))
+        elif path in _REFLECTION:
+            if await call.request("GET", "/openapi.json") == 200:  # It reveals as much as reflection.
+                await self._reflect(call.stream)
+        elif await call.request("GET", "/grpc") == 404:  # Strangers get what they would for a real method.
+            raise HttpError(501, "there is no such method", hint="see `coterie services proto`")
+
+    async def _check_health(self, call: GrpcCall, path: str) -> None:
+        """Answer alike for any service, so that strangers learn no names."""
+        if not path.endswith("/Check"):
+            raise HttpError(501, "there is only Check")
+        ready = await call.request("GET", "/readyz") == 200
+        response = health_pb2.HealthCheckResponse(status="SERVING" if ready else "NOT_SERVING")
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1.0):  # Strangers must not keep many waiting.
+                return await call.stream.write(response.SerializeToString())
+        raise DeadlineExceeded("the client has not read the answer within 1 s")
+
+    async def _reflect(self, stream: Stream) -> None:
+        async def requests() -> AsyncIterator[object]:
+            with suppress(DecodeError, TimeoutError):
+                while (
+                    data := await asyncio.wait_for(stream.read(), self._config.body_timeout_s)
+                ) is not None:
+                    yield reflection_pb2.ServerReflectionRequest.FromString(data)
+
+        async for response in self._reflection.ServerReflectionInfo(requests(), None):
+            await stream.write(response.SerializeToString())

@@ -1,0 +1,102 @@
+"""GET for `@cacheable` methods: arguments from the query, and headers for caches (RFC 9111).
+
+A request is served as a POST would be, but may only read. Its answer is public only if nothing but the URL
+can have shaped it. docs/caching.md has the rules.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import Any
+from urllib.parse import parse_qsl, quote
+
+import msgspec
+
+from ..spec import MethodSpec
+from coterie._core.gateway.config import GatewayConfig
+from coterie._core.gateway.exchange import JSON, Exchange
+from coterie._core.gateway.problems import HttpError, ResponseHeaders
+
+__all__ = ["READS", "Caching", "query_as_json"]
+
+READS = frozenset({"GET", "HEAD"})
+
+_PERSONAL = (b"authorization", b"cookie", b"coterie-seen", b"coterie-stale", b"baggage")
+"""The headers that say who asks, or that a method can read."""
+_PER_REQUEST = frozenset({b"x-request-id", b"server-timing"})
+_NUMBER_OR_BOOL = re.compile(r"true|false|-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?")
+_MAX_KEY = 200
+
+
+class Caching:
+    """Decides who may keep the answers of one gateway."""
+
+    def __init__(self, config: GatewayConfig, *, mounted: bool) -> None:
+        # `Vary` can name neither a client certificate, nor whatever the app around a mounted gateway checks.
+        self._may_vary_unseen = mounted or bool(config.client_ca)
+
+    def is_public(self, exchange: Exchange) -> bool:
+        """Return whether the answer to a request may be given to others."""
+        if exchange.method not in READS or self._may_vary_unseen:
+            return False
+        # With a short timeout, a stranger could make a method fall back, and leave that answer for everybody.
+        return exchange.headers.keys().isdisjoint((*_PERSONAL, b"coterie-timeout"))
+
+    async def respond(self, exchange: Exchange, method: MethodSpec, arguments: object, body: bytes) -> None:
+        """Send the result of a call, or a 304 if the client has it already."""
+        tag = b'"%b"' % hashlib.blake2b(body, digest_size=16).hexdigest().encode()
+        # Some caches read only one `Vary`, so that of CORS joins this one.
+        vary = [*_PERSONAL, *(value for name, value in exchange.extra if name == b"vary")]
+        headers: ResponseHeaders = [(b"etag", tag), (b"vary", b", ".join(vary))]
+        dropped = {b"vary"}
+        if self.is_public(exchange):
+            control = f"public, max-age={method.max_age_s}"
+            headers.append((b"surrogate-key", _surrogate_keys(method, arguments)))
+            dropped |= _PER_REQUEST
+        else:
+            control = "private, no-cache" if self._may_vary_unseen else f"private, max-age={method.max_age_s}"
+        headers.append((b"cache-control", control.encode()))
+        exchange.extra = [header for header in exchange.extra if header[0] not in dropped]
+        known = exchange.headers.get(b"if-none-match", b"").split(b",")
+        if any(each.strip().removeprefix(b"W/") in {tag, b"*"} for each in known):
+            await exchange.respond(304, headers, b"")
+        else:
+            await exchange.respond(200, JSON + headers, body)
+
+
+def query_as_json(exchange: Exchange, method: MethodSpec, body: bytes) -> bytes:
+    """Return the body of the POST that a GET stands for, to be checked like any other.
+
+    Raises a 400 if the query is not UTF-8, or if the request has a body, which no cache would look at.
+    """
+    if body:
+        raise HttpError(400, f"a {exchange.method} has no body", hint="put the arguments into the query")
+    try:
+        pairs = parse_qsl(exchange.scope["query_string"].decode(), keep_blank_values=True, errors="strict")
+    except UnicodeDecodeError:
+        raise HttpError(400, "the query is not valid UTF-8") from None
+    types = {parameter.name: parameter.type for parameter in method.parameters}
+    members = (
+        msgspec.json.encode(name) + b":" + _as_json(text, types.get(name, str)) for name, text in pairs
+    )
+    return b"{%b}" % b",".join(members)
+
+
+def _as_json(text: str, expected: Any) -> bytes:
+    """Return `text` as a string, unless it is a number or a bool and the parameter takes no such string."""
+    if _NUMBER_OR_BOOL.fullmatch(text):
+        try:
+            msgspec.convert(text, expected)
+        except msgspec.ValidationError:
+            return text.encode()
+    return msgspec.json.encode(text)
+
+
+def _surrogate_keys(method: MethodSpec, arguments: object) -> bytes:
+    """Return a key for the method and one for each argument, however the query has spelled it."""
+    keys = [method.target]
+    for name, value in msgspec.json.decode(method.arguments_json.encode_json(arguments)).items():
+        text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
+        keys.append(f"{method.service}:{name}={text}")
+    return " ".join(quote(key, safe=":=")[:_MAX_KEY] for key in keys).encode()

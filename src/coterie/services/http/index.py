@@ -1,0 +1,144 @@
+"""The page at `/`: what services there are, as HTML for people and as JSON for programs.
+
+The page is one self-contained file that loads nothing from elsewhere, and may not: its content
+policy allows its own style and script, by their hashes, and calls of its own origin.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from ..spec import MethodSpec, ServiceSpec
+from coterie._core.ports.codec import type_name
+from .backend import Backend
+from coterie._core.gateway.config import GatewayConfig
+from coterie._core.gateway.html import Markup, Template, element
+from .openapi import openapi
+
+__all__ = ["TEMPLATE", "html_index", "json_index"]
+
+_MAX_DEPTH = 6
+
+_STYLE = """
+body { max-width: 920px; }
+nav a { margin-right: 16px; }
+section > p, details p { color: var(--soft); white-space: pre-line; }
+details { margin: 8px 0; padding: 10px 16px; background: var(--panel); border: 1px solid var(--line);
+  border-radius: 8px; }
+summary code { color: var(--soft); } summary b { color: var(--ink); }
+textarea { width: 100%; padding: 8px 12px; color: inherit; background: var(--paper);
+  border: 1px solid var(--edge); border-radius: 6px; resize: vertical; }
+button { height: 28px; margin: 8px 0; padding: 0 12px; color: var(--paper); background: var(--ink);
+  border: 0; border-radius: 6px; font: inherit; font-weight: 600; cursor: pointer; }
+form pre:empty { display: none; } form pre { max-height: 384px; overflow: auto; }
+"""
+
+_SCRIPT = """
+document.addEventListener("submit", async (event) => {
+  event.preventDefault();
+  const form = event.target, out = form.querySelector("pre"), button = form.querySelector("button");
+  button.disabled = true;
+  out.textContent = "…";
+  const started = performance.now();
+  try {
+    const reply = await fetch(form.getAttribute("action"), {
+      method: "POST", headers: {"Content-Type": "application/json"},
+      body: form.querySelector("textarea").value});
+    const head = () => reply.status + " · " + Math.round(performance.now() - started) + " ms\\n";
+    const reader = reply.body.getReader(), decoder = new TextDecoder();
+    let text = "";
+    for (let part; !(part = await reader.read()).done; out.textContent = head() + text)
+      text += decoder.decode(part.value, {stream: true});
+    if ((reply.headers.get("content-type") || "").endsWith("json")) {
+      try { text = JSON.stringify(JSON.parse(text), null, 2); } catch {}
+    }
+    out.textContent = head() + text;
+  } catch (error) { out.textContent = String(error); }
+  button.disabled = false;
+});
+"""
+
+
+TEMPLATE = Template(_STYLE, _SCRIPT)
+
+
+def json_index(backend: Backend, services: Mapping[str, ServiceSpec], root: str) -> dict[str, Any]:
+    """Return what there is, with the paths below `root` at which it is found."""
+    return {
+        "app": backend.app_name,
+        "node": backend.name,
+        "services": {
+            service.name: {
+                method.name: {
+                    "path": f"{root}/{service.name}/{method.name}",
+                    "parameters": {p.name: type_name(p.type) for p in method.parameters},
+                    "returns": type_name(method.returns),
+                    "stream": method.streaming,
+                }
+                for method in service.methods.values()
+            }
+            for service in services.values()
+        },
+        "links": {name: f"{root}/{name}" for name in _LINKS},
+    }
+
+
+_LINKS = ("openapi.json", "healthz", "readyz", "metrics")
+
+
+def html_index(
+    backend: Backend, services: Mapping[str, ServiceSpec], config: GatewayConfig, root: str
+) -> bytes:
+    """Return the page, in UTF-8."""
+    document = openapi(backend, services, config, root)
+    return TEMPLATE.render(
+        backend.app_name,
+        element("h1", backend.app_name),
+        element("p", f"node {backend.name}", class_="soft"),
+        element("nav", [element("a", name, href=f"{root}/{name}") for name in ("console", *_LINKS)]),
+        [_service(service, document, root) for service in services.values()],
+    ).encode()
+
+
+def _service(service: ServiceSpec, document: dict[str, Any], root: str) -> Markup:
+    methods = [_method(method, document, root) for method in service.methods.values()]
+    return element("section", element("h2", service.name), element("p", service.doc), methods)
+
+
+def _method(method: MethodSpec, document: dict[str, Any], root: str) -> Markup:
+    path = f"/{method.service}/{method.name}"
+    schema = document["paths"][path]["post"]["requestBody"]["content"]["application/json"]["schema"]
+    body = msgspec.json.format(msgspec.json.encode(_example(schema, document)), indent=2).decode()
+    parameters = ", ".join(f"{p.name}: {type_name(p.type)}" for p in method.parameters)
+    returns = f"{'stream of ' if method.streaming else ''}{type_name(method.returns)}"
+    signature = element("code", element("b", method.name), f"({parameters}) → {returns}")
+    arguments = element(
+        "textarea", body, rows=min(body.count("\n") + 1, 16), spellcheck="false", aria_label="arguments"
+    )
+    call = element("form", arguments, element("button", "Call"), element("pre"), action=f"{root}{path}")
+    return element("details", element("summary", signature), element("p", method.doc), call)
+
+
+def _example(schema: Any, document: dict[str, Any], depth: int = 0) -> Any:
+    """Return a value that `schema` describes, for a person to change; not always a valid one."""
+    if depth > _MAX_DEPTH or not isinstance(schema, dict):
+        return None
+    if "$ref" in schema:
+        schema = document["components"]["schemas"][schema["$ref"].rpartition("/")[2]]
+        return _example(schema, document, depth + 1)
+    for known in ("default", "const"):
+        if known in schema:
+            return schema[known]
+    for several in ("enum", "anyOf", "oneOf", "allOf"):
+        if schema.get(several):
+            first = schema[several][0]
+            return first if several == "enum" else _example(first, document, depth + 1)
+    if schema.get("type") == "object":
+        properties = schema.get("properties", {})
+        return {name: _example(properties[name], document, depth + 1) for name in schema.get("required", ())}
+    return {"array": [], "integer": 1, "number": 1, "boolean": False, "null": None}.get(
+        schema.get("type", ""), ""
+    )

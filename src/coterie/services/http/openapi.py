@@ -1,0 +1,230 @@
+"""The services as an OpenAPI 3.1 document."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from http import HTTPStatus
+from typing import Any, cast
+
+import msgspec
+
+from ..resilience.keys import MAX_KEY
+from coterie._core.kernel.outcomes import COME_BACK
+from ..spec import MethodSpec, ParameterSpec, ServiceSpec
+from coterie.errors import CoterieError
+from coterie._core.ports.codec import encode_hook
+from coterie._core.ports.codec.schemas import REF, Schema, Schemas
+from .backend import Backend, DeclaredErrors
+from coterie._core.gateway.config import GatewayConfig
+from coterie._core.gateway.problems import ArgumentFault, Problem
+
+__all__ = ["MethodSchemas", "openapi"]
+
+_STATUSES: dict[int, str] = {
+    400: "The arguments, or a header of the request, are wrong; `errors` says which.",
+    409: "What the call expected is no longer so.",
+    413: "The body is too large.",
+    415: "The body is not JSON.",
+    422: "The idempotency key was used with other arguments.",
+    429: "A rate is used up; `Retry-After` says for how long.",
+    500: "The service failed with an error that it does not declare.",
+    502: "The node has no answer. The call may have had its effect.",
+    503: "The node cannot answer now. The call has had no effect.",
+    504: "The deadline is over. The call may have had its effect.",
+}
+
+
+def openapi(
+    backend: Backend, services: Mapping[str, ServiceSpec], config: GatewayConfig, root: str
+) -> dict[str, Any]:
+    """Return the document as plain JSON values; `root` is the path under which the gateway is mounted."""
+    methods = [method for service in services.values() for method in service.methods.values()]
+    schemas = MethodSchemas(methods)
+    responses = _error_responses(backend.errors, secured=config.secured)
+    document: dict[str, Any] = {
+        "openapi": "3.1.0",
+        "info": {
+            "title": backend.app_name,
+            "version": "1",
+            "description": f"The services of {backend.app_name}. Every error is a problem (RFC 9457).",
+        },
+        "servers": [{"url": root or "/"}],
+        "tags": [
+            {"name": service.name, "description": service.doc} if service.doc else {"name": service.name}
+            for service in services.values()
+        ],
+        "paths": {
+            f"/{method.service}/{method.name}": _operations(method, schemas, responses) for method in methods
+        }
+        | _PROBES,
+        "components": {
+            "schemas": schemas.components,
+            "responses": responses,
+            "parameters": _parameters(config),
+        },
+    }
+    if config.secured:
+        document["components"]["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer"}}
+        document["security"] = [{"token": []}]
+    # The defaults in the schemas may be of any type. Encoding and decoding makes them plain values.
+    return cast("dict[str, Any]", _as_json(document))
+
+
+def _as_json(value: Any) -> Any:
+    return msgspec.json.decode(msgspec.json.encode(value, enc_hook=encode_hook))
+
+
+def _operations(method: MethodSpec, schemas: MethodSchemas, responses: Mapping[str, Any]) -> dict[str, Any]:
+    post = _operation(method, schemas, responses)
+    if not method.max_age_s:
+        return {"post": post}
+    properties = schemas.arguments(method)["properties"]
+    get = {name: value for name, value in post.items() if name != "requestBody"}
+    get["operationId"] += ".get"
+    get["parameters"] = [
+        {"name": each.name, "in": "query", "required": each.required, "schema": properties[each.name]}
+        for each in method.parameters
+    ]
+    get["responses"] = post["responses"] | {"304": {"description": "`If-None-Match` names the result."}}
+    return {"post": post, "get": get}
+
+
+def _operation(method: MethodSpec, schemas: MethodSchemas, responses: Mapping[str, Any]) -> dict[str, Any]:
+    summary, _, description = method.doc.partition("\n")
+    operation: dict[str, Any] = {
+        "operationId": method.target.replace("/", "."),
+        "tags": [method.service],
+        "summary": summary.rstrip(".") or method.name,
+        "parameters": [{"$ref": f"#/components/parameters/{name}"} for name in ("Timeout", "IdempotencyKey")],
+        "requestBody": {
+            "required": any(parameter.required for parameter in method.parameters),
+            "content": {"application/json": {"schema": schemas.arguments(method)}},
+        },
+        "responses": {"200": _result(method, schemas)}
+        | {name: {"$ref": f"#/components/responses/{name}"} for name in responses},
+    }
+    if description.strip():
+        operation["description"] = description.strip()
+    return operation
+
+
+def _result(method: MethodSpec, schemas: MethodSchemas) -> dict[str, Any]:
+    schema = schemas.of(method.returns)
+    if not method.streaming:
+        return {"description": "The result.", "content": {"application/json": {"schema": schema}}}
+    # OpenAPI 3.1 cannot describe a stream, so the schema of one item is in an extension.
+    described = "The items, each as soon as it exists. A last line with `$error` ends a stream that failed."
+    return {
+        "description": described,
+        "content": {
+            "application/x-ndjson": {"schema": {"type": "string"}, "x-item-schema": schema},
+            "text/event-stream": {"schema": {"type": "string"}, "x-item-schema": schema},
+        },
+    }
+
+
+def _error_responses(errors: DeclaredErrors, *, secured: bool) -> dict[str, Any]:
+    texts = dict(_STATUSES)
+    if secured:
+        texts[401] = "The token is missing or wrong."
+    declared: dict[int, list[str]] = {}
+    for name, cls, status in errors.declared():
+        doc = (cls.__doc__ or "").strip().partition("\n")[0]
+        answered = 502 if status in COME_BACK and not issubclass(cls, CoterieError) else status
+        declared.setdefault(answered, []).append(f"`{name}`: {doc}" if doc else f"`{name}`")
+    for status, lines in declared.items():
+        texts[status] = "\n\n".join([texts.get(status, _phrase(status)), *lines])
+    content = {"application/problem+json": {"schema": {"$ref": REF.format(name="Problem")}}}
+    responses: dict[str, Any] = {
+        str(status): {"description": text, "content": content} for status, text in sorted(texts.items())
+    }
+    responses["default"] = {"description": "Any other error.", "content": content}
+    return responses
+
+
+def _phrase(status: int) -> str:
+    try:
+        return f"{HTTPStatus(status).phrase}."
+    except ValueError:
+        return "A declared error."
+
+
+def _parameters(config: GatewayConfig) -> dict[str, Any]:
+    longest_s = max(config.max_timeout_s, config.stream_timeout_s)
+    return {
+        "Timeout": {
+            "name": "Coterie-Timeout",
+            "in": "header",
+            "description": f"Seconds that the call may take; {config.timeout_s:g} by default, "
+            f"{config.stream_timeout_s:g} for a stream.",
+            "schema": {"type": "number", "exclusiveMinimum": 0, "maximum": longest_s},
+        },
+        "IdempotencyKey": {
+            "name": "Idempotency-Key",
+            "in": "header",
+            "description": "A repeated call with the same key has one effect, where the method promises it.",
+            "schema": {"type": "string", "minLength": 1, "maxLength": MAX_KEY, "pattern": "^[!-~]+$"},
+        },
+    }
+
+
+class MethodSchemas(Schemas):
+    """The JSON schemas of the arguments and results of all methods."""
+
+    def __init__(self, methods: Iterable[MethodSpec]) -> None:
+        given = [
+            tp for method in methods for tp in (*(each.type for each in method.parameters), method.returns)
+        ]
+        super().__init__([Problem, ArgumentFault, *given])
+        for cls in (Problem, ArgumentFault):  # They leave out what is empty, so no client may expect it.
+            for field in self.components[self.of(cls)["$ref"].rpartition("/")[2]]["properties"].values():
+                field.pop("default", None)
+
+    def arguments(self, method: MethodSpec) -> Schema:
+        """Return the schema of the object of the parameters of a method."""
+        schema: Schema = {
+            "type": "object",
+            "properties": {parameter.name: self._parameter(parameter) for parameter in method.parameters},
+            "additionalProperties": False,
+        }
+        required = [parameter.name for parameter in method.parameters if parameter.required]
+        if required:
+            schema["required"] = required
+        return schema
+
+    def _parameter(self, parameter: ParameterSpec) -> Schema:
+        schema = self.of(parameter.type)
+        if parameter.required:
+            return schema
+        try:
+            return {**schema, "default": _as_json(parameter.default)}
+        except (TypeError, ValueError):
+            return schema  # The default cannot be written as JSON.
+
+
+def _probe(summary: str, content_type: str, more: dict[str, Any] | None = None) -> dict[str, Any]:
+    schema = {"type": "object"} if content_type == "application/json" else {"type": "string"}
+    content = {content_type: {"schema": schema}}
+    return {
+        "get": {
+            "summary": summary,
+            "tags": ["node"],
+            "responses": {"200": {"description": summary, "content": content}} | (more or {}),
+        }
+    }
+
+
+_PROBES: dict[str, Any] = {
+    "/healthz": _probe("The process is alive", "application/json"),
+    "/readyz": _probe(
+        "The node takes traffic",
+        "application/json",
+        {
+            "503": {
+                "description": "Not now; `reasons` says why.",
+                "content": {"application/json": {"schema": {"type": "object"}}},
+            }
+        },
+    ),
+    "/metrics": _probe("Metrics for Prometheus", "text/plain"),
+}

@@ -1,0 +1,223 @@
+"""`/workflows/NAME/...`: the workflows that the configuration names, as services that only HTTP reaches.
+
+Their methods use ordinary handles for the caller, so the rules and the owner of a run count as
+they do in any other method. The docstrings of those methods are in the OpenAPI document.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncIterator, Collection, Mapping
+from contextlib import aclosing
+from datetime import datetime
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from .. import Dispatcher, ServiceBlock, ServiceSpec
+from ..spec import MethodSpec, describe_method
+from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie._core.kernel import Declarations, Runtime
+from coterie.access.rules import MEMBERS, Action
+from coterie._core.ports.codec import canonical_digest
+from coterie._core.ports.context import current
+from coterie._core.work.workflows import Query, RunStatus, Signal, Status, Update, Workflow
+from coterie._core.gateway.access import Access
+from coterie._core.gateway.exchange import Exchange
+
+__all__ = ["WorkflowServices", "describe_workflows"]
+
+A = TypeVar("A")
+R = TypeVar("R")
+
+_BY_KEY = "key:"
+"""How the ids begin that are made of an idempotency key."""
+_SETTING = "[gateway.workflows]"
+
+_Method = tuple[Any, dict[object, object]]
+"""A bound method, and the types that its type variables stand for."""
+
+
+class StartedRun(msgspec.Struct, frozen=True):
+    """A run of a workflow that has been started, now or before."""
+
+    id: str
+
+
+class RunState(msgspec.Struct, frozen=True):
+    """Where a run of a workflow is. If it has failed, `result` says why."""
+
+    id: str
+    status: Status
+    started: datetime
+    ended: datetime | None
+    waits_for: tuple[str, ...]
+
+
+class _Calls(Generic[A, R]):
+    """What a client can do with the runs of a workflow that takes `A` and returns `R`."""
+
+    def __init__(self, workflow: Workflow[..., R], served: Collection[str]) -> None:
+        self._workflow = workflow
+        self._served = served
+
+    async def start(self, arguments: A, id: str | None = None) -> StartedRun:  # noqa: A002
+        """Start a run.
+
+        With the same `id`, or else the same `Idempotency-Key`, a repeated request finds the first run.
+        """
+        if id is not None and id.startswith(_BY_KEY):
+            raise InvalidArgument(f"ids that begin with {_BY_KEY!r} are reserved", hint="choose another one")
+        starter = self._workflow.options(id=(_id_of_request() or None) if id is None else id)
+        given = {name: getattr(arguments, name) for name in self._workflow.arguments.type.__struct_fields__}
+        return StartedRun((await starter.start(**given)).id)
+
+    async def status(self, id: str) -> RunState:  # noqa: A002
+        """Return where a run is now."""
+        return self._state(await self._workflow.handle(id).status())
+
+    async def follow(self, id: str) -> AsyncIterator[RunState]:  # noqa: A002
+        """Send where a run is now, and each change, until it ends or is parked."""
+        runs, path, last = self._workflow.runs(), self._workflow.handle(id).path, None
+        await runs.check_access(self._workflow.name, path, id)
+        async with aclosing(runs.heads(path)) as heads:
+            async for head in heads:
+                if (state := self._state(RunStatus.of(head))) != last:
+                    yield (last := state)
+
+    async def result(self, id: str) -> R:  # noqa: A002
+        """Wait for a run to end, and return its result or its error.
+
+        After `Coterie-Timeout` the answer is `deadline_exceeded`, and the run continues.
+        """
+        return await self._workflow.handle(id).result()
+
+    async def cancel(self, id: str) -> None:  # noqa: A002
+        """Cancel a run and undo its steps, unless it has ended."""
+        await self._workflow.handle(id).cancel()
+
+    def _state(self, run: RunStatus) -> RunState:
+        """Leave out what is not meant for clients. The `error` may quote data, or name a server."""
+        waits_for = tuple(name for name in run.waits_for if name in self._served)
+        return RunState(run.id, run.status, run.started, run.ended, waits_for)
+
+
+class _Messages(Generic[A, R]):
+    """What a client can do with one signal, update or query of type `A`. Only an update has an answer `R`."""
+
+    def __init__(self, workflow: Workflow[..., Any], declared: Any) -> None:
+        self._workflow = workflow
+        self._declared = declared
+
+    async def signal(self, id: str, value: A) -> None:  # noqa: A002
+        """Send a run this signal; with an `Idempotency-Key`, only once."""
+        await self._workflow.handle(id).signal(self._declared, value, id=_id_of_request())
+
+    async def update(self, id: str, value: A) -> R:  # noqa: A002
+        """Send a run this update, and wait for its answer; with an `Idempotency-Key`, only once."""
+        return await self._workflow.handle(id).update(self._declared, value, id=_id_of_request())
+
+    async def query(self, id: str) -> A | None:  # noqa: A002
+        """Return a run's latest answer to this query, or null."""
+        return await self._workflow.handle(id).query(self._declared)
+
+    async def follow(self, id: str) -> AsyncIterator[A]:  # noqa: A002
+        """Send a run's answer to this query, and each change, until it ends or is parked."""
+        async for answer in self._workflow.handle(id).follow(self._declared):
+            yield answer
+
+
+def _id_of_request() -> str:
+    """Return an id for the request's idempotency key, if it has one. Each principal has its own keys."""
+    if (sent := current().metadata) is None or sent.idempotency_key is None:
+        return ""
+    who = sent.principal and sent.principal.identity
+    return _BY_KEY + canonical_digest((who, sent.idempotency_key), 16).hex()
+
+
+def describe_workflows(app: Declarations, served: Mapping[str, Collection[str]]) -> dict[str, ServiceSpec]:
+    """Return a service for each workflow. `served` has their names, and those of their messages."""
+    services = {}
+    for name, messages in served.items():
+        service, workflow = f"workflows/{name}", _latest(app, name)
+        methods = _methods(app, workflow, messages)
+        specs = {
+            each: describe_method(service, each, bound.__func__, types)
+            for each, (bound, types) in methods.items()
+        }
+        doc = inspect.cleandoc(workflow.__doc__ or "")
+        cls = type(service, (), {each: bound for each, (bound, _) in methods.items()})
+        services[service] = ServiceSpec(name=service, cls=cls, methods=specs, doc=doc)
+    return services
+
+
+class WorkflowServices:
+    """Serves workflows. `served` has their names, each with those of its signals, updates and queries."""
+
+    def __init__(self, runtime: Runtime, served: Mapping[str, Collection[str]], access: Access) -> None:
+        self.specs: dict[str, ServiceSpec] = describe_workflows(runtime.app, served)
+        self._access = access
+        self._workflows = {f"workflows/{name}": _latest(runtime.app, name).name for name in served}
+        """The name of the version that each service stands for."""
+        self.dispatcher: Dispatcher = Dispatcher(
+            runtime.name,
+            self.specs,
+            {service: spec.cls() for service, spec in self.specs.items()},
+            bindings=runtime.bindings,
+            errors=runtime.block(ServiceBlock).app.errors,
+            clock=runtime.ports.clock,
+            operations=runtime.operations,
+        )
+
+    def authorize(self, exchange: Exchange, method: MethodSpec) -> None:
+        """Raise unless a rule lets the sender start runs, or manage them. Which ones is checked later."""
+        workflow = self._workflows[method.service]
+        manages = method.name != "start" and self._access.admits(exchange, "manage", workflow)
+        action: Action = "manage" if manages else "start"
+        self._access.authorize(exchange, action, workflow)
+
+
+def _latest(app: Declarations, name: str) -> Workflow[..., Any]:
+    """Return the latest version of a workflow; raise `InvalidConfiguration` if it cannot be served."""
+    declared = app.declared(Workflow).values()
+    if not (versions := [each for each in declared if each.base == name]):
+        hint = f"the app declares: {', '.join(dict.fromkeys(each.base for each in declared)) or 'none'}"
+        raise InvalidConfiguration(f"{_SETTING}: there is no workflow or task {name!r}", hint=hint)
+    workflow = max(versions, key=lambda each: int(each.name.partition("@")[2] or 1))
+    if (rule := app.rules.get(("manage", workflow.name))) and MEMBERS in rule.who:
+        raise InvalidConfiguration(
+            f"{_SETTING}: with manage=MEMBERS, whoever may start {name!r} would reach all of its runs",
+            hint="name a role instead, or use the workflow from a method of a service",
+        )
+    if workflow.queue is not None and workflow.queue.per_key is not None:
+        raise InvalidConfiguration(
+            f"{_SETTING}: the runs of {name!r} need a key in their queue, which a client must not choose",
+            hint="start them from a method of a service",
+        )
+    return workflow
+
+
+def _methods(app: Declarations, workflow: Workflow[..., Any], served: Collection[str]) -> dict[str, _Method]:
+    """Return the methods for a workflow, by their path below its own."""
+    calls = _Calls[Any, Any](workflow, served)
+    types: dict[object, object] = {A: workflow.arguments.type, R: workflow.result.type}
+    common = (calls.start, calls.status, calls.follow, calls.result, calls.cancel)
+    methods: dict[str, _Method] = {each.__name__: (each, types) for each in common}
+    signals, queries = app.declared(Signal), app.declared(Query)
+    for name in served:
+        if (name in signals) == (name in queries):
+            raise InvalidConfiguration(
+                f"{_SETTING} {workflow.base}: {name!r} must name exactly one signal, update or query",
+                hint=f"the app declares: {', '.join([*signals, *queries]) or 'none'}",
+            )
+        declared = signals.get(name) or queries[name]
+        messages, types = _Messages[Any, Any](workflow, declared), {A: declared.codec.type}
+        if isinstance(declared, Update):
+            types = {A: msgspec.structs.fields(declared.request)[0].type, R: declared.answers.type}
+            methods[f"update/{name}"] = messages.update, types
+        elif isinstance(declared, Signal):
+            methods[f"signal/{name}"] = messages.signal, types
+        else:
+            methods[f"query/{name}"] = messages.query, types
+            methods[f"follow/{name}"] = messages.follow, types
+    return methods

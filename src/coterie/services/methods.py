@@ -1,0 +1,74 @@
+"""Finds the methods of a class behind decorators, and the types that its generic bases have in it."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any, TypeVar, get_args, get_origin
+
+from coterie.errors import InvalidConfiguration
+from coterie._core.ports.annotations import with_types
+
+__all__ = ["method_of", "substituted", "typevars_of"]
+
+
+def method_of(cls: type[Any], name: str) -> Any:
+    """Return the function behind the public attribute `name`, or None if it is data, a property or a helper.
+
+    A decorator may have made another object of an `async def`, as caches do. It must name the function as
+    `functools.wraps` does. Raises `InvalidConfiguration` if it hides the function.
+    """
+    value = inspect.getattr_static(cls, name)
+    if isinstance(value, staticmethod | classmethod | property | type):
+        return None
+    if inspect.isfunction(value) and not hasattr(value, "__wrapped__"):
+        return value
+    function = inspect.unwrap(value)
+    if _is_async(function):
+        return function
+    if inspect.isfunction(value):
+        return value
+    behind = getattr(value, "func", None), vars(type(value)).get("__call__")
+    if value is not function or any(map(_is_async, behind)):
+        raise InvalidConfiguration(
+            f"{cls.__name__}.{name} is a {type(value).__name__}, which hides the method that it calls",
+            hint="let its decorator use functools.update_wrapper, or rename it with a leading underscore",
+        )
+    return None
+
+
+def _is_async(function: Any) -> bool:
+    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+
+
+def typevars_of(cls: type[Any], name: str) -> dict[Any, Any]:
+    """Return what `cls` sets for the type variables of the class that defines `name`, one of its bases."""
+    owner = next(base for base in cls.__mro__ if name in vars(base))
+    return _bound(cls, owner, {}) or {}
+
+
+def _bound(cls: Any, owner: type[Any], known: dict[Any, Any]) -> dict[Any, Any] | None:
+    """Return the types of `owner` as a base of `cls`, whose own type variables are `known`."""
+    if cls is owner:
+        return known
+    for base in vars(cls).get("__orig_bases__", cls.__bases__):
+        origin: Any = get_origin(base) or base
+        if not isinstance(origin, type) or not issubclass(origin, owner):
+            continue
+        names = getattr(origin, "__parameters__", ())
+        types = [with_types(argument, known) for argument in get_args(base)]
+        found = _bound(origin, owner, dict(zip(names, types, strict=False)))
+        if found is not None:
+            return found
+    return None
+
+
+def substituted(hint: Any, typevars: dict[Any, Any], where: str) -> Any:
+    """Return a type with its type variables replaced; raise `InvalidConfiguration` if one has no type."""
+    found = with_types(hint, typevars)
+    left = (found,) if isinstance(found, TypeVar) else getattr(found, "__parameters__", ())
+    if left and not isinstance(found, type):
+        raise InvalidConfiguration(
+            f"{where} is of the type {left[0]}, which can be any",
+            hint="subclass the generic class with types: Base[Order]",
+        )
+    return found

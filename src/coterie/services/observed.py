@@ -1,0 +1,89 @@
+"""Clients and dispatchers of a node whose calls are observed: they report each call to its `Operations`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from typing import Any
+
+from coterie._core.kernel import Operations
+from coterie._core.ports.context import CURRENT, Call
+from .binding import ServiceBinding
+from .dispatch import Dispatcher, Hosted
+from .quorums import Quorum
+from .spec import MethodSpec
+
+__all__ = ["ObservedBinding", "ObservedDispatcher"]
+
+
+class ObservedBinding(ServiceBinding):
+    """Reports each `call`, as its caller sees it."""
+
+    def __init__(self, *args: Any, operations: Operations, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._operations = operations
+
+    async def call(
+        self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
+    ) -> Any:
+        with self._operations.begin("call", method.target, method) as operation:
+            operation.result = result = await super().call(method, args, kwargs, here)
+        return result
+
+    async def quorum(
+        self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, quorum: Quorum
+    ) -> Any:
+        with self._operations.begin("call", method.target, method) as operation:
+            operation.result = result = await super().quorum(method, args, kwargs, here, quorum)
+        return result
+
+    async def stream(
+        self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
+    ) -> AsyncGenerator[Any, None]:
+        with self._operations.begin("call", method.target, method) as operation:
+            async with aclosing(super().stream(method, args, kwargs, here)) as items:
+                async for item in items:
+                    operation.progress(item)
+                    yield item
+
+
+class ObservedDispatcher(Dispatcher):
+    """Authorizes and reports each call that this node answers (`serve`), wherever it comes from."""
+
+    def _authorize(self, method: MethodSpec, arguments: tuple[Any, ...], here: Call) -> None:
+        def by_name() -> dict[str, Any]:
+            return {each.name: value for each, value in zip(method.parameters, arguments, strict=True)}
+
+        self._operations.authorize("call", method.target, "", by_name, here)
+
+    async def run(
+        self,
+        hosted: Hosted,
+        arguments: tuple[Any, ...],
+        here: Call,
+        finish: Callable[[Any], Any],
+        *,
+        limited: bool = True,
+    ) -> Any:
+        CURRENT.set(here)  # An operation notes the current call.
+        with self._operations.begin("serve", hosted.spec.target, hosted.spec) as operation:
+            self._authorize(hosted.spec, arguments, here)
+            operation.result = result = await super().run(hosted, arguments, here, finish, limited=limited)
+        return result
+
+    async def iterate(
+        self,
+        hosted: Hosted,
+        arguments: tuple[Any, ...],
+        here: Call,
+        finish: Callable[[Any], Any],
+        *,
+        until: float | None,
+    ) -> AsyncGenerator[Any, None]:
+        with self._operations.begin("serve", hosted.spec.target, hosted.spec) as operation:
+            self._authorize(hosted.spec, arguments, here)
+            items = super().iterate(hosted, arguments, here, finish, until=until)
+            async with aclosing(items):
+                async for item in items:
+                    operation.progress(item)
+                    yield item

@@ -1,0 +1,242 @@
+"""`Guard`: runs any coroutine function under a policy, without an app.
+
+    guard = Guard(Policy(timeout_s=2.0), name="prices")
+    price = await guard.run(fetch, "tea", idempotent=True)
+
+    @guard.wrap(idempotent=True)
+    async def fetch(sku: str) -> int: ...
+
+Use one guard for each thing that is called: all calls through a guard share its budget, breaker, limit and
+rate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Awaitable, Callable, Coroutine
+from types import CoroutineType
+from typing import Any, ParamSpec, TypeVar, cast
+
+from coterie.errors import CoterieError, DeadlineExceeded, InvalidArgument, Outcome, Overloaded, RemoteError, Unavailable, outcome_of
+from coterie._core.kernel import Listener, PolicyEvent, PolicyEventKind
+from coterie._core.ports.context import CURRENT, enter, leave
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.system import SystemEntropy
+from .breaker import Breaker, BreakerState
+from .limiter import Limiter
+from .policy import Policy
+from .queue import LEVELS, Priority
+from coterie._core.kernel.rate import Gcra
+from coterie._core.kernel.retry import RetryBudget
+from coterie._core.ports.stepping import within
+from .throttle import Throttle
+
+__all__ = ["Guard"]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def is_fault(error: BaseException) -> bool:
+    """Return whether an error is a fault of the function that was called, and not an answer.
+
+    A declared error, a conflict and a wrong argument are answers. Other exceptions are faults.
+    """
+    if isinstance(error, CoterieError):
+        return isinstance(error, Unavailable | DeadlineExceeded | Overloaded | RemoteError)
+    return isinstance(error, Exception)
+
+
+class Guard:
+    """Runs calls under one policy. It belongs to the event loop of its first call."""
+
+    def __init__(
+        self,
+        policy: Policy | None = None,
+        *,
+        name: str = "this call",
+        listener: Listener | None = None,
+        entropy: Entropy | None = None,
+    ) -> None:
+        self.policy: Policy = policy or Policy()
+        self.name: str = name
+        self.breaker: Breaker | None = Breaker(self.policy.breaker) if self.policy.breaker else None
+        self.budget: RetryBudget | None = RetryBudget(self.policy.retry.budget) if self.policy.retry else None
+        self._listener = listener
+        self._entropy = entropy or SystemEntropy()
+        self._throttle: Throttle | None = None
+        self._time: Callable[[], float] | None = None
+
+    def _begin(self) -> Callable[[], float]:
+        policy = self.policy
+        if policy.rate is not None or policy.limit is not None:
+            rate = None if policy.rate is None else Gcra(policy.rate)
+            limiter = None if policy.limit is None else Limiter(policy.limit, policy.queue, name=self.name)
+            self._throttle = Throttle(self.name, rate, limiter, self._tell)
+        self._time = asyncio.get_running_loop().time
+        return self._time
+
+    async def run(
+        self,
+        function: Callable[..., Awaitable[T]],
+        /,
+        *args: Any,
+        idempotent: bool = False,
+        priority: Priority = 1,
+        **kwargs: Any,
+    ) -> T:
+        """Call `function(*args, **kwargs)` under the policy and return its result.
+
+        `idempotent` allows calling it again even if the first call may have had its effect. Raises what the
+        last attempt raised, `DeadlineExceeded`, and `Overloaded` or `Unavailable` (both not applied) if the
+        policy refuses the call.
+        """
+        return await self._run(functools.partial(function, *args, **kwargs), idempotent, priority)
+
+    def wrap(
+        self, *, idempotent: bool = False, priority: Priority = 1
+    ) -> Callable[[Callable[P, Coroutine[Any, Any, T]]], Callable[P, Coroutine[Any, Any, T]]]:
+        """Return a decorator that runs a function under the policy."""
+
+        def decorate(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+            @functools.wraps(function)
+            def guarded(*args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
+                return self._run(functools.partial(function, *args, **kwargs), idempotent, priority)
+
+            return guarded
+
+        return decorate
+
+    async def _run(
+        self,
+        work: Callable[[], Awaitable[T]],
+        idempotent: bool,
+        priority: Priority,
+    ) -> T:
+        if priority not in range(LEVELS):
+            raise InvalidArgument(f"priority must be from 0 to {LEVELS - 1}, not {priority!r}")
+        time = self._time or self._begin()
+        now = time()
+        here = CURRENT.get(None)
+        inherited = None if here is None else here.deadline
+        until = inherited
+        if self.policy.timeout_s is not None:
+            until = now + self.policy.timeout_s
+            if inherited is not None and inherited < until:
+                until = inherited
+        if until is not None and until <= now:
+            raise DeadlineExceeded(
+                f"the deadline was over before {self.name} began", outcome=Outcome.NOT_APPLIED
+            )
+        if self.budget is not None:
+            self.budget.attempt()
+        # The function that is called finds the deadline in its context.
+        entered = None if until == inherited else enter(until)
+        try:
+            if self._throttle is None:
+                return await self._attempts(work, idempotent, until)
+            attempts = functools.partial(self._attempts, work, idempotent, until)
+            return await self._throttle.run(attempts, priority=priority, until=until)
+        finally:
+            if entered is not None:
+                leave(*entered)
+
+    async def _attempts(
+        self,
+        work: Callable[[], Awaitable[T]],
+        idempotent: bool,
+        until: float | None,
+    ) -> T:
+        attempt, unknown = 1, False  # `unknown`: an attempt may have had an effect.
+        while True:
+            try:
+                return await self._attempt(work, until)
+            except Exception as error:
+                unknown = unknown or outcome_of(error) is Outcome.UNKNOWN
+                pause_s = self._retry_after_s(error, attempt, until, idempotent=idempotent)
+                if pause_s is None:
+                    if unknown and isinstance(error, CoterieError):
+                        error.outcome = Outcome.UNKNOWN
+                    raise
+            await asyncio.sleep(pause_s)
+            attempt += 1
+
+    def _retry_after_s(
+        self, error: Exception, attempt: int, until: float | None, *, idempotent: bool
+    ) -> float | None:
+        """Return the pause before the next attempt, or None if there is none."""
+        retry, budget = self.policy.retry, self.budget
+        if retry is None or budget is None:
+            return None
+        time = cast("Callable[[], float]", self._time)
+        return retry.decide(
+            error,
+            attempt,
+            idempotent=idempotent,
+            budget=budget,
+            now=time(),
+            until=until,
+            chance=self._entropy.random(),
+            tell=self._tell,
+        )
+
+    async def _attempt(
+        self,
+        work: Callable[[], Awaitable[T]],
+        until: float | None,
+    ) -> T:
+        time, breaker = cast("Callable[[], float]", self._time), self.breaker
+        began = time()
+        if breaker is not None and breaker.state is not BreakerState.CLOSED and not breaker.admit(began):
+            raise Unavailable(
+                f"{self.name} has failed too often lately and is not tried",
+                outcome=Outcome.NOT_APPLIED,
+                retry_after_s=breaker.wait_s(began),
+            )
+        if self._listener is not None:
+            self._tell(PolicyEventKind.ATTEMPT)
+        limit_s, entered = self.policy.attempt_timeout_s, None
+        if limit_s is not None and (until is None or began + limit_s < until):
+            until = began + limit_s
+            entered = enter(until)
+        try:
+            running = work()
+            if until is None:
+                result = await running
+            else:
+                steps = running if type(running) is CoroutineType else _as_coroutine(running)
+                result = await within(steps, until, self._late)
+        except Exception as error:
+            if breaker is not None:
+                self._record(breaker, began, failed=is_fault(error))
+            raise
+        except BaseException:
+            if breaker is not None:
+                now = time()
+                breaker.forget(now, took_s=now - began)
+            raise
+        finally:
+            if entered is not None:
+                leave(*entered)
+        if breaker is not None:
+            self._record(breaker, began, failed=False)
+        return result
+
+    def _record(self, breaker: Breaker, began: float, *, failed: bool) -> None:
+        assert self._time is not None  # noqa: S101 - set by the first call
+        now = self._time()
+        changed = breaker.record(now, failed=failed, took_s=now - began)
+        if changed is not None:
+            self._tell(PolicyEventKind(changed.value))
+
+    def _late(self) -> DeadlineExceeded:
+        return DeadlineExceeded(f"{self.name} took too long", outcome=Outcome.UNKNOWN)
+
+    def _tell(self, kind: PolicyEventKind, *, attempt: int = 0, detail: object = "") -> None:
+        if self._listener is not None:
+            self._listener(PolicyEvent(kind, self.name, attempt=attempt, detail=str(detail)))
+
+
+async def _as_coroutine(work: Awaitable[T]) -> T:
+    return await work

@@ -1,0 +1,117 @@
+"""Limits how many calls are under way; a bounded number of further calls wait."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+from coterie.errors import DeadlineExceeded, Outcome, Overloaded
+from coterie._core.ports.usage import Usage
+from .limit import AdaptiveLimit, AdaptiveLimitConfig
+from .queue import AdmissionQueue, Priority, QueueConfig, Waiting
+
+__all__ = ["Limiter"]
+
+
+class Limiter:
+    """A bulkhead or an adaptive limit, with its queue. Each call that has entered ends with one `leave`."""
+
+    def __init__(
+        self, limit: int | AdaptiveLimitConfig, queue: QueueConfig | None = None, *, name: str
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        config = limit
+        if isinstance(config, int):
+            config = AdaptiveLimitConfig(initial=config, lowest=config, highest=config)
+        self.state: AdaptiveLimit = AdaptiveLimit(config, now=self._loop.time())
+        self._queue: AdmissionQueue[asyncio.Future[None]] = AdmissionQueue(queue)
+        self._name = name
+        self._length = (queue or QueueConfig()).length
+        self._timer: asyncio.TimerHandle | None = None
+        self.refused: int = 0
+        """How many calls were refused so far."""
+
+    @property
+    def waiting(self) -> int:
+        """How many calls wait now."""
+        return len(self._queue)
+
+    def usage(self, side: str, name: str) -> Iterator[Usage]:
+        """Yield how much of the limit and of the queue is in use. `side` is `server` or `client`."""
+        yield Usage(f"{side}_calls", name, self.state.under_way, self.state.limit)
+        yield Usage(f"{side}_queue", name, self.waiting, self._length)
+
+    def enter_nowait(self) -> bool:
+        """Admit a call if there is room and no other call waits; return whether it is admitted."""
+        return not len(self._queue) and self.state.admit()
+
+    async def enter(self, priority: Priority = 1, deadline: float | None = None) -> None:
+        """Admit a call, now or after a wait; raise `Overloaded` (not applied) if it is refused.
+
+        Raises `DeadlineExceeded` when it still waits at `deadline`, a time of the loop's clock.
+        """
+        if self.enter_nowait():
+            return
+        now = self._loop.time()
+        room: asyncio.Future[None] = self._loop.create_future()
+        place, displaced = self._queue.add(room, priority, now)
+        if displaced is not None:
+            self._refuse(displaced)
+        if place is None:
+            raise self._refusal()
+        self._schedule()
+        scope = asyncio.timeout_at(deadline)
+        try:
+            async with scope:
+                await room
+        except BaseException as error:
+            if room.done() and not room.cancelled() and room.exception() is None:
+                self.leave(None)  # The call was admitted at the moment when it gave up.
+            self._queue.leave(place)
+            if isinstance(error, TimeoutError) and scope.expired():
+                raise DeadlineExceeded(
+                    f"the deadline was over while the call waited for {self._name}",
+                    outcome=Outcome.NOT_APPLIED,
+                ) from None
+            raise
+
+    def leave(self, took_s: float | None, *, dropped: bool = False) -> None:
+        """End a call that has entered; see `AdaptiveLimit.release`."""
+        self.state.release(self._loop.time(), took_s, dropped=dropped)
+        if len(self._queue):
+            self._admit_waiting()
+
+    def _admit_waiting(self) -> None:
+        now = self._loop.time()
+        for late in self._queue.expire(now):
+            self._refuse(late)
+        while len(self._queue) and self.state.admit():
+            place = self._queue.take(now)
+            assert place is not None  # noqa: S101 - the queue is not empty
+            if place.item.done():
+                self.state.release(now, None)  # The call has given up at this moment.
+            else:
+                place.item.set_result(None)
+
+    def _schedule(self) -> None:
+        if self._timer is None:
+            expiry = self._queue.next_expiry(self._loop.time())
+            if expiry is not None:
+                self._timer = self._loop.call_at(expiry, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        for late in self._queue.expire(self._loop.time()):
+            self._refuse(late)
+        self._schedule()
+
+    def _refuse(self, place: Waiting[asyncio.Future[None]]) -> None:
+        if not place.item.done():
+            place.item.set_exception(self._refusal())
+
+    def _refusal(self) -> Overloaded:
+        self.refused += 1
+        return Overloaded(
+            f"{self._name} has {self.state.under_way} calls under way and {len(self._queue)} waiting",
+            hint="try again later, with less at once",
+        )

@@ -1,0 +1,135 @@
+"""The queue of calls that wait for a limit. No I/O: time is an input.
+
+It is bounded, and has priorities. As long as it is empty now and then, it is first in, first out. When it has
+not been empty for `interval_s`, there is overload: then the newest call goes first, because the callers of
+the oldest ones are about to give up, and no call waits longer than `target_s`. Sources: Maurer, "Fail at
+Scale" (ACM Queue, 2015), for adaptive LIFO, and for the use of CoDel (Nichols and Jacobson, 2012) on
+requests.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Annotated, Generic, TypeVar
+
+import msgspec
+
+from coterie._core.ports.ranges import Range, Timeout, check_fields
+
+__all__ = ["AdmissionQueue", "Priority", "QueueConfig", "Waiting"]
+
+T = TypeVar("T")
+
+Priority = int
+"""From 0, the most important, to 3."""
+LEVELS = 4
+
+
+class QueueConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The bounds of an admission queue."""
+
+    length: Annotated[int, Range(0, 1_000_000)] = 128
+    """How many calls may wait. With 0, a call that cannot begin at once is refused."""
+    target_s: Annotated[float, Range(above=0, most="interval_s")] = 0.005
+    """The longest wait during overload."""
+    interval_s: Timeout = 0.1
+    """The longest wait otherwise. Overload begins when the queue was not empty for this time."""
+
+    def __post_init__(self) -> None:
+        check_fields(self, "a queue")
+
+
+class Waiting(msgspec.Struct, Generic[T], eq=False):
+    """A place in the queue; `gone` once the call was admitted, was refused, or has given up."""
+
+    item: T
+    priority: Priority
+    since: float
+    gone: bool = False
+
+
+class AdmissionQueue(Generic[T]):
+    """Calls that wait. The user calls `take` when there is room, and `expire` when `next_expiry` says so."""
+
+    def __init__(self, config: QueueConfig | None = None) -> None:
+        self._config = config or QueueConfig()
+        self._levels: tuple[deque[Waiting[T]], ...] = tuple(deque() for _ in range(LEVELS))
+        self._busy_since: float | None = None
+        self._length = 0
+
+    def __len__(self) -> int:
+        return self._length
+
+    def overloaded(self, now: float) -> bool:
+        """Return whether the queue has not been empty for `interval_s`."""
+        # The same sum as in `next_expiry`: a difference could be rounded to another moment.
+        return self._busy_since is not None and now >= self._busy_since + self._config.interval_s
+
+    def add(self, item: T, priority: Priority, now: float) -> tuple[Waiting[T] | None, Waiting[T] | None]:
+        """Add a call. Return its place, or None if it is refused, and the place that it has displaced."""
+        displaced = None
+        if self._length >= self._config.length:
+            displaced = self._least_important_below(priority)
+            if displaced is None:
+                return None, None
+            self.leave(displaced)
+        if self._busy_since is None:
+            self._busy_since = now
+        place = Waiting(item, priority, now)
+        self._levels[priority].append(place)
+        self._length += 1
+        return place, displaced
+
+    def leave(self, place: Waiting[T]) -> None:
+        """Remove a call that has given up or was displaced. Does nothing if it is gone already."""
+        if place.gone:
+            return
+        place.gone = True
+        self._length -= 1
+        self._levels[place.priority].remove(place)
+        self._check_empty()
+
+    def take(self, now: float) -> Waiting[T] | None:
+        """Remove and return the call that goes next, or None. Call `expire` first."""
+        newest = self.overloaded(now)
+        for level in self._levels:
+            if level:
+                place = level.pop() if newest else level.popleft()
+                place.gone = True
+                self._length -= 1
+                self._check_empty()
+                return place
+        return None
+
+    def expire(self, now: float) -> list[Waiting[T]]:
+        """Remove and return the calls that have waited for too long."""
+        longest_s = self._config.target_s if self.overloaded(now) else self._config.interval_s
+        expired = []
+        for level in self._levels:
+            while level and now >= level[0].since + longest_s:
+                place = level.popleft()
+                place.gone = True
+                self._length -= 1
+                expired.append(place)
+        self._check_empty()
+        return expired
+
+    def next_expiry(self, now: float) -> float | None:
+        """Return when the next call will have waited for too long; None while no call waits."""
+        oldest = min((level[0].since for level in self._levels if level), default=None)
+        if oldest is None or self._busy_since is None:
+            return None
+        if self.overloaded(now):
+            return oldest + self._config.target_s
+        overload = max(self._busy_since + self._config.interval_s, oldest + self._config.target_s)
+        return min(overload, oldest + self._config.interval_s)
+
+    def _least_important_below(self, priority: Priority) -> Waiting[T] | None:
+        for level in reversed(self._levels[priority + 1 :]):
+            if level:
+                return level[-1]
+        return None
+
+    def _check_empty(self) -> None:
+        if not self._length:
+            self._busy_since = None

@@ -1,0 +1,217 @@
+"""A rate limit for the whole cluster, by key: GCRA on the Store, taken in batches.
+
+The record of a key is one number, the time at which the next unit is due (see `rate.Gcra`). A node moves it
+by a batch of units with one compare-and-set, and spends the batch without asking again. It gives up what it
+has not spent after `_HOLD_S`, so busy nodes get more than others.
+
+Times are of the nodes' wall clocks. Over any time the cluster lets through at most `burst` units, and the
+rate by the clock that is furthest ahead. A node whose clock is behind is refused for longer, by as much.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from typing import Literal, TypeAlias
+
+import msgspec
+
+from coterie.errors import Conflict, InvalidArgument, LeaseLost, Outcome, RateLimited, Unavailable
+from coterie._core.kernel import Attempts, Operations, PolicyEvent, PolicyEventKind, StoreLease
+from coterie._core.kernel.executions import Ask, RecordedStep, digest_of, recording
+from coterie._core.kernel.synchronous import Synchronous
+from coterie._core.ports.clock import Clock
+from coterie._core.ports.codec import record_decoder
+from coterie._core.ports.context import bound
+from coterie._core.ports.entropy import Entropy
+from coterie._core.ports.ranges import check_choice
+from coterie._core.ports.store import Check, Commit, Put, Store, version_of
+from coterie._core.kernel.rate import Rate, grant
+
+__all__ = ["RateBinding", "RateLimit", "WhenUnsure"]
+
+WhenUnsure: TypeAlias = Literal["open", "closed"]
+
+_HOLD_S = 1.0
+_MAX_KEYS = 10_000
+_MAX_KEY = 512
+_encode = msgspec.msgpack.Encoder().encode
+_decode = record_decoder(float, "a rate limit")
+
+
+class _Batch:
+    """The units of one key that one node has taken and not yet spent."""
+
+    __slots__ = ("lock", "next_size", "refused_until", "since", "units")
+
+    def __init__(self) -> None:
+        self.units = 0.0
+        self.since = 0.0
+        self.next_size = 1
+        """How many units to take next time: more if these are spent quickly."""
+        self.refused_until = 0.0
+        self.lock = asyncio.Lock()
+
+
+class RateLimit(Synchronous):
+    """A limit of `rate.rate` units per `rate.per` seconds for each key, in the whole cluster.
+
+    Declared with `app.rate_limit(...)`. `when_unsure` says what happens while the Store does not answer:
+    `open` lets everything through, `closed` nothing.
+    """
+
+    def __init__(self, name: str, rate: Rate, *, when_unsure: WhenUnsure = "open") -> None:
+        check_choice("when_unsure", when_unsure, ("open", "closed"))
+        self.name = name
+        self.rate = rate
+        self.when_unsure: WhenUnsure = when_unsure
+
+    def __repr__(self) -> str:
+        return f"RateLimit({self.name!r}, {self.rate})"
+
+    async def acquire(self, key: str = "", *, units: int = 1) -> None:
+        """Take `units` for `key`.
+
+        Raises `RateLimited` if there are too few; `retry_after_s` says when to come back. Raises
+        `Unavailable` if the Store does not answer and the limit is `closed`.
+        """
+        binding = bound(RateBinding, self)
+        if not 1 <= units <= self.rate.burst:
+            raise InvalidArgument(
+                f"{self.name}: one call can take 1 to {self.rate.burst} units, not {units}",
+                hint="raise the burst of the limit",
+            )
+        if len(key) > _MAX_KEY or "\0" in key:
+            raise InvalidArgument(
+                f"{self.name}: a key is text of at most {_MAX_KEY} characters, not {key!r:.60}"
+            )
+        if (execution := recording()) is None:
+            await binding.acquire(key, units)
+            return
+        ask = Ask(f"take from the rate limit {self.name}", digest_of((key, units)))
+        async with RecordedStep(execution, ask, answers=(RateLimited,)) as step:
+            if step.record is None:
+                await binding.acquire(key, units)
+                await step.saw(b"")
+
+
+class RateBinding:
+    """A rate limit on one node."""
+
+    def __init__(
+        self,
+        limit: RateLimit,
+        *,
+        store: Store,
+        prefix: str,
+        clock: Clock,
+        entropy: Entropy,
+        operations: Operations | None = None,
+    ) -> None:
+        self._limit = limit
+        self._store = store
+        self._prefix = prefix
+        self._clock = clock
+        self._entropy = entropy
+        self._operations = operations or Operations()
+        self._batches: OrderedDict[str, _Batch] = OrderedDict()
+        self._most = max(1, limit.rate.burst // 4)
+        # The record of a key has no meaning once the whole burst is there again. Then its lease may expire.
+        self._record_s = max(limit.rate.interval_s * limit.rate.burst, 60.0)
+        self._lease: StoreLease | None = None
+        self.unsure: int = 0
+        """How often the Store did not answer, so that `when_unsure` decided."""
+
+    async def acquire(self, key: str, units: int) -> None:
+        """Take `units`, or raise `RateLimited` or `Unavailable`."""
+        with self._operations.begin("take", self._limit.name, (self._limit, key, units)) as operation:
+            unsure = self.unsure
+            await self._take(key, units)
+            operation.result = self.unsure == unsure
+
+    async def _take(self, key: str, units: int) -> None:
+        batch = self._of(key)
+        if self._spend(batch, units):
+            return
+        async with batch.lock:
+            if self._spend(batch, units):  # Another call has taken a batch meanwhile.
+                return
+            now = self._clock.monotonic()
+            wait_s = batch.refused_until - now
+            if wait_s <= 0:
+                wait_s = await self._fetch(key, batch, units)
+            if wait_s > 0:
+                self._operations.event(PolicyEvent(PolicyEventKind.LIMITED, self._limit.name))
+                raise RateLimited(
+                    f"the rate limit {self._limit.name!r} is used up" + (f" for {key[:80]!r}" if key else ""),
+                    retry_after_s=wait_s,
+                )
+
+    def _of(self, key: str) -> _Batch:
+        batch = self._batches.get(key)
+        if batch is None:
+            batch = self._batches[key] = _Batch()
+            if len(self._batches) > _MAX_KEYS:
+                self._batches.popitem(last=False)  # Its units are lost, so a few calls more are refused.
+        else:
+            self._batches.move_to_end(key)
+        return batch
+
+    def _spend(self, batch: _Batch, units: int) -> bool:
+        if batch.units < units:
+            return False
+        if self._clock.monotonic() - batch.since > _HOLD_S:
+            batch.units, batch.next_size = 0.0, 1
+            return False
+        batch.units -= units
+        return True
+
+    async def _fetch(self, key: str, batch: _Batch, units: int) -> float:
+        """Take a batch from the Store and spend `units` of it; return how long to wait if that fails."""
+        size = max(units, min(batch.next_size, self._most))
+        try:
+            granted, wait_s = await self._move(self._prefix + key, units, size)
+        except Unavailable as error:
+            self.unsure += 1
+            if self._limit.when_unsure == "open":
+                return 0.0
+            raise Unavailable(
+                f"nobody can tell whether the rate limit {self._limit.name!r} is used up: {error.message}",
+                outcome=Outcome.NOT_APPLIED,
+            ) from error
+        now = self._clock.monotonic()
+        if not granted:
+            # If even one unit is refused, so is any larger request.
+            batch.refused_until = now + wait_s if units == 1 else 0.0
+            return wait_s
+        quickly = now - batch.since < _HOLD_S / 4
+        batch.next_size = min(self._most, batch.next_size * 2) if quickly else max(1, batch.next_size // 2)
+        left = batch.units if now - batch.since <= _HOLD_S else 0.0
+        batch.units, batch.since = left + granted - units, now
+        return 0.0
+
+    async def _move(self, stored: str, least: int, most: int) -> tuple[int, float]:
+        """Move the record of a key by up to `most` units; return how many, or 0 and how long to wait."""
+        async for _ in Attempts(self._entropy):
+            entry = await self._store.get(stored)
+            due = 0.0 if entry is None else _decode(entry.value)
+            granted, due, wait_s = grant(self._limit.rate, due, self._clock.time(), least=least, most=most)
+            if not granted:
+                return 0, wait_s
+            lease = await self._record_lease()
+            put, check = Put(stored, _encode(due), lease.id), Check(stored, version_of(entry))
+            try:
+                await self._store.commit(Commit((put,), (), (check,)))
+            except LeaseLost:
+                self._lease = None
+            except Conflict:
+                continue
+            else:
+                return granted, 0.0
+        return 0, self._limit.rate.interval_s
+
+    async def _record_lease(self) -> StoreLease:
+        """Return a lease that lives for at least as long as a record has a meaning."""
+        if self._lease is None or self._lease.valid_for_s < self._record_s:
+            self._lease = await StoreLease.grant(self._store, self._clock, 2 * self._record_s)
+        return self._lease

@@ -1,0 +1,529 @@
+"""The description of a service: its methods, their parameters and results, read from the class."""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import inspect
+import re
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable
+from itertools import compress
+from operator import attrgetter
+from typing import Any, get_args, get_origin, get_type_hints
+
+import msgspec
+
+from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound, RemoteError
+from coterie._core.kernel.synchronous import is_plain
+from coterie._core.ports.annotations import signature_of, unaliased
+from coterie._core.ports.codec import ENCODER, UNENCODABLE, UNREADABLE, Buffer, Codec, Find, canonical_digest, codec_for, decodable, encoder_for, field_finder, fields_of, is_immutable, loss_check, parts, received_hook, refuse_loss, type_name
+from .resilience import AdaptiveLimitConfig, Policy, Priority, QueueConfig
+from .resilience.limit import check_limit
+from .methods import method_of, substituted, typevars_of
+
+__all__ = [
+    "Admission",
+    "MethodSpec",
+    "ParameterSpec",
+    "ServiceSpec",
+    "admission_of",
+    "describe",
+    "describe_method",
+    "names_in",
+    "with_names",
+]
+
+_STREAMS = (AsyncIterator, AsyncIterable, AsyncGenerator)
+_astuple = msgspec.structs.astuple
+_encode = ENCODER.encode
+_split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+
+_DIGEST_BYTES = 20
+_SCALARS = (
+    msgspec.inspect.BoolType,
+    msgspec.inspect.DateTimeType,
+    msgspec.inspect.DateType,
+    msgspec.inspect.DecimalType,
+    msgspec.inspect.EnumType,
+    msgspec.inspect.FloatType,
+    msgspec.inspect.IntType,
+    msgspec.inspect.LiteralType,
+    msgspec.inspect.NoneType,
+    msgspec.inspect.StrType,
+    msgspec.inspect.TimeDeltaType,
+    msgspec.inspect.TimeType,
+    msgspec.inspect.UUIDType,
+)
+
+
+class Admission(msgspec.Struct, frozen=True, kw_only=True):
+    """How many calls to a service, or to one method, a node answers at the same time."""
+
+    limit: int | AdaptiveLimitConfig
+    """A number, or learned from latency."""
+    queue: QueueConfig = msgspec.field(default_factory=QueueConfig)
+    """How many calls wait when the limit is reached, and for how long."""
+
+    def __post_init__(self) -> None:
+        check_limit(self.limit)
+
+
+class ParameterSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """One parameter of a method; `default` is `inspect.Parameter.empty` when it must be given."""
+
+    name: str
+    type: Any
+    default: Any = inspect.Parameter.empty
+
+    @property
+    def required(self) -> bool:
+        return self.default is inspect.Parameter.empty
+
+
+class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+    """One callable method of a service."""
+
+    service: str
+    name: str
+    parameters: tuple[ParameterSpec, ...]
+    returns: Any
+    """The type of the result, or of one item of a stream."""
+    streaming: bool
+    doc: str
+    arguments_json: Codec[Any]
+    """For a Struct with one field for each parameter, in their order."""
+    result: Codec[Any]
+
+    target: str
+    """The name by which the method is called: `Service.method`."""
+    encode_arguments: Callable[[tuple[Any, ...]], bytes] = _encode
+    may_lose: Callable[[], Any] | None = None
+    """See `loss_check`: for the types of the arguments."""
+    targets: dict[Any, str] = msgspec.field(default_factory=dict)
+    """What a call sends as its target, by the number of arguments by position and the names of the others."""
+    idempotent: bool = False
+    """Whether the method can be called again without harm (`@idempotent`)."""
+    priority: Priority = 1
+    """Which calls pass a limit first: those with 0 before those with 3 (`@priority`)."""
+    keeps_replies: bool = False
+    """Whether it is idempotent because its first reply is kept."""
+    repeatable: bool = False
+    """Whether it is safe to run again from the top, and so needs no journal."""
+    is_reentrant: bool = False
+    """Whether it is a method of an actor that can only read."""
+    policy: Policy | None = None
+    """The policy of the method itself (`@policy`), if it has one."""
+    admission: Admission | None = None
+    """The limit of the method itself (`@limit`), if it has one."""
+    max_age_s: int = 0
+    """How long HTTP caches may keep its results (`@cacheable`); 0 if it does not answer GET."""
+
+    def __repr__(self) -> str:
+        return f"MethodSpec({self.target})"
+
+    @property
+    def is_by_nature(self) -> bool:
+        """Whether it only reads, or sets a value."""
+        return self.idempotent and not self.keeps_replies
+
+    def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, bytes]:
+        """Return the target and the body of a call, given its arguments as to a function.
+
+        The target names the arguments, such as `Shop.buy(order,count)`, and the body has their values. So a
+        node of another version finds each of them by its name, or refuses the call if it does not know one.
+        For what is not given it uses its own default. If arguments hold objects, a digest of the names of
+        their fields follows: a node searches the body for fields that it does not know only if that digest
+        differs from its own.
+
+        Raises `InvalidArgument` when the arguments do not fit, or when one cannot be sent.
+        """
+        given: Any = len(args)
+        if kwargs:
+            given = (given, *kwargs)
+            args = (*args, *kwargs.values())
+        may_lose = self.may_lose
+        try:
+            target = self.targets[given]
+        except KeyError:
+            target = self._target(args, given)
+        if may_lose is not None and may_lose():
+            self._refuse_losses(target, args)
+        try:
+            return target, self.encode_arguments(args)
+        except UNENCODABLE as error:
+            raise self._unsendable(target, args) or InvalidArgument(f"{self.target}: {error}") from error
+
+    def _target(self, args: tuple[Any, ...], given: Any) -> str:
+        """Return the target of a call, and remember it; raise `InvalidArgument` if it does not fit."""
+        count, *names = given if isinstance(given, tuple) else (given,)
+        try:
+            self.arguments_json.type(*args[:count], **dict(zip(names, args[count:], strict=True)))
+        except TypeError as error:
+            raise InvalidArgument(f"{self.target}: {str(error)[:1].lower()}{str(error)[1:]}") from None
+        names = [*(parameter.name for parameter in self.parameters[:count]), *names]
+        self.targets[given] = target = (
+            f"{self.target}({','.join(names)}){self._fields(names)}" if names else self.target
+        )
+        return target
+
+    def _fields(self, given: Iterable[str]) -> str:
+        """Return the digest of the names of all fields in the arguments `given`, if they have any."""
+        types = {field.name: field.type for field in fields_of(self.arguments_json.info)}
+        inside = parts([types[name] for name in given], in_models=True)
+        names = [part.encode_name for part in inside if isinstance(part, msgspec.inspect.Field)]
+        return f"#{hashlib.blake2b(' '.join(names).encode(), digest_size=3).hexdigest()}" if names else ""
+
+    def _refuse_losses(self, target: str, args: tuple[Any, ...]) -> None:
+        types = {field.name: field.type for field in fields_of(self.arguments_json.info)}
+        for name, value in zip(names_in(target), args, strict=True):
+            try:
+                refuse_loss(value, types[name])
+            except TypeError as problem:
+                raise InvalidArgument(f"{self.target}: parameter `{name}`: {problem}") from None
+
+    def _unsendable(self, target: str, args: tuple[Any, ...]) -> InvalidArgument | None:
+        """Return the error that names the argument that cannot be encoded."""
+        for name, value in zip(names_in(target), args, strict=True):
+            try:
+                _encode(value)
+            except UNENCODABLE as problem:
+                return InvalidArgument(f"{self.target}: parameter `{name}`: {problem}")
+        return None
+
+    def decoder(self, target: str) -> Callable[[Buffer], tuple[Any, ...]]:
+        """Return the function that reads the bodies of calls with this target.
+
+        It returns all arguments by position, and may raise any of `UNREADABLE`. Raises `NotFound` if the
+        method has no such parameters, or needs others. It may lack those that `stored_call` has marked.
+        """
+        given = names_in(target)
+        parameters = {parameter.name: parameter for parameter in self.parameters}
+        written = target.partition("(")[2].partition(")")[0].split(",")
+        if not all(kept := [not name.endswith("=") or name[:-1] in parameters for name in written]):
+            read_kept = self.decoder(with_names(target, compress(given, kept)))
+            return lambda body: read_kept(_encode([*compress(_split(body), kept)]))
+        missing = [p.name for p in self.parameters if p.required and p.name not in given]
+        if missing or len(set(given)) < len(given) or not parameters.keys() >= set(given):
+            known = ", ".join(p.name if p.required else f"{p.name}=..." for p in self.parameters)
+            raise NotFound(
+                f"there is no {self.target}({', '.join(given)}) here",
+                hint=f"this version of the program has {self.target}({known})",
+            )
+        types: Any = tuple[tuple(parameters[name].type for name in given)] if given else tuple[()]  # type: ignore[misc]
+        read: Callable[[Buffer], tuple[Any, ...]] = msgspec.msgpack.Decoder(
+            decodable(types), dec_hook=received_hook
+        ).decode
+        if not target.endswith(self._fields(given)):
+            ignored = target.partition(")")[2].partition("?")[2].split(",")
+            read = self._strict(read, field_finder(codec_for(types).info, ignored=ignored))
+        if given == tuple(parameters):
+            return read
+        fields: list[Any] = [(name, parameters[name].type) for name in given]
+        fields += [(p.name, p.type, _default(p.default)) for p in self.parameters if p.name not in given]
+        struct = msgspec.defstruct(self.name, fields)
+        if [field[0] for field in fields] == list(parameters):
+            return lambda body: _astuple(struct(*read(body)))
+        in_order = attrgetter(*parameters)
+        return lambda body: in_order(struct(*read(body)))
+
+    def _strict(
+        self, read: Callable[[Buffer], tuple[Any, ...]], find: Find | None
+    ) -> Callable[[Buffer], tuple[Any, ...]]:
+        """Return `read`, but raise `NotFound` if `find` finds a field that this version does not know.
+
+        The method might store the argument, without that field.
+        """
+        if find is None:
+            return read
+
+        def read_known(body: Buffer) -> tuple[Any, ...]:
+            arguments = read(body)
+            if found := find(msgspec.msgpack.decode(body)):
+                raise NotFound(
+                    f"an argument of {self.target} has a field {found[1]!r}, which is not known here"
+                )
+            return arguments
+
+        return read_known
+
+    def given(self, arguments: tuple[Any, ...]) -> dict[str, Any]:
+        """Return the arguments by name, without those that have their default."""
+        pairs = zip(self.parameters, arguments, strict=True)
+        return {each.name: value for each, value in pairs if each.required or value != each.default}
+
+    @property
+    def is_harmless(self) -> bool:
+        """Whether it does not matter if a call was made or not, so that something else may answer for it."""
+        return self.is_by_nature or self.is_reentrant
+
+    def digest(self, arguments: tuple[Any, ...]) -> bytes:
+        """Return a digest that is the same for equal arguments, also in a version with more parameters."""
+        return canonical_digest(self.given(arguments), _DIGEST_BYTES)
+
+    def decode_result(self, body: Buffer) -> Any:
+        """Return the result, or the item of a stream, in `body`; raise `RemoteError` if its type is wrong."""
+        read = self.result.read
+        try:
+            return read(body)
+        except UNREADABLE as error:
+            raise self.bad_result(error) from error
+
+    def bad_result(self, problem: BaseException | None) -> RemoteError:
+        """Return the error for a result that is not of the declared type."""
+        return RemoteError(f"{self.target} did not return {type_name(self.returns)}: {problem}")
+
+    def decode_named(self, data: Buffer | str) -> Any:
+        """Return the arguments that a JSON object holds by name, as the Struct of `arguments_json`.
+
+        Raises `InvalidArgument` that names the parameter and says what was expected.
+        """
+        try:
+            return self.arguments_json.decode_json(data)
+        except InvalidArgument as error:
+            problem = re.sub(r" - at `\$\.?(.+)`$", r" at parameter `\1`", str(error.__cause__))
+            expects = ", ".join(f"{p.name}: {type_name(p.type)}" for p in self.parameters)
+            raise InvalidArgument(
+                f"{self.target}: {problem[:1].lower()}{problem[1:]}", hint=f"it takes ({expects})"
+            ) from error
+
+    def bad_argument(self, target: str, problem: str) -> InvalidArgument:
+        """Return the error for a body that msgspec could not read, with the name of the argument at fault."""
+        found = re.search(r" - at `\$\[(\d+)\](.*)`$", problem)
+        if found is not None:
+            name = names_in(target)[int(found[1])]
+            what = problem[: found.start()]
+            return InvalidArgument(
+                f"{self.target}: parameter `{name}{found[2]}`: {what[:1].lower()}{what[1:]}"
+            )
+        return InvalidArgument(f"{self.target}: {problem[:1].lower()}{problem[1:]}")
+
+
+def names_in(target: str) -> tuple[str, ...]:
+    """Return the names of the arguments in the target of a call."""
+    names = target.partition("(")[2].partition(")")[0]
+    return tuple(names.replace("=", "").split(",")) if names else ()
+
+
+def with_names(target: str, names: Iterable[str]) -> str:
+    """Return the target of a call with other names of arguments."""
+    return f"{target.partition('(')[0]}({','.join(names)}){target.partition(')')[2]}"
+
+
+class ServiceSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+    """A service: a class whose public methods can be called from anywhere."""
+
+    name: str
+    cls: type[Any]
+    methods: dict[str, MethodSpec]
+    doc: str
+    policy: Policy | None = None
+    """The policy of the service itself, if it has one."""
+    admission: Admission | None = None
+    """The limit of the service itself, if it has one."""
+
+    def __repr__(self) -> str:
+        return f"<service {self.name!r}>"
+
+
+def describe(
+    cls: type[Any],
+    name: str | None = None,
+    *,
+    policy: Policy | None = None,
+    limit: int | AdaptiveLimitConfig | None = None,
+    queue: QueueConfig | None = None,
+) -> ServiceSpec:
+    """Return the description of a service, given its class.
+
+    Every public method (no leading underscore) must have annotated parameters.
+    Raises `InvalidConfiguration`, with the names of the class, the method and the parameter at fault.
+    """
+    if not isinstance(cls, type):
+        raise InvalidConfiguration(f"a service must be a class, not {cls!r}")
+    service = name or cls.__name__
+    methods = {}
+    for attribute in dir(cls):
+        if attribute.startswith("_"):
+            continue
+        function = method_of(cls, attribute)
+        if function is not None:
+            methods[attribute] = describe_method(service, attribute, function, typevars_of(cls, attribute))
+    if not methods:
+        raise InvalidConfiguration(
+            f"the service {service} has no public method",
+            hint="add one: `async def greet(self, name: str) -> str`",
+        )
+    return ServiceSpec(
+        name=service,
+        cls=cls,
+        methods=methods,
+        doc=inspect.getdoc(cls) or "",
+        policy=policy,
+        admission=admission_of(f"the service {service}", limit, queue),
+    )
+
+
+def admission_of(
+    who: str, limit: int | AdaptiveLimitConfig | None, queue: QueueConfig | None
+) -> Admission | None:
+    """Return the limit that `who` declares, or None; a queue without a limit is refused."""
+    if limit is not None:
+        return Admission(limit=limit, queue=queue or QueueConfig())
+    if queue is not None:
+        raise InvalidConfiguration(
+            f"{who} has a queue and no limit, so no call would ever wait", hint="set limit=..."
+        )
+    return None
+
+
+def describe_method(service: str, name: str, function: Any, typevars: dict[Any, Any]) -> MethodSpec:
+    """Return the description of one method; raise as `describe` does."""
+    where = f"{service}.{name}"
+    streaming = inspect.isasyncgenfunction(function)
+    may_be_plain = is_plain(function) and not inspect.isgeneratorfunction(function)
+    if not (streaming or may_be_plain or inspect.iscoroutinefunction(function)):
+        raise InvalidConfiguration(
+            f"{where} is not `async def`, but yields, or returns something to await",
+            hint="make it async, or rename it with a leading underscore to keep it private",
+        )
+    hints = _hints(where, function, typevars)
+    mark = getattr(function, "__coterie_idempotent__", None)
+    if mark is not None and streaming:
+        raise InvalidConfiguration(
+            f"{where} is a stream and cannot be @idempotent", hint="a stream that has begun is never repeated"
+        )
+    if streaming and hasattr(function, "__coterie_admission__"):
+        raise InvalidConfiguration(
+            f"{where} is a stream, and streams have no limit",
+            hint="take @limit off it; @app.service(limit=...) does not count streams either",
+        )
+    parameters = _parameters(where, function, hints)
+    returns = _result_type(where, unaliased(hints.get("return", Any)), streaming=streaming)
+    fields: list[Any] = [
+        (p.name, decodable(p.type), *([] if p.required else [_default(p.default)])) for p in parameters
+    ]
+    try:
+        arguments = msgspec.defstruct(f"{service}_{name}", fields, forbid_unknown_fields=True)
+    except TypeError as error:
+        raise InvalidConfiguration(f"{where}: {error}") from error
+    try:
+        for each in parameters:
+            _check_parameter(each)
+        codec: Any = codec_for(arguments)
+        method = MethodSpec(
+            service=service,
+            name=name,
+            target=where,
+            parameters=tuple(parameters),
+            returns=returns,
+            streaming=streaming,
+            doc=inspect.getdoc(function) or "",
+            arguments_json=codec,
+            encode_arguments=encoder_for(codec.info),
+            may_lose=loss_check([field.type for field in codec.info.fields]),
+            result=codec_for(returns),
+            idempotent=mark is not None,
+            keeps_replies=mark in {"kept", "repeatable"},
+            repeatable=mark == "repeatable",
+            is_reentrant=hasattr(function, "__coterie_reentrant__"),
+            policy=getattr(function, "__coterie_policy__", None),
+            priority=getattr(function, "__coterie_priority__", 1),
+            admission=getattr(function, "__coterie_admission__", None),
+            max_age_s=getattr(function, "__coterie_max_age_s__", 0),
+        )
+    except InvalidConfiguration as error:
+        shown = ", ".join(f"{p.name}: {type_name(p.type)}" for p in parameters)
+        raise InvalidConfiguration(
+            f"{where}({shown}) -> {type_name(returns)}: {error.message}", hint=error.hint
+        ) from error
+    if method.max_age_s:
+        _check_cacheable(method)
+    return method
+
+
+def _check_cacheable(method: MethodSpec) -> None:
+    if method.streaming:
+        raise InvalidConfiguration(
+            f"{method.target} is a stream and cannot be @cacheable", hint="return a list instead"
+        )
+    if method.keeps_replies:
+        raise InvalidConfiguration(
+            f"{method.target} keeps its replies as a method with effects does, so it cannot be @cacheable",
+            hint="if it only reads, write @idempotent(by_nature=True)",
+        )
+    wrappers = (msgspec.inspect.Metadata, msgspec.inspect.UnionType)
+    for each in method.parameters:
+        if not all(isinstance(part, _SCALARS + wrappers) for part in parts(codec_for(each.type).info)):
+            raise InvalidConfiguration(
+                f"{method.target} is @cacheable, but a URL cannot hold `{each.name}: {type_name(each.type)}`",
+                hint="take only text, numbers, bools, enums, UUIDs, dates and times",
+            )
+
+
+def _hints(where: str, function: Any, typevars: dict[Any, Any]) -> dict[str, Any]:
+    of_class = {each.__name__: each for each in typevars}  # `class Base[T]` does not put T into its module.
+    try:
+        return {
+            parameter: substituted(hint, typevars, f"{where}: `{parameter}`")
+            for parameter, hint in get_type_hints(function, localns=of_class, include_extras=True).items()
+        }
+    except NameError as error:
+        raise InvalidConfiguration(
+            f"an annotation of {where} cannot be resolved: {error}",
+            hint="types of services must be defined at module level",
+        ) from error
+
+
+def _parameters(where: str, function: Any, hints: dict[str, Any]) -> list[ParameterSpec]:
+    declared = list(signature_of(function).parameters.values())
+    if not declared or declared[0].kind not in {
+        inspect.Parameter.POSITIONAL_OR_KEYWORD,
+        inspect.Parameter.POSITIONAL_ONLY,
+    }:
+        raise InvalidConfiguration(f"{where} takes no `self`", hint="make it a method: `async def f(self)`")
+    parameters: list[ParameterSpec] = []
+    for parameter in declared[1:]:
+        if parameter.kind not in {parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY}:
+            raise InvalidConfiguration(f"{where}: the parameter {parameter} has no fixed name; name each one")
+        if parameter.name not in hints:
+            raise InvalidConfiguration(f"{where}: the parameter {parameter.name!r} has no type annotation")
+        described = ParameterSpec(name=parameter.name, type=hints[parameter.name], default=parameter.default)
+        if described.required and parameters and not parameters[-1].required:
+            raise InvalidConfiguration(
+                f"{where}: the parameter {parameter.name!r} has no default, but one before it has",
+                hint="parameters without a default come first, also those by keyword only",
+            )
+        parameters.append(described)
+    return parameters
+
+
+def _result_type(where: str, returns: Any, *, streaming: bool) -> Any:
+    """Return the type of the result, or of one item of a stream, from the annotation of a method."""
+    is_stream = returns in _STREAMS or get_origin(returns) in _STREAMS
+    if is_stream and not streaming:
+        raise InvalidConfiguration(
+            f"{where} says that it returns a stream, but has no `yield`",
+            hint="a streaming method is an async generator: `async for item in source: yield item`",
+        )
+    if streaming and not is_stream and returns is not Any:
+        raise InvalidConfiguration(
+            f"{where} yields items, but says that it returns {type_name(returns)}",
+            hint=f"annotate it with the type of an item: `-> AsyncIterator[{type_name(returns)}]`",
+        )
+    if is_stream:
+        return next(iter(get_args(returns)), Any)
+    return None if returns is type(None) else returns
+
+
+def _check_parameter(parameter: ParameterSpec) -> None:
+    """Raise `InvalidConfiguration` when no value, or not the default, of a parameter can be sent."""
+    codec = codec_for(parameter.type)
+    if not parameter.required:
+        codec.check_default(parameter.name, parameter.default)
+
+
+def _default(value: Any) -> Any:
+    # All calls would share a mutable default, so a factory copies it.
+    if is_immutable(type(value)):
+        return value
+    return msgspec.field(default_factory=lambda: copy.deepcopy(value))

@@ -1,0 +1,94 @@
+"""What a node counts of the calls that it answers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from coterie._core import errors
+from coterie._core.kernel.telemetry import Family, Meter, Reading, counters, gauges
+from .resilience import Limiter
+
+__all__ = ["FAULTS", "MethodStatistics", "call_families"]
+
+FAULTS = {"internal"} | {
+    error.code
+    for error in (
+        errors.CorruptData,
+        errors.DeadlineExceeded,
+        errors.HeuristicOutcome,
+        errors.InvalidConfiguration,
+        errors.NotRunning,
+        errors.Overloaded,
+        errors.Parked,
+        errors.ProtocolError,
+        errors.RemoteError,
+        errors.Unavailable,
+        errors.Unsupported,
+    )
+}
+"""Errors that are the service's fault. A declared error or an invalid argument is a correct answer."""
+
+
+class MethodStatistics(Meter):
+    """What a method has done since the node started."""
+
+    __slots__ = ("_refused", "began", "failures")
+    count: int
+    errors: int
+
+    def __init__(self) -> None:
+        super().__init__("method")
+        self.began: int = 0
+        """How many calls were answered or are being answered."""
+        self.failures: dict[str, int] = {}
+        self._refused = 0
+
+    @property
+    def pending(self) -> int:
+        """How many calls are being answered."""
+        return self.began - sum(self.counts)
+
+    def failed(self, code: str) -> None:
+        """Count the error of a call that had begun."""
+        self.failures[code] = self.failures.get(code, 0) + 1
+        self.errors += code in FAULTS
+
+    def refused(self, code: str) -> None:
+        """Count a call that failed before it began."""
+        self._refused += 1
+        self.failed(code)
+
+    def reading(self, pending: int = 0) -> Reading:
+        self.count = sum(self.counts) + self._refused  # Derived here, to save each call an addition.
+        return super().reading(pending)
+
+
+def call_families(
+    methods: Mapping[str, MethodStatistics], limiters: Mapping[str, Limiter]
+) -> Iterator[Family]:
+    """Yield failures and calls under way by method, and limits by service."""
+    yield counters(
+        "coterie_calls_failed_total",
+        "Calls that ended with any error, declared ones included.",
+        ("method", "code"),
+        {(name, code): count for name, each in methods.items() for code, count in each.failures.items()},
+    )
+    yield gauges(
+        "coterie_calls_pending",
+        "Calls that are being answered.",
+        ("method",),
+        {(name,): each.pending for name, each in methods.items()},
+    )
+    if limiters:
+        yield gauges(
+            "coterie_service_limit",
+            "How many calls to a service, or a method, this node answers at once; learned if adaptive.",
+            ("service",),
+            {(name,): each.state.limit for name, each in limiters.items()},
+        )
+        yield gauges(
+            "coterie_service_waiting",
+            "Calls that wait for the limit of their service or method.",
+            ("service",),
+            {(name,): each.waiting for name, each in limiters.items()},
+        )

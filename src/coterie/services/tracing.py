@@ -1,0 +1,66 @@
+"""The spans of calls, by OpenTelemetry's conventions for RPC."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from coterie._core.kernel.telemetry.tracing import Attributes, Span, child_span, resumed_span, traced_items
+from coterie._core.ports.context import CURRENT, Call, Metadata
+from coterie._core.kernel.outcomes import Redirect
+from .spec import MethodSpec
+
+__all__ = ["server_span", "traced_answer", "traced_call", "traced_stream"]
+
+T = TypeVar("T")
+
+
+def _attributes(method: MethodSpec) -> Attributes:
+    return {"rpc.system.name": "coterie", "rpc.method": _name(method)}
+
+
+def _name(method: MethodSpec) -> str:
+    return f"{method.service}/{method.name}"
+
+
+def _client_span(method: MethodSpec, here: Call, *, local: bool) -> tuple[Span, Call]:
+    """Start the caller's span, and return `here` with its context. A call in process has only this span."""
+    span = child_span(_name(method), "internal" if local else "client", _attributes(method))
+    return span, replace(here, metadata=replace(here.metadata or Metadata(), trace=span.carrier))
+
+
+async def traced_call(
+    call: Callable[[Call], Awaitable[T]], method: MethodSpec, here: Call, *, local: bool
+) -> T:
+    """Make a call within a span."""
+    span, inner = _client_span(method, here, local=local)
+    token = CURRENT.set(inner)
+    try:
+        with span:
+            return await call(inner)
+    finally:
+        CURRENT.reset(token)
+
+
+def traced_stream(
+    stream: Callable[[Call], AsyncGenerator[T, None]], method: MethodSpec, here: Call, *, local: bool
+) -> AsyncGenerator[T, None]:
+    """Call a streaming method within a span."""
+    span, inner = _client_span(method, here, local=local)
+    return traced_items(stream(inner), span)
+
+
+def server_span(method: MethodSpec, here: Call) -> Span:
+    """Start the span of a call that has come over the wire."""
+    sent, attributes = here.metadata or Metadata(), _attributes(method)
+    if sent.retry:
+        attributes = {**attributes, "coterie.attempt": sent.retry + 1}
+    return resumed_span(sent.trace, _name(method), "server", attributes, expected=(Redirect,))
+
+
+async def traced_answer(answer: Callable[[], Awaitable[T]], method: MethodSpec, here: Call) -> T:
+    """Answer a call that has come over the wire, within a span."""
+    with server_span(method, here):
+        return await answer()

@@ -1,0 +1,206 @@
+"""`coterie check`: is the design of a program sound, and can a new version run beside the old one?"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import subprocess
+import sys
+import tarfile
+import tempfile
+from collections.abc import Generator
+from pathlib import Path
+from types import FunctionType, ModuleType
+from typing import NoReturn
+
+import msgspec
+
+from coterie.errors import InvalidArgument
+from coterie._core.node import App
+from ..review.compatibility import Change, Verdict, compare
+from ..review import review
+from coterie._core.cli import generator
+from .check_report import print_review
+from coterie._core.cli.generator import Terminal
+from coterie._core.cli.options import as_json, engine_options, load, run_async
+from coterie._core.cli.output import echo, print_json, print_table
+from coterie._core.cli.sources import folder_of
+
+__all__ = ["command", "old_program"]
+
+_REVISION = "git:"
+_DJANGO = "coterie.django."
+"""The prefix of the targets that stand for a Django project. Their files are not in its repository."""
+
+
+@generator.command("check", (engine_options, as_json))
+def command(terminal: Terminal, target: str, *, against: str | None = None, **settings: object) -> None:
+    """Review the design of TARGET before it runs, or compare it with an old version.
+
+    The review reads the program's declarations and source, its settings, and what its engine says. It answers
+    nine questions and looks for seven classic mistakes. It exits with 1 if it finds one. To accept a finding,
+    end its line with a comment that gives the reason: # coterie: ignore[RULE] REASON
+
+    With --against, it shows what has changed instead, and whether both versions can run at the same time, as
+    they do in a rolling upgrade. It exits with 1 if a change breaks something or takes two steps.
+
+    Options:
+        --against OLD: The version that runs now: a TARGET of its own, or git:REVISION for TARGET in that
+            revision.
+
+    Examples:
+        coterie check shop.py
+        coterie check shop.py --engine postgresql://shop@db/shop --json
+        coterie check shop.py --against git:HEAD~1
+        coterie check shop.py --against old/shop.py
+    """
+    if against is not None:
+        _compare(terminal, target, against)
+    app, config, _ = load(target, settings)
+    found = run_async(review(app, config))
+    print_review(found, as_json=terminal.json)
+    sys.exit(1 if found.findings else 0)
+
+
+def _compare(terminal: Terminal, target: str, against: str) -> NoReturn:
+    if target.startswith(_DJANGO) and against.startswith(_REVISION):
+        after, _, _ = load(target, {})
+        before = _load_old_project(target, against)
+    else:
+        with _old_version(target, against) as old:
+            before = _load_apart(old)
+        after, _, _ = load(target, {})
+    changes = compare(before, after)
+    if terminal.json:
+        print_json(
+            {"compatible": _all_compatible(changes), "changes": [msgspec.structs.asdict(c) for c in changes]}
+        )
+    elif changes:
+        print_table(("verdict", "what", "reason"), [(c.verdict.value, c.what, c.reason) for c in changes])
+    else:
+        echo("nothing that other nodes see has changed")
+    sys.exit(0 if _all_compatible(changes) else 1)
+
+
+def _all_compatible(changes: list[Change]) -> bool:
+    return all(change.verdict is Verdict.COMPATIBLE for change in changes)
+
+
+@contextlib.contextmanager
+def _old_version(target: str, against: str) -> Generator[str, None, None]:
+    """Yield the TARGET of an old version, whose files exist while the block runs."""
+    if not against.startswith(_REVISION):
+        yield against
+        return
+    if target.startswith(_DJANGO):
+        raise InvalidArgument(
+            "an upgrade of a Django project cannot be simulated",
+            hint=f"compare the versions with: manage.py coterie check --against {against}",
+        )
+    where, colon, attribute = target.partition(":")
+    path = Path(where if where.endswith(".py") else f"{where.replace('.', '/')}.py").resolve()
+    with _checked_out(path.parent, against) as (root, old):
+        yield f"{old / path.relative_to(root)}{colon}{attribute}"
+
+
+@contextlib.contextmanager
+def _checked_out(within: Path, against: str) -> Generator[tuple[Path, Path], None, None]:
+    """Yield the root of the repository around a folder, and a temporary copy of an old revision."""
+    revision = against.removeprefix(_REVISION)
+    folder = _git(within, "rev-parse", "--show-toplevel").decode().strip()
+    with tempfile.TemporaryDirectory(prefix="coterie-") as old:
+        archive = _git(Path(folder), "archive", "--format=tar", revision)
+        with tarfile.open(fileobj=io.BytesIO(archive)) as files:
+            files.extraction_filter = getattr(tarfile, "data_filter", None)  # From Python 3.11.4 on.
+            files.extractall(old)  # noqa: S202 - it has the filter
+        yield Path(folder).resolve(), Path(old)
+
+
+@contextlib.contextmanager
+def old_program(target: str, module: str, against: str) -> Generator[tuple[str, ...], None, None]:
+    """Yield the folders in which the old version of `module` is found by the same name."""
+    with _old_version(target, against) as old, tempfile.TemporaryDirectory(prefix="coterie-") as first:
+        path = Path(old.partition(":")[0]).resolve()
+        if not path.is_file():
+            raise InvalidArgument(f"there is no file {path}", hint="name the file of the old version")
+        package, _, name = module.rpartition(".")
+        if path.stem != name:
+            if package:
+                raise InvalidArgument(
+                    f"the old version of {module} must be called {name}.py, not {path.name}"
+                )
+            (Path(first) / f"{name}.py").write_bytes(path.read_bytes())
+        yield first, str(path.parents[len(package.split(".")) if package else 0])
+
+
+def _git(folder: Path, *arguments: str) -> bytes:
+    try:
+        command = ["git", "-C", str(folder), *arguments]
+        return subprocess.run(command, capture_output=True, check=True).stdout  # noqa: S603 - no shell
+    except FileNotFoundError:
+        raise InvalidArgument("git is not installed", hint="name the file of the old version") from None
+    except subprocess.CalledProcessError as error:
+        raise InvalidArgument(f"git says: {error.stderr.decode(errors='replace').strip()}") from None
+
+
+def _load_apart(target: str) -> App:
+    """Return an app, and let the next one that is loaded import all modules of its program again."""
+    known, path = set(sys.modules), sys.path[:]
+    app, _, _ = load(target, {})
+    for name in sys.modules.keys() - known:
+        if _is_of_program(name):
+            del sys.modules[name]
+    sys.path[:] = path
+    return app
+
+
+def _is_of_program(name: str) -> bool:
+    """Return whether a loaded module is neither installed nor a part of Python or Coterie."""
+    file = getattr(sys.modules[name], "__file__", None) or ""
+    installed = {"site-packages", "dist-packages"} & set(Path(file).parts)
+    return not installed and name.partition(".")[0] not in {*sys.stdlib_module_names, "coterie"}
+
+
+def _load_old_project(target: str, against: str) -> App:
+    """Return the app of an old revision of the Django project that this process has loaded.
+
+    Django can be set up only once. So the old revision gets new copies of Django and of all that uses it.
+    """
+    modules, path = sys.modules.copy(), sys.path[:]
+    users = {name.partition(".")[0] for name, module in modules.items() if _uses_django(module)}
+    users -= {"coterie", "__main__"}
+    with _checked_out(Path(folder_of(target)), against) as (root, old):
+        own = {name for name, module in modules.items() if _is_below(root, module) and _is_of_program(name)}
+        for name in modules.keys() - {"__main__"}:
+            if name in own or name.partition(".")[0] in users or f"{name}.".startswith(_DJANGO):
+                del sys.modules[name]
+        sys.path[:] = [_in_copy(each, root, old) for each in path]
+        try:
+            with contextlib.chdir(_in_copy(".", root, old)):  # Loading adds the current folder to the path.
+                return load(target, {})[0]
+        finally:
+            sys.modules.update(modules)
+            sys.path[:] = path
+
+
+def _in_copy(folder: str, root: Path, copy: Path) -> str:
+    """Return the counterpart of a folder in a copy of `root`, or the folder itself if it has none."""
+    path = Path(folder).resolve()
+    has_one = path.is_relative_to(root) and (copy / path.relative_to(root)).is_dir()
+    return str(copy / path.relative_to(root) if has_one else path)
+
+
+def _is_below(root: Path, module: ModuleType) -> bool:
+    names = getattr(module, "__dict__", {})
+    places = [names["__file__"]] if names.get("__file__") else names.get("__path__", ())
+    return any(Path(each).resolve().is_relative_to(root) for each in places)
+
+
+def _uses_django(module: ModuleType) -> bool:
+    """Return whether a module has imported a part of Django. This does not evaluate lazy objects."""
+    for value in list(getattr(module, "__dict__", {}).values()):
+        owner = value if issubclass(type(value), type | FunctionType) else type(value)
+        origin = value.__name__ if type(value) is ModuleType else getattr(owner, "__module__", "")
+        if str(origin).partition(".")[0] == "django":
+            return True
+    return False

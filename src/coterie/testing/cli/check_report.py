@@ -1,0 +1,58 @@
+"""Prints the review of `coterie check`."""
+
+from __future__ import annotations
+
+import click
+
+from ..review import Finding, Review
+from coterie._core.cli.output import echo, print_json, visible
+
+__all__ = ["print_review"]
+
+_MAX_EVIDENCE = 6
+
+
+def print_review(review: Review, *, as_json: bool) -> None:
+    """Print the answers, and then the findings, which need somebody."""
+    if as_json:
+        print_json(
+            {
+                "answers": [each._asdict() for each in review.answers],
+                "findings": [_facts(each) for each in review.findings],
+                "silenced": [_facts(each) | {"reason": each.reason()} for each in review.silenced],
+                "unread": review.unread,
+            }
+        )
+        return
+    for question, answer, evidence in review.answers:
+        echo(f"{question} {click.style(visible(answer), bold=True)}")
+        for fact in evidence[:_MAX_EVIDENCE]:
+            echo(f"    {visible(fact)}")
+        if len(evidence) > _MAX_EVIDENCE:
+            echo(f"    and {len(evidence) - _MAX_EVIDENCE} more, which --json shows")
+    for finding in review.findings:
+        place = click.style(visible(f"{finding.place}:"), fg="red", bold=True)
+        echo(f"\n{place} {visible(finding.problem)} [{finding.rule}]")
+        echo(f"    {click.style(visible(finding.remedy), fg='cyan')}")
+        if finding.reason() == "":
+            echo("    its comment gives no reason, and so does not silence it")
+    count = len(review.findings)
+    summary = {0: "No findings.", 1: "One finding."}.get(count, f"{count} findings.")
+    echo(
+        f"\n{click.style(summary, bold=True)}" + f" {len(review.silenced)} silenced." * bool(review.silenced)
+    )
+    if count:
+        echo(f"To accept one, end its line with: # coterie: ignore[{review.findings[0].rule}] REASON")
+    if review.unread:
+        echo(visible(f"Not reviewed, for lack of source: {', '.join(review.unread)}."))
+
+
+def _facts(finding: Finding) -> dict[str, object]:
+    file, _, line = str(finding.place).rpartition(":")
+    return {
+        "rule": finding.rule,
+        "file": file,
+        "line": int(line),
+        "problem": finding.problem,
+        "remedy": finding.remedy,
+    }

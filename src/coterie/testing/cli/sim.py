@@ -1,0 +1,183 @@
+"""`coterie sim`: try a program in many universes of faults."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+from collections.abc import Collection
+from pathlib import Path
+from typing import Annotated
+
+import click
+from msgspec import Meta
+
+from coterie.replicated.edge.disk import subscriptions
+from coterie.errors import InvalidArgument
+from coterie._core.gateway.admin.registry import Cli
+from ..simulation import Edits
+from ..simulation.program import Campaign, Trial, importable
+from ..simulation.program.aim import FAULTS
+from ..simulation.standin import Weakness
+from ..simulation.universes.forks import run_sealed
+from coterie._core.cli import generator
+from .check import old_program
+from coterie._core.cli.generator import Terminal, comma_separated
+from coterie._core.cli.options import as_json, load
+from .sim_report import JsonReport, Report, TextReport
+
+__all__ = ["command"]
+
+_FOUND, _UNDECIDED = 1, 3
+
+
+def _names(text: str, what: str, known: Collection[str]) -> tuple[str, ...]:
+    names = comma_separated(text)
+    for name in names:
+        if name not in known:
+            raise click.BadParameter(f"there is no {what} {name!r}; there are {', '.join(known)}")
+    return names
+
+
+_Faults = Annotated[tuple[str, ...] | None, Cli(parse=lambda text: _names(text, "class of faults", FAULTS))]
+_Weaknesses = Annotated[tuple[str, ...], Cli(parse=lambda text: _names(text, "weakness", list(Weakness)))]
+
+
+@generator.command("sim", (as_json,))
+def command(
+    terminal: Terminal,
+    target: str,
+    *,
+    universes: Annotated[int, Meta(ge=1, le=10_000_000)] = 100,
+    jobs: Annotated[int, Meta(ge=1, le=1024)] | None = None,
+    seed: Annotated[int, Meta(ge=0)] = 0,
+    nodes: Annotated[int, Meta(ge=1, le=100)] = 3,
+    edges: Annotated[int, Meta(ge=0, le=100)] = 0,
+    sync: tuple[str, ...] = (),
+    faults: _Faults = None,
+    duration_s: Annotated[float | None, Cli("--time", time=("1s", "24h"))] = None,
+    intensity: Annotated[int, Meta(ge=1, le=100)] = 1,
+    weak: _Weaknesses = (),
+    old: Annotated[str | None, Cli("--from")] = None,
+    shrink: Annotated[int, Meta(ge=0, le=100_000)] = 200,
+    replay: str | None = None,
+) -> None:
+    """Try a program in many universes of faults, each on simulated hosts and in virtual time.
+
+    TARGET declares its users with @app.workload, and may say what must hold with @app.always and
+    @app.eventually. What its maps, transactions and calls promise is always checked. A universe
+    that breaks a promise, or in which the program raises an exception that it has not declared, is
+    shrunk, shown, and can be repeated anywhere by its seed. Exits with 1 if one was found. Exits with 3 if a
+    universe could not be judged, no run of a workload succeeded, or an @app.sometimes was never true.
+
+    With --from, the nodes begin with an old version. They are restarted as the new one, one by one, some also
+    back, while clients of both versions are at work.
+
+    Options:
+        --universes: How many universes to try, at most: the first that fails is the last.
+        --jobs: Universes at a time; by default one a processor.
+        --seed: The first universe.
+        --nodes: Nodes in each universe.
+        --edges: Edge nodes, which run the schedules.
+        --sync MAP=PREFIX: What each edge syncs; {name} is its name. Repeatable.
+        --faults CLASS,...: Only these classes of faults (or none); by default each universe draws some.
+        --time: How long faults happen in a universe, in virtual time; by default each draws 8s to 1m.
+        --intensity: Inject at least this many times as many faults at random times.
+        --weak WEAKNESS,...: Let the engine break its guarantees: stale-reads, lost-writes, repeated-writes.
+        --from OLD: Upgrade from this version in each universe: its file, or git:REVISION for TARGET in that
+            revision.
+        --shrink: The most universes that are run to shrink a failure.
+        --replay SEED[:FILE]: Run one universe, with the edits in FILE, and show it.
+
+    Examples:
+        coterie sim examples/shop.py --universes 1000 --jobs 2
+        coterie sim examples/shop.py --faults crash,partition --time 5m
+        coterie sim examples/shop.py --weak stale-reads
+        coterie sim examples/shop.py --from git:HEAD~1
+        coterie sim examples/plant.py --edges 2 --sync 'hours={name}/' --time 5m
+        coterie sim examples/shop.py --replay 42
+    """
+    synced = ",".join(sync)
+    app, folder = run_sealed(lambda: _check(target, synced, edges))
+    with (
+        contextlib.nullcontext(())
+        if old is None
+        else old_program(target, app.partition(":")[0], old) as folders
+    ):
+        trial = Trial(
+            app=app,
+            nodes=nodes,
+            edges=edges,
+            sync=synced,
+            duration_s=duration_s or 60.0,
+            is_length_drawn=duration_s is None,
+            intensity=intensity,
+            faults=faults,
+            weak=weak,
+            old=folders,
+            old_name=old or "",
+        )
+        seeds = range(seed, seed + universes)
+        campaign = Campaign(trial, path=(folder, *sys.path), seeds=seeds, jobs=jobs or os.cpu_count() or 1)
+        report = (JsonReport if terminal.json else TextReport)(target, trial)
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            signal.signal(number, _interrupt)
+        sys.exit(
+            _explore(campaign, report, shrink)
+            if replay is None
+            else _replay(campaign, report, *_universe(replay))
+        )
+
+
+def _check(target: str, synced: str, edges: int) -> tuple[str, str]:
+    """Return what `importable` does. This runs the program's code, so the process must be sealed."""
+    if bool(subscriptions(load(target, {})[0], synced)) != bool(edges):
+        raise InvalidArgument("--edges and --sync need each other", hint="--edges 2 --sync 'hours={name}/'")
+    return importable(target)
+
+
+def _interrupt(number: int, _frame: object) -> None:
+    """End as Ctrl-C does, with what was found. A second signal ends at once."""
+    signal.signal(number, signal.SIG_DFL)
+    raise KeyboardInterrupt(number)
+
+
+def _universe(replay: str) -> tuple[int, Edits]:
+    seed, _, file = replay.partition(":")
+    if not seed.isdecimal():
+        raise InvalidArgument(f"{replay!r} names no universe", hint="write SEED, or SEED:FILE")
+    try:
+        text = Path(file).read_text() if file else "{}"
+    except OSError as error:
+        raise InvalidArgument(f"the edits in {file} cannot be read: {error.strerror}") from error
+    except UnicodeDecodeError as error:
+        raise InvalidArgument(f"{file} holds no edits of a tape: it is no text") from error
+    return int(seed), Edits.from_json(text)
+
+
+def _explore(campaign: Campaign, report: Report, budget: int) -> int:
+    interrupted = 0
+    try:
+        with report.exploring(campaign.progress), contextlib.closing(campaign.run()) as steps:
+            for progress in steps:
+                report.step(progress)
+    except KeyboardInterrupt as error:
+        interrupted = error.args[0] if error.args else signal.SIGINT
+    report.summary(campaign, interrupted=bool(interrupted))
+    if campaign.failing is not None:
+        with report.shrinking(budget):
+            finding = campaign.find(campaign.failing, budget=budget, on_run=report.shrunk)
+        report.finding(finding)
+        return _FOUND
+    if interrupted:
+        return 128 + interrupted
+    return _UNDECIDED if campaign.progress.doubts() else 0
+
+
+def _replay(campaign: Campaign, report: Report, seed: int, edits: Edits) -> int:
+    finding = campaign.replay(seed, edits)
+    report.finding(finding)
+    if finding.result.verdict == "ok":
+        return 0
+    return _UNDECIDED if finding.result.verdict == "inconclusive" else _FOUND

@@ -1,0 +1,85 @@
+"""`coterie workflows export` and `replay`: recorded runs, and whether new code can continue them."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from typing import Annotated
+
+import click
+
+from coterie.errors import InvalidArgument
+from coterie._core.gateway.admin.registry import Cli
+from coterie._core.gateway.admin.values import Listed
+from coterie._core.gateway.admin.workflows import Attributes, Paths, Statuses, WorkflowName, runs_of
+from coterie._core.kernel import Runtime
+from ..replays import RecordedRuns, read_runs, record_run, replay_run
+from coterie._core.work.workflows import Status
+from coterie._core.work.workflows.history import Filter, find_runs
+from coterie._core.cli.generator import Program, command
+from coterie._core.cli.options import as_json, engine_options
+from coterie._core.cli.output import echo, print_json, print_line, visible
+
+__all__ = ["export", "replay"]
+
+_GOOD = (Status.DONE, Status.FAILED, Status.CANCELLED, Status.DUE, Status.RUNNING)
+"""All but parked runs: the code has failed on those already."""
+
+
+@command("workflows export", (engine_options,))
+def export(
+    program: Program,
+    paths: Paths = (),
+    *,
+    statuses: Statuses = (),
+    workflow: WorkflowName = "",
+    attributes: Attributes = None,
+    limit: Listed = 100,
+) -> None:
+    """Print what runs have done as JSON, for `coterie workflows replay` and tests.
+
+    Without RUNs, it takes the latest ones that have ended, then others, but none that are parked. The file
+    has the arguments of runs and the results of their steps in plain text, even with a payload codec.
+
+    Examples:
+        coterie workflows export shop:app checkout/order-7 checkout/order-8 > tests/runs.json
+        coterie workflows export shop:app --workflow checkout --limit 50 > tests/runs.json
+    """
+    if paths and (statuses or workflow or attributes):
+        raise InvalidArgument("name runs, or choose them by a filter, and not both")
+
+    async def body(runtime: Runtime) -> RecordedRuns:
+        runs, chosen = runs_of(runtime), paths
+        if not paths:
+            wanted = Filter(statuses=statuses or _GOOD, workflow=workflow, attributes=attributes or {})
+            chosen = tuple(head.path for head in await find_runs(runs, wanted, limit=limit))
+        return RecordedRuns(
+            app=runtime.app.name, runs=tuple([await record_run(runs, path) for path in chosen])
+        )
+
+    print_line(program.run(body).to_json().encode())
+
+
+@command("workflows replay", (as_json,))
+def replay(program: Program, files: Annotated[tuple[str, ...], Cli(metavar="FILE")]) -> None:
+    """Show whether the code of TARGET could continue the runs in FILE. No step is done.
+
+    Exits with 1 if it could not continue one: then declare a new version beside the old one.
+
+    Examples:
+        coterie workflows replay shop:app tests/runs.json
+    """
+    app = program.app
+
+    async def play() -> dict[str, str]:
+        return {run.run: await replay_run(app, run) for file in files for run in read_runs(app, file)}
+
+    problems = asyncio.run(play())
+    wrong = {run: problem for run, problem in problems.items() if problem}
+    if program.json:
+        print_json({"runs": len(problems), "problems": wrong})
+    else:
+        for run, problem in wrong.items():
+            echo(click.style(visible(run), fg="red") + f": {visible(problem)}")
+        echo(f"{len(problems) - len(wrong)} of {len(problems)} recorded runs could continue this code.")
+    sys.exit(1 if wrong else 0)

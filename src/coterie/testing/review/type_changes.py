@@ -1,0 +1,120 @@
+"""Finds the values of one type that another type cannot read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec import inspect
+
+from coterie._core.ports.codec import fields_of, type_name
+
+__all__ = ["unreadable"]
+
+_TEXT = (inspect.StrType, inspect.DateTimeType, inspect.DateType, inspect.TimeType, inspect.UUIDType)
+_LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern")
+
+
+def unreadable(reader: Any, writer: Any, above: frozenset[tuple[int, int]] = frozenset()) -> Iterator[str]:
+    """Yield why a version with the type `reader` may not read a value that is written as `writer`."""
+    pair = (id(reader), id(writer))
+    if pair in above or isinstance(reader, inspect.AnyType):
+        return
+    above |= {pair}
+    if isinstance(writer, inspect.UnionType) or isinstance(reader, inspect.UnionType):
+        yield from _unreadable_choices(reader, writer, above)
+        return
+    values, known = _values(writer), _values(reader)
+    if values is not None and known is not None:
+        for value in sorted(values - known, key=repr):
+            yield f"there is no {value!r} in {_shown(reader)}"
+    elif fields_of(reader) or fields_of(writer):
+        yield from _unreadable_object(reader, writer, above)
+    elif (inside := _inside(reader, writer)) is not None:
+        for inner, written in inside:
+            yield from unreadable(inner, written, above)
+    elif not _same_kind(reader, writer):
+        yield f"{_shown(writer)} is not {_shown(reader)}"
+    for name in _LIMITS:
+        limit = getattr(reader, name, None)
+        if limit is not None and limit != getattr(writer, name, None):
+            yield f"{_shown(reader)} has the limit {name}={limit!r}"
+
+
+def _unreadable_choices(reader: Any, writer: Any, above: frozenset[tuple[int, int]]) -> Iterator[str]:
+    choices = reader.types if isinstance(reader, inspect.UnionType) else (reader,)
+    for part in writer.types if isinstance(writer, inspect.UnionType) else (writer,):
+        problems = [next(unreadable(choice, part, above), "") for choice in choices]
+        if all(problems):
+            yield problems[0] if len(problems) == 1 else f"it may be {_shown(part)}"
+
+
+def _inside(reader: Any, writer: Any) -> list[tuple[Any, Any]] | None:
+    """Return the types of what is in two containers, in pairs; None unless both are of the same kind."""
+    if isinstance(reader, inspect.CollectionType) and isinstance(writer, inspect.CollectionType):
+        return [(reader.item_type, writer.item_type)]
+    if isinstance(reader, inspect.DictType) and isinstance(writer, inspect.DictType):
+        return [(reader.key_type, writer.key_type), (reader.value_type, writer.value_type)]
+    if isinstance(reader, inspect.TupleType) and isinstance(writer, inspect.TupleType):
+        same = len(reader.item_types) == len(writer.item_types)
+        return list(zip(reader.item_types, writer.item_types, strict=True)) if same else None
+    return None
+
+
+def _unreadable_object(reader: Any, writer: Any, above: frozenset[tuple[int, int]]) -> Iterator[str]:
+    written = {field.encode_name: field for field in fields_of(writer)}
+    known = {field.encode_name: field for field in fields_of(reader)}
+    if not written or not known:
+        yield f"{_shown(writer)} is not {_shown(reader)}"
+        return
+    if (getattr(reader, "tag", None), _by_position(reader)) != (
+        getattr(writer, "tag", None),
+        _by_position(writer),
+    ):
+        yield f"{_shown(writer)} has another tag or form"
+    if _by_position(reader) and list(known)[: len(written)] != list(written)[: len(known)]:
+        yield f"the fields of {_shown(reader)} travel by position, and their order has changed"
+    if _forbids_fields(reader) and written.keys() - known.keys():
+        yield f"{_shown(reader)} forbids fields that it does not know"
+    for name, field in known.items():
+        if name in written:
+            for problem in unreadable(field.type, written[name].type, above):
+                yield f"`{name}`: {problem}"
+        elif field.required:
+            yield f"`{name}` is missing, and has no default"
+
+
+def _by_position(info: Any) -> bool:
+    """Return whether the fields of a type of objects travel without their names."""
+    return getattr(info, "array_like", False) or isinstance(info, inspect.NamedTupleType)
+
+
+def _forbids_fields(info: Any) -> bool:
+    """Return whether a type of objects refuses fields that it does not know, instead of ignoring them."""
+    model_config = getattr(getattr(info, "cls", None), "model_config", {})
+    forbids = getattr(info, "forbid_unknown_fields", False) or model_config.get("extra") == "forbid"
+    return forbids or isinstance(info, inspect.NamedTupleType)
+
+
+def _values(info: Any) -> set[Any] | None:
+    """Return all values of an enum or a literal."""
+    if isinstance(info, inspect.EnumType):
+        return {member.value for member in info.cls}
+    return set(info.values) if isinstance(info, inspect.LiteralType) else None
+
+
+def _same_kind(reader: Any, writer: Any) -> bool:
+    if type(reader) is type(writer):
+        return not isinstance(reader, inspect.CustomType) or reader.cls.__name__ == writer.cls.__name__
+    if isinstance(reader, inspect.FloatType):
+        return isinstance(writer, inspect.IntType)
+    values = _values(writer)
+    if values is not None:
+        kinds = ((inspect.StrType, str), (inspect.IntType, int))
+        return any(isinstance(reader, tp) and all(isinstance(v, kind) for v in values) for tp, kind in kinds)
+    return isinstance(reader, inspect.StrType) and isinstance(writer, _TEXT)
+
+
+def _shown(info: Any) -> str:
+    cls = getattr(info, "cls", None)
+    return type_name(cls) if cls is not None else type(info).__name__.removesuffix("Type").lower()

@@ -1,0 +1,77 @@
+"""`coterie data in-doubt`: the transactions over several databases that have not ended everywhere."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+import msgspec
+
+from coterie.errors import NotFound
+from .coordinator import Coordinator, GlobalTransaction
+from coterie._core.cli.generator import Program, command
+from coterie._core.cli.output import Row, echo, pick, print_json, print_rows
+
+__all__ = ["forget", "list_transactions"]
+
+
+T = TypeVar("T")
+
+
+def _run(program: Program, body: Callable[[Coordinator], Awaitable[T]]) -> T:
+    if not program.app.databases:
+        raise NotFound(
+            f"the app {program.app.name!r} declares no other databases", hint="app.database declares one"
+        )
+    return program.run(lambda runtime: body(runtime.bindings[Coordinator]))
+
+
+@command("data in-doubt list")
+def list_transactions(program: Program) -> None:
+    """List the transactions in doubt, and what keeps them. Times are UTC.
+
+    It also asks the databases for transactions of this app that nobody here knows.
+
+    Examples:
+        coterie data in-doubt shop:app
+        coterie data in-doubt shop:app --json
+    """
+
+    async def read(here: Coordinator) -> tuple[dict[str, GlobalTransaction], list[tuple[str, str]]]:
+        return await here.records(), await here.unknown()
+
+    records, unknown = _run(program, read)
+    if program.json:
+        transactions = [{"id": id_} | msgspec.to_builtins(each) for id_, each in records.items()]
+        others = [{"database": database, "name": name} for database, name in unknown]
+        print_json({"transactions": transactions, "unknown": others})
+        return
+    print_rows(map(_row, records, records.values()), "" if unknown else "Nothing is in doubt.")
+    for database, name in unknown:
+        echo(
+            f"{database}: nobody here knows the prepared transaction {name}. If no other cluster does, "
+            f"end it there: ROLLBACK PREPARED '{name}'"
+        )
+
+
+def _row(id_: str, record: GlobalTransaction) -> Row:
+    decision = {None: "is not decided", True: "commits", False: "rolls back"}[record.commit]
+    state = (record.error, "red") if record.error else (decision, "yellow")
+    return {
+        "id": id_,
+        "function": record.name,
+        **pick(record, "node began"),
+        "databases": list(record.branches),
+        "state": state,
+    }
+
+
+@command("data in-doubt forget")
+def forget(program: Program, id: str) -> None:  # noqa: A002 - the log line names it so
+    """Forget the transaction ID, which somebody had ended by hand in one database. Mend the data first.
+
+    Examples:
+        coterie data in-doubt forget shop:app 01MABFWRTYXP62SPAEH31JZ3SV
+    """
+    _run(program, lambda here: here.forget(id))
+    program.report(f"{id} is forgotten.", forgotten=id)
