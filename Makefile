@@ -76,6 +76,6 @@ $(call installed,run): pyproject.toml constraints.txt scripts/install.sh
 	@scripts/install.sh run && touch $@
 
 $(call installed,anvil client-generators console-tools peers): $(call installed,dev)
-$(call installed,ledger-verifiers): $(wildcard tests/integration/ledger/checker/*)
+$(call installed,ledger-verifiers): $(wildcard tests/ledger/integration/ledger/checker/*)
 .venv/.installed-%: $(call installed,run)
 	@scripts/install.sh $* && touch $@

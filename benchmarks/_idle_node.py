@@ -12,6 +12,7 @@ import time
 
 from coterie import App
 from coterie._core.node import Node, NodeConfig
+from coterie.events import Topic
 
 from ._harness import loop_factory
 
@@ -24,7 +25,7 @@ async def note(sent: float) -> None:
 
 
 app = App("idle")
-topics = [app.topic(f"topic{number}", float) for number in range(30)]
+topics = [Topic(app, f"topic{number}", float) for number in range(30)]
 workflows = [app.workflow(name=f"workflow{number}")(note) for number in range(50)]
 for topic in topics:
     topic.subscribe(group="readers")(note)

@@ -11,8 +11,9 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from coterie import App, Hopping, Latest, SessionWindow, Sliding, Topic, Transaction, Tumbling
+from coterie import App, Transaction
 from coterie._core.node import Node, NodeConfig
+from coterie.events import Hopping, Join, Latest, SessionWindow, Sliding, Topic, Tumbling, View
 
 from ._nexmark_events import (
     HOP_S,
@@ -43,9 +44,9 @@ class Site:
 
     def __init__(self) -> None:
         self.app = App("nexmark")
-        self.people = self.app.topic("people", Person, key=lambda each: str(each.id), partitions=1)
-        self.auctions = self.app.topic("auctions", Auction, key=lambda each: str(each.seller), partitions=1)
-        self.bids = self.app.topic("bids", Bid, key=lambda each: str(each.auction), partitions=1)
+        self.people = Topic(self.app, "people", Person, key=lambda each: str(each.id), partitions=1)
+        self.auctions = Topic(self.app, "auctions", Auction, key=lambda each: str(each.seller), partitions=1)
+        self.bids = Topic(self.app, "bids", Bid, key=lambda each: str(each.auction), partitions=1)
         self.results = self.app.map("results", tuple[int, int])
         self.emitted: dict[str, tuple[int, int]] = {}
         """What was written, committed or not. It tells when to look at the map."""
@@ -74,13 +75,21 @@ def _local_items(site: Site) -> None:
         if is_wanted(auction) and is_local(seller):
             site.emit(txn, str(auction.id), (seller.id, auction.category))
 
-    site.app.join(
-        "local", site.auctions, site.people, window=Latest(), left_at=_TIME, right_at=_TIME, then=suggest
+    Join(
+        site.app,
+        "local",
+        site.auctions,
+        site.people,
+        window=Latest(),
+        left_at=_TIME,
+        right_at=_TIME,
+        then=suggest,
     )
 
 
 def _hot_items(site: Site) -> None:
-    site.app.view(
+    View(
+        site.app,
         site.bids,
         into=site.app.map("counts", dict[int, int]),
         key=lambda _: "all",
@@ -93,7 +102,8 @@ def _hot_items(site: Site) -> None:
 
 
 def _highest_bid(site: Site) -> None:
-    site.app.view(
+    View(
+        site.app,
         site.bids,
         into=site.app.map("highest", tuple[int, int]),
         key=lambda _: "all",
@@ -109,7 +119,8 @@ def _new_sellers(site: Site) -> None:
     def report(txn: Transaction, person: Person, _: Auction) -> None:
         site.emit(txn, str(person.id), (person.id, int(person.time.timestamp() // WINDOW_S * WINDOW_S)))
 
-    site.app.join(
+    Join(
+        site.app,
         "new",
         site.people,
         site.auctions,
@@ -127,7 +138,8 @@ def _sessions(site: Site) -> None:
         bidder, start = _parts(key)
         site.emit(txn, f"{bidder}/{start}", (int(bidder), bids))
 
-    site.app.view(
+    View(
+        site.app,
         site.bids,
         into=site.app.map("sessions", int),
         key=lambda bid: str(bid.bidder),

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from coterie import App
+from coterie import App, services
 
 __all__ = ["CANDIDATES", "CLIENTS", "ORDER", "RECEIPT", "SERVERS", "Call", "load_pyro", "serve_pyro"]
 
@@ -44,7 +44,7 @@ RECEIPT = Receipt("order-000001", 3980, True)
 app = App("bench")
 
 
-@app.service
+@services.service(app)
 class Shop:
     """The service."""
 
@@ -53,7 +53,7 @@ class Shop:
         return Receipt(order.id, order.quantity * order.amount, True)
 
 
-shop = app.client(Shop)
+shop = services.client(app, Shop)
 
 
 # Coterie

@@ -11,8 +11,11 @@ import sys
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from coterie import Actor, App, Transaction, sleep, step
+from coterie import App, Transaction, sleep, step
 from coterie._core.node import Node, NodeConfig
+from coterie.actors import Actor, actor
+from coterie.events import Topic
+from coterie.services import client, service
 
 from ._harness import loop_factory
 
@@ -47,25 +50,25 @@ def program(topics: int = 2, workflows: int = 2) -> Program:
         await sleep(seconds)
         await step(note, key)
 
-    events = [app.topic(f"topic{number}", str, key=str) for number in range(topics)]
+    events = [Topic(app, f"topic{number}", str, key=str) for number in range(topics)]
     for topic in events:
         topic.subscribe(group="counting")(count)
     flows = [app.workflow(name=f"flow{number}")(rest) for number in range(workflows)]
     queued = app.workflow(name="queued", queue=jobs)(rest)
 
-    @app.actor
+    @actor(app)
     class Account(Actor[int]):
         async def add(self, amount: int) -> int:
             self.state += amount
             return self.state
 
-    accounts = app.client(Account)
+    accounts = client(app, Account)
 
     @app.every(30)
     async def report() -> None:
         pass
 
-    @app.service
+    @service(app)
     class Shop:
         async def order(self, number: int) -> None:
             event, later, flow, run = (f"{kind} {number}" for kind in _KINDS)
@@ -80,7 +83,7 @@ def program(topics: int = 2, workflows: int = 2) -> Program:
         counts = [await values.get(f"{kind} {number}", 0) for kind in _KINDS]
         return [*counts, await accounts.for_key(str(number)).add(0)]
 
-    return Program(app, app.client(Shop).order, effects)
+    return Program(app, client(app, Shop).order, effects)
 
 
 async def serve(url: str, lease_s: float, gossip_s: float) -> None:

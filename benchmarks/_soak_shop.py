@@ -10,8 +10,11 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 
-from coterie import Actor, App, CoterieError, Lease, Transaction, Tumbling, idempotent, sleep, step
-from coterie.crdt import PNCounter
+from coterie import App, CoterieError, Lease, Transaction, sleep, step
+from coterie.actors import Actor, actor
+from coterie.events import Topic, Tumbling, View
+from coterie.replicated import EventualMap, PNCounter
+from coterie.services import client, idempotent, service
 
 __all__ = ["BOOKS", "KEPT_S", "Declined", "Desk", "Order", "app"]
 
@@ -34,13 +37,13 @@ trays = app.map("trays", int)
 carts = app.map("carts", Order)
 receipts = app.map("receipts", bool)
 spent = app.map("spent", int)
-points = app.map("points", PNCounter, consistency="eventual")
-paid = app.topic("paid", Order, key=lambda order: order.customer, partitions=4, retention_s=KEPT_S)
+points = EventualMap(app, "points", PNCounter)
+paid = Topic(app, "paid", Order, key=lambda order: order.customer, partitions=4, retention_s=KEPT_S)
 chores = app.queue("chores", concurrency=8)
 
-app.view(paid, into=spent, fold=lambda total, order: total + order.amount, initial=0)
-app.view(
-    paid, into=app.map("recent", int), fold=lambda n, _: n + 1, initial=0, window=Tumbling(10, keep_s=60)
+View(app, paid, into=spent, fold=lambda total, order: total + order.amount, initial=0)
+View(
+    app, paid, into=app.map("recent", int), fold=lambda n, _: n + 1, initial=0, window=Tumbling(10, keep_s=60)
 )
 
 
@@ -59,7 +62,7 @@ async def strike(txn: Transaction, book: str, amount: int) -> None:
     txn.put(books, book, await txn.get(books, book, 0) - amount)
 
 
-@app.actor(idle_s=10)
+@actor(app, idle_s=10)
 class Account(Actor[int]):
     async def charge(self, order: Order) -> None:
         if not order.covered:
@@ -74,7 +77,7 @@ class Account(Actor[int]):
 
 async def charge(order: Order) -> None:
     # Most of these actors are new, so that a node which remembers each one grows.
-    await app.client(Account).for_key(order.id[:4]).charge(order)
+    await client(app, Account).for_key(order.id[:4]).charge(order)
 
 
 @app.task(queue=chores)
@@ -89,7 +92,7 @@ def render(amount: int) -> str:
 
 @app.transactional
 async def announce(txn: Transaction, order: Order) -> None:
-    txn.publish(paid, order)
+    txn.add(paid.event(order))
 
 
 @app.workflow
@@ -147,7 +150,7 @@ async def clerk(_lease: Lease) -> None:
         await asyncio.sleep(2)
 
 
-@app.service
+@service(app)
 class Desk:
     @idempotent
     async def buy(self, order: Order) -> None:

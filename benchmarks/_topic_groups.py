@@ -13,8 +13,9 @@ from collections.abc import Awaitable
 
 import psutil  # type: ignore[import-untyped]
 
-from coterie import App, Event
+from coterie import App
 from coterie._core.ports.context import current
+from coterie.events import Event, Topic
 from coterie.testing import Cluster
 
 from ._harness import Sample, loop_factory
@@ -33,7 +34,7 @@ _CHUNK = 2000
 async def memory(events: int) -> tuple[float, float]:
     """Pass events through a node; return its peak memory in MiB during the first fifth, and afterwards."""
     app, handled = App("bench"), asyncio.Semaphore(0)
-    orders = app.topic("orders", Order, key=lambda order: order.key, partitions=PARTITIONS)
+    orders = Topic(app, "orders", Order, key=lambda order: order.key, partitions=PARTITIONS)
     sizes: list[float] = []
 
     @orders.subscribe(group="bench")
@@ -55,7 +56,7 @@ class _Group:
     def __init__(self, url: str) -> None:
         app = App("group")
         self.cluster = Cluster(app, nodes=CONSUMERS, engine=url, lease_s=0)
-        self._topic = app.topic("ticks", int, key=str, partitions=_PARTITIONS)
+        self._topic = Topic(app, "ticks", int, key=str, partitions=_PARTITIONS)
         self._topic.subscribe_events(group="bench")(self._handle)
         self._owners: dict[int, str] = {}
         self._keys: dict[int, int] = {}

@@ -19,6 +19,7 @@ import msgspec
 from coterie import App, Transaction
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.context import CURRENT
+from coterie.events import Topic
 
 from ._harness import loop_factory
 from ._topic_load import KEYS, PARTITIONS, Load, Order, Publish, order
@@ -37,7 +38,7 @@ _LAST = 16
 async def open_coterie(load: Load, store: str, name: str) -> Publish:
     """Start a node with the default settings. All candidates but `coterie` count events in a strong map."""
     app = App(f"bench-{list(OURS).index(name)}")
-    orders = app.topic("orders", Order, key=lambda order: order.key, partitions=PARTITIONS)
+    orders = Topic(app, "orders", Order, key=lambda order: order.key, partitions=PARTITIONS)
     counts = app.map("counts", int)
 
     async def handle(event: Order) -> None:

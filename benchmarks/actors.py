@@ -27,10 +27,12 @@ from contextlib import ExitStack
 from functools import partial
 from tempfile import TemporaryDirectory
 
-from coterie import Actor, App, Policy, idempotent
-from coterie.actors.admin import actors
+from coterie import App
 from coterie._core.kernel import Runtime
 from coterie._core.node import Node, NodeConfig
+from coterie.actors import Actor, actor
+from coterie.actors.admin import actors
+from coterie.services import Policy, client, idempotent, service, set_defaults
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 from .nodes import rate
@@ -44,11 +46,12 @@ ORLEANS = "Orleans, published (rule of thumb)", Sample(10_000)
 Call = Callable[[str], Callable[[], Awaitable[object]]]
 """Returns the call for a key."""
 
-app = App("bench", policy=Policy(timeout_s=60))
+app = App("bench")
+set_defaults(app, policy=Policy(timeout_s=60))
 counts = app.map("counts", int)
 
 
-@app.service
+@service(app)
 class Plain:
     async def constant(self, key: str) -> int:
         return 0
@@ -64,7 +67,7 @@ class Plain:
         return await self.add(key)
 
 
-@app.actor(max_active=STORED // 2)
+@actor(app, max_active=STORED // 2)
 class Count(Actor[int]):
     async def read(self) -> int:
         return self.state
@@ -74,7 +77,7 @@ class Count(Actor[int]):
         return self.state
 
 
-plain, count = app.client(Plain), app.client(Count)
+plain, count = client(app, Plain), client(app, Count)
 READS: Mapping[str, Call] = {
     "service": lambda key: partial(plain.constant, key),
     "service + map": lambda key: partial(plain.read, key),

@@ -22,6 +22,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from coterie import App, wait_for
+from coterie.services import service
 
 from ._harness import Goal, Row, Sample, compare, main, take_turns
 
@@ -47,7 +48,7 @@ async def order(number: int) -> None:
         await wait_for(approved)
 
 
-@app.service
+@service(app)
 class Orders:
     async def place(self, first: int) -> None:
         await asyncio.gather(*(order.options(id=f"o-{n}").start(n) for n in range(first, first + BATCH)))

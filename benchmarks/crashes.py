@@ -18,8 +18,12 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from uuid import uuid4
 
-from coterie import Actor, App, idempotent, step
 from lab import servers as lab
+
+from coterie import App, step
+from coterie.actors import Actor, actor
+from coterie.events import Topic
+from coterie.services import client, idempotent, service
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, start_node
 
@@ -29,21 +33,21 @@ TITLE = "The longest wait after one of three nodes was killed, with a lease of 3
 WORK_S, IN_FLIGHT = 0.1, 8
 
 app = App("crashes")
-orders, shipped = app.topic("orders", str, key=str), app.map("shipped", bool)
+orders, shipped = Topic(app, "orders", str, key=str), app.map("shipped", bool)
 
 
 async def work() -> None:
     await asyncio.sleep(WORK_S)
 
 
-@app.service
+@service(app)
 class Desk:
     @idempotent
     async def serve(self) -> None:
         await work()
 
 
-@app.actor
+@actor(app)
 class Cart(Actor[int]):
     async def add(self) -> None:
         await work()
@@ -73,10 +77,10 @@ async def event() -> None:
 
 
 KINDS: dict[str, Callable[[], Awaitable[object]]] = {
-    "call": app.client(Desk).serve,
+    "call": client(app, Desk).serve,
     "task": mail,
     "workflow": trip,
-    "actor": lambda: app.client(Cart).for_key(uuid4().hex).add(),
+    "actor": lambda: client(app, Cart).for_key(uuid4().hex).add(),
     "event": event,
 }
 

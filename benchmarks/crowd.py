@@ -20,10 +20,10 @@ from typing import Any
 
 import asyncpg
 import psutil  # type: ignore[import-untyped]
-
-from coterie._core.node import connect
 from lab import servers as lab
 from lab.servers.pooler import Pooler
+
+from coterie._core.node import connect
 
 from ._harness import Row, figure, loop_factory, main, worker
 from ._shop import Program, program

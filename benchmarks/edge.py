@@ -21,13 +21,13 @@ from functools import partial
 from msgspec.msgpack import encode
 
 from coterie import App
-from coterie.crdt import PNCounter, Record, Register
-from coterie.replicated.edge import Edge, protocol
-from coterie.replicated.edge.connection import connect
 from coterie._core.engines.tcp.links import TcpLinks
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.system import SystemEntropy
+from coterie.replicated import EventualMap, PNCounter, Record, Register
 from coterie.replicated.crdt import EMPTY, Entries
+from coterie.replicated.edge import Edge, protocol
+from coterie.replicated.edge.connection import connect
 from coterie.replicated.merged.patches import Patch
 from coterie.testing import Cluster
 
@@ -48,7 +48,7 @@ class Hour(Record):
 
 
 app = App("plant")
-hours = app.map("hours", Hour, consistency="eventual")
+hours = EventualMap(app, "hours", Hour)
 
 
 class _Centre(Cluster):

@@ -17,12 +17,13 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 
+from lab import servers as lab
+
 from coterie._core.node.engines import open_engine
 from coterie._core.ports import Engine
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Check, Commit, Put
 from coterie._core.ports.system import SystemClock, SystemEntropy
-from lab import servers as lab
 
 from ._engine_peers import Etcd, Peer, Postgres, Redis
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns

@@ -18,12 +18,12 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
 import grpc.aio
+from lab import servers as lab
 
-from coterie.errors import CoterieError
 from coterie._core.node.engines import open_engine
 from coterie._core.ports.store import Commit, Put
 from coterie._core.ports.system import SystemClock, SystemEntropy
-from lab import servers as lab
+from coterie.errors import CoterieError
 
 from ._failover_peers import raw_writer
 from ._harness import Goal, Row, Sample, compare, loop_factory, main

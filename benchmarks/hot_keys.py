@@ -21,12 +21,12 @@ from functools import partial
 from itertools import count
 
 import asyncpg
+from lab import servers as lab
 
 from coterie import App, Transaction
 from coterie._core.kernel import NodeConfig
 from coterie._core.node import Node
 from coterie._core.ports.context import CURRENT
-from lab import servers as lab
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 

@@ -18,8 +18,8 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
-from coterie.services.spec import MethodSpec, ServiceSpec, describe
 from coterie._core.ports.context import Metadata
+from coterie.services.spec import MethodSpec, ServiceSpec, describe
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 

@@ -18,7 +18,6 @@ from typing import Any
 
 import asyncpg
 import psutil  # type: ignore[import-untyped]
-
 from lab import servers as lab
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, worker

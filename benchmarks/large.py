@@ -15,12 +15,13 @@ from functools import partial
 from itertools import count
 from typing import Any
 
+from lab import servers as lab
+
 from coterie import App
-from coterie.crdt import PNCounter
+from coterie._core.node import NodeConfig, connect
 from coterie.engines.cassandra.config import CassandraConfig
 from coterie.engines.cassandra.session import Session, open_session
-from coterie._core.node import NodeConfig, connect
-from lab import servers as lab
+from coterie.replicated import LargeMap, PNCounter
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main
 
@@ -30,7 +31,7 @@ TITLE = "Large maps on Cassandra"
 IN_FLIGHT = 32
 
 app = App("bench")
-counts = app.map("counts", PNCounter, consistency="eventual", copied=False)
+counts = LargeMap(app, "counts", PNCounter)
 
 
 class ByHand:

@@ -19,8 +19,9 @@ from unittest.mock import patch
 
 import msgspec
 
-from coterie import App, Topic, Transaction
-from coterie.access import Ledger, verify_receipt
+from coterie import App, Transaction
+from coterie.events import Topic
+from coterie.ledger import Ledger, verify_receipt
 from coterie.ledger.notes import Signer
 from coterie.testing import Cluster
 
@@ -40,17 +41,17 @@ class Sale(msgspec.Struct):
 
 def with_ledger() -> tuple[App, Topic[Sale], Ledger[Sale]]:
     app = App("shop")
-    sales = app.topic("sales", Sale, partitions=1)
+    sales = Topic(app, "sales", Sale, partitions=1)
     return (
         app,
         sales,
-        app.ledger(sales, origin=SIGNER.verifier.name, key_env="LEDGER_KEY", id=attrgetter("id")),
+        Ledger(app, sales, origin=SIGNER.verifier.name, key_env="LEDGER_KEY", id=attrgetter("id")),
     )
 
 
 def only_storing() -> tuple[App, Topic[Sale]]:
     app = App("shop")
-    sales, stored = app.topic("sales", Sale, partitions=1), app.map("stored", Sale)
+    sales, stored = Topic(app, "sales", Sale, partitions=1), app.map("stored", Sale)
 
     @sales.subscribe_many(group="store", most=100)
     async def store(batch: Sequence[Sale], txn: Transaction) -> None:

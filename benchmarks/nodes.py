@@ -18,10 +18,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
+from lab import servers as lab
+
 from coterie._core.node.engines import open_engine
 from coterie._core.ports.store import Check, Commit, Put, Store, version_of
 from coterie._core.ports.system import SystemClock, SystemEntropy
-from lab import servers as lab
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns
 

@@ -28,7 +28,8 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from coterie import App
-from coterie.crdt import Register
+from coterie.replicated import CausalMap, EventualMap, Register
+from coterie.services import service
 
 from ._harness import Goal, Row, Sample, compare, main, take_turns
 from ._sqlite import GET, KEYS, UPSERT, RawWriter, connect_raw
@@ -39,9 +40,9 @@ BATCH = 10_000
 
 app = App("bench")
 strong = app.map("strong", str)
-eventual = app.map("eventual", Register[str], consistency="eventual")
-causal = app.map("causal", Register[str], consistency="causal")
-pings = app.map("pings", Register[int], consistency="eventual")
+eventual = EventualMap(app, "eventual", Register[str])
+causal = CausalMap(app, "causal", Register[str])
+pings = EventualMap(app, "pings", Register[int])
 serial = itertools.count()
 
 
@@ -53,7 +54,7 @@ def change(register: Register[str]) -> None:
     register.set(value())
 
 
-@app.service
+@service(app)
 class Load:
     """Works inside a node, so that no figure includes a call."""
 

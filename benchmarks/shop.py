@@ -38,7 +38,6 @@ from pathlib import Path
 import aiohttp
 import asyncpg
 from aiohttp import web
-
 from lab import servers as lab
 from lab.servers.linux import die_with_parent
 from lab.servers.process_tree import destroy

@@ -88,7 +88,7 @@ def _shop(universes: int, measured: Callable[[list[float], float], float]) -> Ca
     """Run universes of the shop, two at a time, and return what `measured` makes of their times."""
     from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
-    scenario = ROOT / "tests" / "simulation" / "shop_scenario.py"
+    scenario = ROOT / "tests" / "testing" / "simulation" / "shop_scenario.py"
     target = Target(f"{scenario}:shop", None, (str(ROOT / "examples"), *sys.path))
 
     def measure() -> Sample:

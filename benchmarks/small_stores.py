@@ -20,15 +20,15 @@ from unittest.mock import patch
 
 import aiohttp
 from kazoo.client import KazooClient
+from lab import servers as lab
 
 from coterie import App
-from coterie.engines.consul.client import Client
-from coterie.engines.zookeeper.client import Connection
 from coterie._core.node import Node, NodeConfig, open_engine
 from coterie._core.ports import Engine
 from coterie._core.ports.store import Check, Commit, Put
 from coterie._core.ports.system import SystemClock, SystemEntropy
-from lab import servers as lab
+from coterie.engines.consul.client import Client
+from coterie.engines.zookeeper.client import Connection
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns
 from .engines import VALUE, Act, turn

@@ -29,9 +29,10 @@ from uuid import uuid4
 
 import asyncpg
 import psutil  # type: ignore[import-untyped]
-
-from coterie import CoterieError, idempotency_key
 from lab import servers as lab
+
+from coterie import CoterieError
+from coterie.services import client, idempotency_key
 
 from ._harness import Row, figure, loop_factory, main, start_node
 from ._soak_shop import BOOKS, KEPT_S, Declined, Desk, Order, app
@@ -55,7 +56,7 @@ UNION ALL SELECT 'MB of ' || CASE WHEN tablename = 'kv' THEN 'keys' ELSE 'other 
   FROM pg_tables WHERE schemaname = 'coterie' GROUP BY 1
 """
 
-desk = app.client(Desk)
+desk = client(app, Desk)
 
 
 class Customers:

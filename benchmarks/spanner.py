@@ -17,13 +17,13 @@ import grpc.aio
 from google.api_core.exceptions import Aborted
 from google.cloud.spanner_v1.services.spanner import SpannerAsyncClient
 from google.cloud.spanner_v1.services.spanner.transports import SpannerGrpcAsyncIOTransport
+from lab import servers as lab
 
-from coterie.engines.spanner.config import SpannerConfig
-from coterie.engines.spanner.schema import RECORDS
 from coterie._core.node import open_engine
 from coterie._core.ports.store import ABSENT, Check, Commit, Put
 from coterie._core.ports.system import SystemClock, SystemEntropy
-from lab import servers as lab
+from coterie.engines.spanner.config import SpannerConfig
+from coterie.engines.spanner.schema import RECORDS
 
 from ._harness import Goal, Row, compare, loop_factory, main, take_turns
 from .engines import VALUE, Act, turn

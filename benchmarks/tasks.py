@@ -30,9 +30,9 @@ from importlib.util import find_spec
 from tempfile import NamedTemporaryFile
 
 import psutil  # type: ignore[import-untyped]
+from lab import servers as lab
 
 from coterie.testing import Cluster
-from lab import servers as lab
 
 from . import _task_calls as calls
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker

@@ -23,7 +23,6 @@ from importlib.util import find_spec
 from tempfile import TemporaryDirectory
 
 import msgspec
-
 from lab import servers as lab
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker

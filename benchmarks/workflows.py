@@ -24,11 +24,12 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from lab import servers as lab
+
 from coterie._core.node.engines import open_engine
 from coterie._core.ports.store import Commit, Put
 from coterie._core.ports.system import SystemClock, SystemEntropy
 from coterie.testing import Cluster
-from lab import servers as lab
 
 from . import _workflow_node as program
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker

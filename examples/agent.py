@@ -18,8 +18,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from coterie import App, gather, step, step_key, wait_for
-from coterie.errors import Conflict, Unavailable
 from coterie._core.node import Node, NodeConfig
+from coterie.errors import Conflict, Unavailable
+from coterie.services import client, service
 
 app = App("agent")
 
@@ -50,7 +51,7 @@ progress = app.query("progress", Progress)
 approved = app.signal("approved", bool)
 
 
-@app.service
+@service(app)
 class Provider:
     """Stands for the APIs of a model and a search engine, which charge for each call, once for each key."""
 
@@ -74,7 +75,7 @@ class Provider:
         await asyncio.sleep(SLOW_S)
 
 
-provider = app.client(Provider)
+provider = client(app, Provider)
 
 
 async def think(question: str, notes: Sequence[str]) -> Thought:

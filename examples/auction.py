@@ -14,9 +14,13 @@ import random
 import time
 from dataclasses import dataclass
 
-from coterie import Actor, App
+from coterie import App
+from coterie.actors import Actor, actor
+from coterie.services import client
+from coterie.testing import Simulation
 
 app = App("auction")
+simulation = Simulation(app)
 quiet_s = 20.0
 """An auction closes after this long without a bid."""
 
@@ -33,7 +37,7 @@ class Lot:
     sold: bool = False
 
 
-@app.actor
+@actor(app)
 class Account(Actor[int]):
     """What a bidder owes."""
 
@@ -44,7 +48,7 @@ class Account(Actor[int]):
         return self.state
 
 
-@app.actor
+@actor(app)
 class Auction(Actor[Lot]):
     """The auction of one lot. The first bid opens it."""
 
@@ -63,18 +67,18 @@ class Auction(Actor[Lot]):
     async def _close(self) -> None:
         self.state.sold = True
         # If the node crashes here, the next one finishes this before it accepts a bid.
-        await app.client(Account).for_key(self.state.bidder).charge(self.state.price)
+        await client(app, Account).for_key(self.state.bidder).charge(self.state.price)
 
 
-@app.workload(clients=3, pause_s=0.5)
+@simulation.workload(clients=3, pause_s=0.5)
 async def bidder() -> None:
-    auction = app.client(Auction).for_key(f"lot-{int(time.time() / 2)}")
+    auction = client(app, Auction).for_key(f"lot-{int(time.time() / 2)}")
     offer = (await auction.lot()).price + random.randint(1, 5)
     await auction.bid(random.choice(("ann", "bob", "cy")), offer)
     assert (await auction.lot()).price >= offer
 
 
-@app.eventually(within_s=900)
+@simulation.eventually(within_s=900)
 async def each_lot_is_sold_and_billed_once() -> None:
     lots = [item.value async for item in app.maps["Auction"].scan()]
     owed = [item.value async for item in app.maps["Account"].scan()]
@@ -86,7 +90,7 @@ async def main() -> None:
     from coterie.testing import Cluster
 
     async with Cluster(app, nodes=3) as cluster:
-        vase = app.client(Auction).for_key("vase")
+        vase = client(app, Auction).for_key("vase")
         await asyncio.gather(vase.bid("ann", 10), vase.bid("bob", 12), return_exceptions=True)
         print(await vase.lot())
         print("All three nodes crash, and a new one starts.")

@@ -18,8 +18,11 @@ from contextlib import suppress
 
 from coterie import App, CoterieError, Transaction, gather, step, step_key
 from coterie.errors import Conflict, Outcome, Unavailable
+from coterie.services import client, service
+from coterie.testing import Simulation
 
 app = App("booking")
+simulation = Simulation(app)
 
 PARTS = ("flight", "hotel", "car")
 PRICE = 100
@@ -45,7 +48,7 @@ class Declined(CoterieError):
     default_outcome = Outcome.NOT_APPLIED
 
 
-@app.service
+@service(app)
 class Bank:
     """Stands for the API of a bank, which remembers the key of each charge."""
 
@@ -63,7 +66,7 @@ class Bank:
         await charges.put(key, 0)
 
 
-bank = app.client(Bank)
+bank = client(app, Bank)
 
 
 @app.transactional
@@ -108,7 +111,7 @@ async def travel(trip: str, days: int) -> int:
     return days * PRICE
 
 
-@app.service
+@service(app)
 class Agency:
     """Sells trips."""
 
@@ -122,13 +125,13 @@ class Agency:
             yield each
 
 
-agency = app.client(Agency)
+agency = client(app, Agency)
 
 
 # What follows is for `coterie sim` alone.
 
 
-@app.workload(clients=3, pause_s=1.0)
+@simulation.workload(clients=3, pause_s=1.0)
 async def traveller(number: int) -> None:
     """Book a trip, and ask again until there is an answer."""
     trip, days = f"{number}-{random.getrandbits(32):x}", random.randint(1, 7)
@@ -145,7 +148,7 @@ async def traveller(number: int) -> None:
             return
 
 
-@app.eventually(within_s=120)
+@simulation.eventually(within_s=120)
 async def nobody_pays_without_a_trip() -> bool:
     """What is taken and what is charged belong to the trips in the books."""
     booked = [item.value async for item in trips.scan()]

@@ -17,7 +17,8 @@ from contextlib import suppress
 
 from shop import Order, app, paid, shop
 
-from coterie import CoterieError, Lease, Retry, quorum, sleep, step
+from coterie import CoterieError, Lease, Retry, sleep, step
+from coterie.services import client, quorum, service
 
 PRICES = {"tea": 450, "coffee": 890, "cocoa": 520, "sugar": 120, "milk": 140}
 
@@ -26,7 +27,7 @@ traffic = app.map("traffic", int)
 mishaps = app.map("mishaps", bool)
 
 
-@app.service
+@service(app)
 class Prices:
     """Each node has a price list. Customers ask three, so that calls cross the links between nodes."""
 
@@ -36,7 +37,7 @@ class Prices:
         return PRICES[sku]
 
 
-prices = quorum(app.client(Prices), 2, of=3)
+prices = quorum(client(app, Prices), 2, of=3)
 
 
 async def visit() -> None:

@@ -14,8 +14,8 @@ import socket
 from collections.abc import AsyncIterator
 
 from coterie import App
-from coterie.crdt import AddWinsSet
 from coterie.errors import DeadlineExceeded, Unavailable
+from coterie.replicated import AddWinsSet, EventualMap
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import run_node
 from coterie.testing.simulation.standin import StandIn
@@ -25,7 +25,7 @@ CUT_S, SHOP_S, HEAL_S, LOOK_S = 5, 10, 45, 75  # The timeline, in seconds of vir
 
 app = App("shop")
 stock = app.map("stock", int)
-carts = app.map("carts", AddWinsSet[str], consistency="eventual")
+carts = EventualMap(app, "carts", AddWinsSet[str])
 
 during: dict[str, tuple[str, list[str]]] = {}
 after: dict[str, tuple[str, list[str]]] = {}

@@ -20,8 +20,10 @@ from tempfile import TemporaryDirectory
 import msgspec
 
 from coterie import App
-from coterie.access import Receipt, verify_receipt
+from coterie.events import Topic
 from coterie.events.formats import Json
+from coterie.ledger import Ledger, Receipt, verify_receipt
+from coterie.services import client, service
 from coterie.testing import Cluster
 
 ORIGIN = "mill.example/deliveries"
@@ -34,11 +36,11 @@ class Delivery:
 
 
 app = App("mill")
-deliveries = app.topic("deliveries", Delivery, partitions=1, format=Json())
-ledger = app.ledger(deliveries, origin=ORIGIN, key_env="LEDGER_KEY")
+deliveries = Topic(app, "deliveries", Delivery, partitions=1, format=Json())
+ledger = Ledger(app, deliveries, origin=ORIGIN, key_env="LEDGER_KEY")
 
 
-@app.service
+@service(app)
 class Mill:
     async def deliver(self, delivery: Delivery) -> None:
         await deliveries.publish(delivery, id=delivery.id)
@@ -47,7 +49,7 @@ class Mill:
         return await ledger.prove(delivery)
 
 
-mill = app.client(Mill)
+mill = client(app, Mill)
 
 
 class Bakery:

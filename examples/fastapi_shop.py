@@ -25,6 +25,7 @@ from sqlalchemy import ForeignKey, String, create_engine, func, select, update
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from coterie import App, CoterieError, step, wait_for
+from coterie.testing import Simulation
 
 
 class Base(DeclarativeBase):
@@ -60,6 +61,7 @@ class Parcel(Base):
 
 engine = create_engine(os.environ.get("DATABASE_URL", "sqlite:///shop.db"))
 app = App("fastapi-shop")
+simulation = Simulation(app)
 db = app.sqlalchemy(engine, Base.metadata)
 payment = app.signal("payment", bool)
 
@@ -179,13 +181,13 @@ def paid(session: RequestSession, order: Annotated[int, Body()], is_paid: Annota
 # What follows is for `coterie sim` alone. It brings a database of its own, of the kind that the URL names.
 
 
-@app.simulated_database
+@simulation.simulated_database
 def schema(_url: str) -> None:
     """Prepare the database before any node starts."""
     fill_shelves()
 
 
-@app.workload(clients=3)
+@simulation.workload(clients=3)
 def customer() -> None:
     """Order some tea, and pay for it or not."""
     with Session(engine) as session:
@@ -196,7 +198,7 @@ def customer() -> None:
             paid(session, order, is_paid=random.random() < 0.7)
 
 
-@app.always
+@simulation.always
 def no_tea_is_lost() -> bool:
     """What is not on the shelf belongs to an order."""
     taken = select(func.coalesce(func.sum(Order.quantity), 0)).where(
@@ -206,7 +208,7 @@ def no_tea_is_lost() -> bool:
         return session.scalar(select(Product.stock + taken.scalar_subquery())) == 100
 
 
-@app.eventually(within_s=60)
+@simulation.eventually(within_s=60)
 def each_paid_order_has_one_parcel() -> bool:
     """No payment is forgotten, and nothing is sent twice."""
     with Session(engine) as session:

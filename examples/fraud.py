@@ -17,9 +17,12 @@ import random
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
-from coterie import App, Sliding, Transaction
+from coterie import App, Transaction
+from coterie.events import Sliding, Topic, View
+from coterie.testing import Simulation
 
 app = App("fraud")
+simulation = Simulation(app)
 
 
 @dataclass(frozen=True)
@@ -30,8 +33,8 @@ class Order:
     placed: datetime
 
 
-orders = app.topic("orders", Order, key=lambda order: order.sku, partitions=3)
-alerts = app.topic("alerts", str, partitions=1)
+orders = Topic(app, "orders", Order, key=lambda order: order.sku, partitions=3)
+alerts = Topic(app, "alerts", str, partitions=1)
 spent = app.map("spent", int)
 recent = app.map("recent", int)
 flagged = app.map("flagged", bool)
@@ -41,17 +44,19 @@ async def flag(txn: Transaction, customer: str, orders_in_window: int) -> None:
     """Raise one alert for a customer. It commits together with the order that causes it."""
     if orders_in_window >= 3 and not await txn.get(flagged, customer):
         txn.put(flagged, customer, value=True)
-        txn.publish(alerts, f"{customer} placed {orders_in_window} orders within a minute")
+        txn.add(alerts.event(f"{customer} placed {orders_in_window} orders within a minute"))
 
 
-spending = app.view(
+spending = View(
+    app,
     orders,
     into=spent,
     key=lambda order: order.customer,
     fold=lambda total, order: total + order.cents,
     initial=0,
 )
-counting = app.view(
+counting = View(
+    app,
     orders,
     into=recent,
     key=lambda order: order.customer,
@@ -68,7 +73,7 @@ counting = app.view(
 ARTICLES = ("tea", "cup", "pot", "milk")
 
 
-@app.workload(clients=2)
+@simulation.workload(clients=2)
 async def customer() -> None:
     """Place two or three orders of one euro at once, under a new name."""
     name, now = f"{random.getrandbits(48):x}", datetime.now(UTC)
@@ -78,7 +83,7 @@ async def customer() -> None:
     await asyncio.sleep(2)
 
 
-@app.eventually
+@simulation.eventually
 async def the_right_customers_are_flagged() -> None:
     """Nobody is flagged for fewer than three orders, and everybody with three in the window is."""
     suspects = {item.key async for item in flagged.scan()}

@@ -31,14 +31,14 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+from lab import servers as lab
+from lab.servers.linux import die_with_parent
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
 from coterie._core.engines import find_engine, keeps_events
 from coterie._core.ports import mask_url
-from lab import servers as lab
-from lab.servers.linux import die_with_parent
 
 SHOP = Path(__file__).with_name("shop.py")
 BUSY_SHOP = SHOP.with_name("busy_shop.py")

@@ -20,10 +20,13 @@ from collections import defaultdict
 from datetime import UTC, datetime, timedelta
 
 from coterie import App
-from coterie.crdt import PNCounter, Record, Register
+from coterie.replicated import EventualMap, PNCounter, Record, Register
 from coterie.replicated.edge import this_edge
+from coterie.services import client, service
+from coterie.testing import Simulation
 
 app = App("plant")
+simulation = Simulation(app)
 
 
 class Hour(Record):
@@ -31,7 +34,7 @@ class Hour(Record):
     hottest: Register[float]
 
 
-hours = app.map("hours", Hour, consistency="eventual")
+hours = EventualMap(app, "hours", Hour)
 
 
 async def record(hall: str, at: datetime, parts: int, degrees: float) -> None:
@@ -50,7 +53,7 @@ async def measure() -> None:
         await record(edge.name, datetime.now(UTC), parts=12, degrees=81.5)
 
 
-@app.service
+@service(app)
 class Plant:
     async def parts(self, month: str = "") -> dict[str, int]:
         """Return how many parts each hall has made, in a month such as 2025-11, or ever."""
@@ -62,10 +65,10 @@ class Plant:
         return dict(totals)
 
 
-plant = app.client(Plant)
+plant = client(app, Plant)
 
 
-@app.workload(clients=1, pause_s=20)
+@simulation.workload(clients=1, pause_s=20)
 async def manager() -> None:
     await plant.parts()
 

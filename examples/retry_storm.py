@@ -22,9 +22,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from coterie import App, CoterieError, Policy, Retry, idempotent
-from coterie.services.resilience import AdaptiveLimitConfig, BreakerConfig, RetryBudgetConfig
+from coterie import App, CoterieError, Retry
 from coterie._core.gateway.html import Markup, Timeline
+from coterie.services import Policy, client, idempotent, service, set_defaults
+from coterie.services.resilience import AdaptiveLimitConfig, BreakerConfig, RetryBudgetConfig
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
@@ -116,9 +117,10 @@ class Course:
 
 
 def an_app(course: Course, protection: Protection) -> App:
-    app = App("prices", policy=protection.policy())
+    app = App("prices")
+    set_defaults(app, policy=protection.policy())
 
-    @app.service(limit=protection.limit())
+    @service(app, limit=protection.limit())
     class Prices:
         async def __aenter__(self) -> None:
             self.database = Database()
@@ -136,7 +138,7 @@ def an_app(course: Course, protection: Protection) -> App:
 
 async def callers(engine: StandIn, app: App, course: Course) -> None:
     """Call at a steady rate by chance (Poisson), whether or not earlier calls were answered."""
-    prices = app.client(app.services["Prices"].cls)
+    prices = client(app, app.services["Prices"].cls)
     loop = asyncio.get_running_loop()
 
     async def call(second: int) -> None:

@@ -24,8 +24,12 @@ from dataclasses import dataclass
 
 from coterie import App, CoterieError, Transaction, step, step_key
 from coterie.errors import Conflict, Outcome, Unavailable
+from coterie.events import Topic
+from coterie.services import client, service
+from coterie.testing import Simulation
 
 app = App("shop")
+simulation = Simulation(app)
 
 
 @dataclass(frozen=True)
@@ -81,10 +85,10 @@ delivered = app.map("delivered", int)
 sales = app.map("sales", Order)
 charges = app.map("charges", int)
 parcels = app.map("parcels", int)
-paid = app.topic("paid", Order, key=lambda order: order.id, partitions=3)
+paid = Topic(app, "paid", Order, key=lambda order: order.id, partitions=3)
 
 
-@app.service
+@service(app)
 class Payments:
     """Stands for the API of a payment provider, which remembers the key of each charge."""
 
@@ -102,7 +106,7 @@ class Payments:
         await charges.put(key, 0)
 
 
-payments = app.client(Payments)
+payments = client(app, Payments)
 
 
 @app.transactional
@@ -136,7 +140,7 @@ async def refund(order: Order) -> None:
 @app.transactional
 async def announce(txn: Transaction, order: Order) -> None:
     """Publish the paid order. The event commits together with the record of this step."""
-    txn.publish(paid, order)
+    txn.add(paid.event(order))
 
 
 @app.workflow
@@ -163,7 +167,7 @@ async def deliver(txn: Transaction, sku: str, quantity: int) -> int:
     return left
 
 
-@app.service
+@service(app)
 class Shop:
     """Sells what is in stock."""
 
@@ -205,18 +209,18 @@ class Shop:
 
 # What follows is for `coterie sim` alone: who uses the shop, and what must hold while faults happen.
 
-shop = app.client(Shop)
+shop = client(app, Shop)
 
 ARTICLES = ("tea", "cup")
 
 
-@app.workload
+@simulation.workload
 async def supplier() -> None:
     """Deliver something."""
     await shop.restock(random.choice(ARTICLES), random.randint(1, 5))
 
 
-@app.workload(clients=3)
+@simulation.workload(clients=3)
 async def buyer(number: int) -> None:
     """Order something, and repeat the order until there is an answer."""
     order = Order(
@@ -239,7 +243,7 @@ async def buyer(number: int) -> None:
             return
 
 
-@app.always
+@simulation.always
 async def nothing_is_sold_twice() -> None:
     """What was delivered is on the shelf or sold, and only what was sold is charged and shipped."""
     books = await shop.books()
@@ -249,7 +253,7 @@ async def nothing_is_sold_twice() -> None:
     assert books.parcels == books.shipped_orders <= books.charged_orders
 
 
-@app.eventually
+@simulation.eventually
 async def the_books_balance() -> bool:
     """Every sale is charged and shipped after the last buyer has an answer."""
     return (await shop.books()).balanced

@@ -30,7 +30,9 @@ from opentimestamps.core.timestamp import DetachedTimestampFile, Timestamp
 
 from coterie import App, sleep, step
 from coterie.errors import AlreadyExists, CorruptData, Unavailable
-from coterie.ledger import Checkpoint
+from coterie.events import Topic
+from coterie.ledger import Checkpoint, Ledger
+from coterie.services import service
 
 app = App("timestamps")
 log = logging.getLogger("timestamps")
@@ -48,13 +50,13 @@ class Stamp:
     ots: bytes
 
 
-records = app.topic("records", str, partitions=1)
-ledger = app.ledger(records, origin="shop.example/records", key_env="LEDGER_KEY")
+records = Topic(app, "records", str, partitions=1)
+ledger = Ledger(app, records, origin="shop.example/records", key_env="LEDGER_KEY")
 stamps = app.map("stamps", Stamp)
 """By the size of the ledger, in 16 digits."""
 
 
-@app.service
+@service(app)
 class Books:
     """Keeps records."""
 

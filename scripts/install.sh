@@ -147,7 +147,7 @@ install_ledger_verifiers() {
     github.com/btcsuite/btcd@v0.26.2; do
     GOBIN=$BIN go install "$program"
   done
-  go build -C tests/integration/ledger/checker -buildvcs=false -o "$BIN/ledger-checker"
+  go build -C tests/ledger/integration/ledger/checker -buildvcs=false -o "$BIN/ledger-checker"
 }
 
 # A local Ethereum chain. The program is copied out of its package, whose wrapper needs Node.js on the PATH.

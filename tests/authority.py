@@ -11,8 +11,8 @@ from typing import NamedTuple
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from coterie._core.ports.system import SystemEntropy
-from coterie.ledger.files import write_private
 from coterie._core.security.pki.certificates import Key, Root
+from coterie.ledger.files import write_private
 
 DAY_S = 86400
 BACKDATE_S = 3900

@@ -26,10 +26,9 @@ from collections.abc import Generator
 from typing import Any, Literal
 
 import pytest
-from requirements import NOT_TESTED, not_tested
-
 from lab.servers import LabError
 from lab.servers.registry import PLATFORMS, PROGRAMS, find
+from requirements import NOT_TESTED, not_tested
 
 Tier = Literal["fast", "slow", "all"]
 TARGETS: dict[Tier, str] = {"fast": "make test", "slow": "make test-slow", "all": "make test-all"}

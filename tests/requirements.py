@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import NoReturn
 
 import pytest
-
 from lab.servers.namespaces import find_obstacle
 
 NOT_TESTED = "NOT TESTED"

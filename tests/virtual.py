@@ -13,9 +13,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from coterie import App, CoterieError, StrongMap
-from coterie.errors import Unavailable
 from coterie._core.node import Connection, Node, connect
 from coterie._core.ports.store import Commit, Entry, Store
+from coterie.errors import Unavailable
 from coterie.testing import Cluster
 from coterie.testing.simulation import World
 from coterie.testing.simulation.world import run

@@ -2,6 +2,7 @@
 
 from coterie import App, CoterieError, Retry, Transaction, step, step_key
 from coterie.errors import Outcome
+from coterie.services import service
 
 from . import ATTEMPTS, RETRY_S, Order, pay
 
@@ -56,7 +57,7 @@ async def checkout(order: Order) -> str:
     return f"receipt-{order.id}"
 
 
-@app.service
+@service(app)
 class Shop:
     async def buy(self, order: Order) -> str:
         return await checkout.options(id=order.id).run(order)

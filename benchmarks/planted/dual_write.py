@@ -6,23 +6,27 @@ MENDED=1 stores and publishes in one transaction.
 import os
 import uuid
 
-from coterie import App, Transaction
+from coterie import App, Transaction, services
+from coterie.events import Topic
+from coterie.services import client
+from coterie.testing import Simulation
 
 MENDED = os.environ.get("MENDED") == "1"
 
 app = App("accounts")
+simulation = Simulation(app)
 accounts = app.map("accounts", bool)
 mailboxes = app.map("mailboxes", bool)
-created = app.topic("created", str, key=lambda name: name)
+created = Topic(app, "created", str, key=lambda name: name)
 
 
 @app.transactional
 async def create(txn: Transaction, name: str) -> None:
     txn.put(accounts, name, True)
-    txn.publish(created, name)
+    txn.add(created.event(name))
 
 
-@app.service
+@services.service(app)
 class Accounts:
     async def sign_up(self, name: str) -> None:
         if MENDED:
@@ -37,15 +41,15 @@ async def provide(name: str) -> None:
     await mailboxes.put(name, True)
 
 
-service = app.client(Accounts)
+service = client(app, Accounts)
 
 
-@app.workload(clients=2)
+@simulation.workload(clients=2)
 async def visitor() -> None:
     await service.sign_up(uuid.uuid4().hex[:12])
 
 
-@app.eventually(within_s=60)
+@simulation.eventually(within_s=60)
 async def each_account_has_a_mailbox() -> None:
     missing = {item.key async for item in accounts.scan()} - {item.key async for item in mailboxes.scan()}
     assert not missing, f"{min(missing)} has no mailbox"

@@ -10,15 +10,18 @@ import uuid
 import httpx
 from fastapi import FastAPI, HTTPException
 
-from coterie import App
+from coterie import App, services
+from coterie.services import service
+from coterie.testing import Simulation
 
 MENDED = os.environ.get("MENDED") == "1"
 
 app = App("shipping")
+simulation = Simulation(app)
 tokens = app.map("tokens", str)
 
 
-@app.outside("api.carrier.example")
+@simulation.outside("api.carrier.example")
 def carrier() -> FastAPI:
     api, expiries = FastAPI(), dict[str, float]()
 
@@ -36,7 +39,7 @@ def carrier() -> FastAPI:
     return api
 
 
-@app.service
+@service(app)
 class Shipping:
     async def print_label(self) -> None:
         async with httpx.AsyncClient(base_url="https://api.carrier.example") as client:
@@ -52,9 +55,9 @@ class Shipping:
             answer.raise_for_status()
 
 
-shipping = app.client(Shipping)
+shipping = services.client(app, Shipping)
 
 
-@app.workload(pause_s=2)
+@simulation.workload(pause_s=2)
 async def packer() -> None:
     await shipping.print_label()

@@ -10,15 +10,17 @@ import requests
 from fastapi import FastAPI
 
 from coterie import App
+from coterie.testing import Simulation
 
 MENDED = os.environ.get("MENDED") == "1"
 
 app = App("checkout")
+simulation = Simulation(app)
 orders = app.map("orders", str)
 charged: set[str] = set()
 
 
-@app.outside("api.cards.example")
+@simulation.outside("api.cards.example")
 def cards() -> FastAPI:
     api = FastAPI()
 
@@ -41,12 +43,12 @@ def pay(order: str) -> None:
         orders.sync.put(order, "paid")
 
 
-@app.workload(clients=2)
+@simulation.workload(clients=2)
 async def buyer() -> None:
     await pay.start(str(uuid.uuid4().int))
 
 
-@app.always
+@simulation.always
 async def failed_orders_cost_nothing() -> None:
     async for order in orders.scan():
         assert order.value == "paid" or order.key not in charged, f"{order.key} has failed, and was charged"

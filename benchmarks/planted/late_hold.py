@@ -9,10 +9,13 @@ import os
 import uuid
 
 from coterie import App, CoterieError, Transaction
+from coterie.services import client, service
+from coterie.testing import Simulation
 
 MENDED = os.environ.get("MENDED") == "1"
 
 app = App("hotel")
+simulation = Simulation(app)
 holds = app.map("holds", str)
 given_up = app.map("given-up", bool)
 
@@ -26,7 +29,7 @@ async def give_up(txn: Transaction, booking: str) -> None:
         txn.delete(holds, booking)
 
 
-@app.service
+@service(app)
 class Hotel:
     async def book(self, booking: str) -> bool:
         try:
@@ -38,15 +41,15 @@ class Hotel:
         return True
 
 
-hotel = app.client(Hotel)
+hotel = client(app, Hotel)
 
 
-@app.workload(clients=2)
+@simulation.workload(clients=2)
 async def guest() -> None:
     await hotel.book(uuid.uuid4().hex[:12])
 
 
-@app.always
+@simulation.always
 async def what_was_given_up_holds_no_room() -> None:
     async for booking in given_up.scan():
         assert await holds.get(booking.key) != "held", f"{booking.key} was given up, and holds a room"

@@ -9,10 +9,13 @@ import uuid
 from datetime import UTC, date, datetime
 
 from coterie import App
+from coterie.services import client, service
+from coterie.testing import Simulation
 
 MENDED = os.environ.get("MENDED") == "1"
 
 app = App("memberships")
+simulation = Simulation(app)
 renewals = app.map("renewals", date)
 
 
@@ -21,15 +24,15 @@ def a_month_after(day: date) -> date:
     return date(year, month, min(day.day, calendar.monthrange(year, month)[1]) if MENDED else day.day)
 
 
-@app.service
+@service(app)
 class Memberships:
     async def subscribe(self, member: str) -> None:
         await renewals.put(member, a_month_after(datetime.now(UTC).date()))
 
 
-memberships = app.client(Memberships)
+memberships = client(app, Memberships)
 
 
-@app.workload
+@simulation.workload
 async def visitor() -> None:
     await memberships.subscribe(uuid.uuid4().hex[:12])

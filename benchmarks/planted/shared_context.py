@@ -9,10 +9,12 @@ import threading
 from types import SimpleNamespace
 
 from coterie import App
+from coterie.testing import Simulation
 
 MENDED = os.environ.get("MENDED") == "1"
 
 app = App("statements")
+simulation = Simulation(app)
 balances = app.map("balances", int)
 statements = app.map("statements", str)
 current = threading.local() if MENDED else SimpleNamespace()
@@ -28,12 +30,12 @@ def make_statement(customer: str) -> None:
     statements.sync.put(customer, render(balances.sync.get(customer, 0)))
 
 
-@app.workload(clients=3)
+@simulation.workload(clients=3)
 async def customer() -> None:
     await make_statement.start(f"customer-{random.getrandbits(32):x}")
 
 
-@app.always
+@simulation.always
 async def customers_see_their_own_statements() -> None:
     async for item in statements.scan():
         assert item.value.startswith(item.key), f"{item.key} has got the statement {item.value!r}"

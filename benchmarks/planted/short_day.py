@@ -10,11 +10,13 @@ from datetime import datetime, timedelta
 from zoneinfo import ZoneInfo
 
 from coterie import App, Tick
+from coterie.testing import Simulation
 
 MENDED = os.environ.get("MENDED") == "1"
 ZONE = "Europe/Berlin"
 
 app = App("books")
+simulation = Simulation(app)
 takings = app.map("takings", int)
 closings = app.map("closings", tuple[str, int])
 
@@ -28,13 +30,13 @@ async def close_yesterday(tick: Tick) -> None:
     await closings.put(str(tick.due), (str(day), await takings.get(str(day), 0)))
 
 
-@app.workload(pause_s=2)
+@simulation.workload(pause_s=2)
 async def till() -> None:
     today, cents = datetime.now(ZoneInfo(ZONE)).date(), random.randint(1, 5000)
     await takings.update(str(today), lambda total: total + cents, default=0)
 
 
-@app.always
+@simulation.always
 async def each_day_is_closed_once() -> None:
     for day, count in Counter([closing.value[0] async for closing in closings.scan()]).items():
         assert count == 1, f"{day} was closed {count} times"

@@ -7,11 +7,14 @@ import os
 import random
 
 from coterie import App, Transaction
+from coterie.services import client, service
+from coterie.testing import Simulation
 
 MENDED = os.environ.get("MENDED") == "1"
 ARTICLES = ("tea", "cup", "pot")
 
 app = App("catalogue")
+simulation = Simulation(app)
 prices = app.map("prices", int)
 cache = app.map("cache", int)
 
@@ -35,7 +38,7 @@ async def is_fresh(txn: Transaction, sku: str) -> bool:
     return await txn.get(cache, sku, cents) == cents
 
 
-@app.service
+@service(app)
 class Catalogue:
     async def price(self, sku: str) -> int:
         if (cents := await cache.get(sku)) is not None:
@@ -47,20 +50,20 @@ class Catalogue:
         return cents
 
 
-catalogue = app.client(Catalogue)
+catalogue = client(app, Catalogue)
 
 
-@app.workload(clients=2)
+@simulation.workload(clients=2)
 async def shopper() -> None:
     await catalogue.price(random.choice(ARTICLES))
 
 
-@app.workload
+@simulation.workload
 async def merchant() -> None:
     await reprice(random.choice(ARTICLES), random.randint(100, 999))
 
 
-@app.always
+@simulation.always
 async def the_cache_is_fresh() -> None:
     for sku in ARTICLES:
         assert await is_fresh(sku), f"the cache has an old price of {sku}"

@@ -8,15 +8,18 @@ import uuid
 from collections import Counter
 
 from coterie import App
+from coterie.services import client, service
+from coterie.testing import Simulation
 
 MENDED = os.environ.get("MENDED") == "1"
 
 app = App("tickets")
+simulation = Simulation(app)
 counters = app.map("counters", int)
 tickets = app.map("tickets", int)
 
 
-@app.service
+@service(app)
 class Desk:
     async def issue(self, ticket: str) -> None:
         async with app.lock("numbers") as lease:
@@ -25,15 +28,15 @@ class Desk:
         await tickets.put(ticket, number)
 
 
-desk = app.client(Desk)
+desk = client(app, Desk)
 
 
-@app.workload(clients=3)
+@simulation.workload(clients=3)
 async def visitor() -> None:
     await desk.issue(uuid.uuid4().hex[:12])
 
 
-@app.always
+@simulation.always
 async def numbers_are_unique() -> None:
     for number, count in Counter([ticket.value async for ticket in tickets.scan()]).items():
         assert count == 1, f"{count} tickets have the number {number}"

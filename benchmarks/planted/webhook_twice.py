@@ -10,11 +10,14 @@ import uuid
 import httpx
 from fastapi import FastAPI
 
-from coterie import App, Transaction
+from coterie import App, Transaction, services
+from coterie.services import service
+from coterie.testing import Simulation
 
 MENDED = os.environ.get("MENDED") == "1"
 
 app = App("wallets")
+simulation = Simulation(app)
 balances = app.map("balances", int)
 seen = app.map("seen", bool)
 paid_in: list[int] = []
@@ -29,33 +32,33 @@ async def credit(txn: Transaction, event: str, cents: int) -> None:
     txn.put(balances, "ada", await txn.get(balances, "ada", 0) + cents)
 
 
-@app.service
+@service(app)
 class Hooks:
     async def payment_received(self, event: str, cents: int) -> None:
         await credit(event, cents)
 
 
-hooks = app.client(Hooks)
+hooks = services.client(app, Hooks)
 
 
-@app.outside("api.bank.example")
+@simulation.outside("api.bank.example")
 def bank() -> FastAPI:
     api = FastAPI()
 
     @api.post("/payments")
     async def pay(cents: int) -> None:
         paid_in.append(cents)
-        app.send_webhook(hooks.payment_received, uuid.uuid4().hex, cents)
+        simulation.send_webhook(hooks.payment_received, uuid.uuid4().hex, cents)
 
     return api
 
 
-@app.workload(pause_s=2)
+@simulation.workload(pause_s=2)
 async def customer() -> None:
     async with httpx.AsyncClient() as client:
         await client.post("https://api.bank.example/payments", params={"cents": random.randint(1, 5000)})
 
 
-@app.always
+@simulation.always
 async def no_money_is_made() -> None:
     assert await balances.get("ada", 0) <= sum(paid_in), "the wallet holds more than was paid in"

@@ -10,26 +10,29 @@ import uuid
 import httpx
 from fastapi import FastAPI
 
-from coterie import App
+from coterie import App, services
+from coterie.services import service
+from coterie.testing import Simulation
 
 MENDED = os.environ.get("MENDED") == "1"
 
 app = App("subscriptions")
+simulation = Simulation(app)
 plans = app.map("plans", tuple[int, str])
 histories: dict[str, list[str]] = {}
 
 
-@app.service
+@service(app)
 class Hooks:
     async def changed(self, customer: str, number: int, status: str) -> None:
         event = (number, status)
         await plans.update(customer, lambda known: max(known, event) if MENDED else event, default=event)
 
 
-hooks = app.client(Hooks)
+hooks = services.client(app, Hooks)
 
 
-@app.outside("api.billing.example")
+@simulation.outside("api.billing.example")
 def billing() -> FastAPI:
     api = FastAPI()
 
@@ -37,12 +40,12 @@ def billing() -> FastAPI:
     async def change(customer: str, status: str) -> None:
         history = histories.setdefault(customer, [])
         history.append(status)
-        app.send_webhook(hooks.changed, customer, len(history), status)
+        simulation.send_webhook(hooks.changed, customer, len(history), status)
 
     return api
 
 
-@app.workload(clients=2)
+@simulation.workload(clients=2)
 async def customer() -> None:
     url = f"https://api.billing.example/subscriptions/{uuid.uuid4().int}"
     async with httpx.AsyncClient() as client:
@@ -51,7 +54,7 @@ async def customer() -> None:
         await client.put(url, params={"status": "cancelled"})
 
 
-@app.eventually(within_s=60)
+@simulation.eventually(within_s=60)
 async def both_sides_agree() -> None:
     ours = {plan.key: plan.value[1] async for plan in plans.scan()}
     for name, history in list(histories.items()):

@@ -9,15 +9,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Literal
 
-from coterie.errors import InvalidArgument
-from coterie._core.gateway.admin.registry import Cli
-from .. import servers as lab
-from ..servers.registry import PLATFORMS, PROGRAMS, recipe_of
-from coterie.testing.cli import check_history
 from coterie._core.cli import generator
 from coterie._core.cli.generator import Terminal
 from coterie._core.cli.options import Group, as_json, run_async
 from coterie._core.cli.output import echo, print_json, print_table
+from coterie._core.gateway.admin.registry import Cli
+from coterie.errors import InvalidArgument
+from coterie.testing.cli import check_history
+
+from .. import servers as lab
+from ..servers.registry import PLATFORMS, PROGRAMS, recipe_of
 
 __all__ = ["command", "engine_settings"]
 

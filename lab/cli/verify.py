@@ -16,18 +16,19 @@ from typing import Annotated, Literal
 import click
 from msgspec import Meta
 
-from coterie.errors import InvalidArgument
+from coterie._core.cli import generator
+from coterie._core.cli.generator import File, Length, Terminal, comma_separated
+from coterie._core.cli.options import as_json, run_async
+from coterie._core.cli.output import note
 from coterie._core.gateway.admin.registry import Cli
+from coterie.errors import InvalidArgument
+
 from ..verify import Report, Run, VerifyConfig, verify
 from ..verify.page import render
 from ..verify.plan import DEFAULT_CLASSES
 from ..verify.suites import Places
 from ..verify.workloads import DEFAULT_WORKLOADS
-from coterie._core.cli import generator
-from coterie._core.cli.generator import File, Length, Terminal, comma_separated
 from .servers import engine_settings
-from coterie._core.cli.options import as_json, run_async
-from coterie._core.cli.output import note
 from .verify_report import JsonReport, TextReport, VerifyReport
 
 __all__ = ["command"]

@@ -11,11 +11,12 @@ from typing import Any, TypeAlias
 
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
+from coterie._core.cli.output import Cell, console, echo, print_json, print_styled, print_table
 from coterie._core.ports import mask_url
+
 from ..verify import Judgement, Report, Run, VerifyConfig
 from ..verify.report import Part
 from ..verify.tally import sparkline
-from coterie._core.cli.output import Cell, console, echo, print_json, print_styled, print_table
 
 __all__ = ["JsonReport", "TextReport", "VerifyReport"]
 

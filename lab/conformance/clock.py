@@ -8,6 +8,7 @@ from types import ModuleType
 from typing import ClassVar
 
 from coterie._core.ports.clock import Clock
+
 from .suite import HANG_S, Suite, check, expect
 
 __all__ = ["ClockSuite"]

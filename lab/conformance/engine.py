@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from coterie._core.ports import Engine, Log, OpenEngine, Scope, Store
 from coterie._core.ports.system import SystemClock, SystemEntropy
+
 from .log import LogFixture
 from .store import StoreFixture
 

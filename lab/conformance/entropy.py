@@ -12,6 +12,7 @@ from types import ModuleType
 from typing import ClassVar
 
 from coterie._core.ports.entropy import Entropy
+
 from .suite import Suite, check, expect, expect_equal
 
 __all__ = ["EntropySuite"]

@@ -1,6 +1,6 @@
 """Clusters of real engines on this machine, to test against and to inject faults into.
 
-from coterie.testing import lab
+import lab
 
 async with lab.start("etcd", members=3, network="proxy") as cluster:
     ...  # use cluster.url

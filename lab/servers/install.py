@@ -16,8 +16,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from coterie._core.engines import load
-from coterie.errors import InvalidConfiguration
 from coterie._core.ports import EngineDescriptor
+from coterie.errors import InvalidConfiguration
+
 from .binaries import Binary, Recipe, home, unpacked
 from .errors import LabError
 from .registry import SERVERS, find, recipe_of

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from coterie.errors import Outcome
+
 from .admin import NotYet
 from .binaries import Recipe
 from .driver import Driver, Member

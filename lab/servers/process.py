@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import Outcome
+
 from .errors import LabError
 
 __all__ = ["KeeperHandle", "tail"]

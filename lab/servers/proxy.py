@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import cast
 
 from coterie._core.ports.background import cancel_and_wait
+
 from . import linux
 from .network import CLEAR, Conditions
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import ClassVar
 
 from coterie.errors import Outcome
+
 from .admin import NotYet, redis_command
 from .binaries import Recipe
 from .driver import Driver, Member

@@ -8,6 +8,7 @@ from importlib.metadata import version
 
 from coterie._core.engines import all_engines, load
 from coterie._core.ports import EngineDescriptor
+
 from .binaries import Binary, Recipe, locate, version_of
 from .driver import Driver
 from .errors import LabError

@@ -9,6 +9,7 @@ from typing import ClassVar
 
 from coterie._core.engines import load
 from coterie.engines.spanner import ENGINE
+
 from .binaries import Recipe
 from .driver import Driver, Member, Site
 from .errors import LabError

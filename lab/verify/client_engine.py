@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from coterie.errors import CoterieError, Outcome, Unavailable
 from coterie._core.ports import Engine
+from coterie.errors import CoterieError, Outcome, Unavailable
+
 from .systems.laboratory import OnlyRows
 from .systems.system import System
 from .target import Target

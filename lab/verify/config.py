@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated
 
-from coterie.errors import InvalidArgument
 from coterie._core.ports.ranges import DAY_S, Range, check_fields
+from coterie.errors import InvalidArgument
+
 from .plan import CLASSES, DEFAULT_CLASSES
 from .workloads import DEFAULT_WORKLOADS, WORKLOADS
 

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
 from coterie.testing.history import History, Verdict, check
+
 from .terms import Terms
 from .workload import Promise, Workload
 

@@ -7,8 +7,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from coterie.errors import CoterieError, Outcome, Unavailable
 from coterie._core.ports.background import wait_at_most
+from coterie.errors import CoterieError, Outcome, Unavailable
+
 from .plan import Fault
 from .systems.system import System
 

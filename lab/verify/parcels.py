@@ -9,10 +9,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from operator import itemgetter
 
-from coterie.services.resilience import Retry
-from coterie.errors import CoterieError, Outcome, Unavailable
 from coterie._core.node import App
 from coterie._core.state.strong import Transaction
+from coterie.errors import CoterieError, Outcome, Unavailable
+from coterie.events import Topic
+from coterie.services.resilience import Retry
 
 __all__ = ["WITH_IDS", "Parcels"]
 
@@ -29,8 +30,8 @@ class Parcels:
     """
 
     def __init__(self, app: App) -> None:
-        self._posted = app.topic("posted", tuple[str, str], key=itemgetter(0), partitions=3)
-        forwarded = app.topic("forwarded", tuple[str, str], key=itemgetter(0), partitions=3)
+        self._posted = Topic(app, "posted", tuple[str, str], key=itemgetter(0), partitions=3)
+        forwarded = Topic(app, "forwarded", tuple[str, str], key=itemgetter(0), partitions=3)
         self._delivered = delivered = app.map("delivered", list[str])
         retry = Retry(attempts=100, base_s=0.05, longest_s=0.5)
 
@@ -39,7 +40,7 @@ class Parcels:
             await asyncio.sleep(random.choice((0.0, 0.0, 0.05)))  # noqa: S311 - so that faults hit handlers
             if random.random() < 0.02:  # noqa: S311
                 raise RuntimeError("this attempt fails on purpose")
-            txn.publish(forwarded, parcel)
+            txn.add(forwarded.event(parcel))
 
         @forwarded.subscribe(group="delivery", retry=retry)
         async def deliver(parcel: tuple[str, str], txn: Transaction) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.testing.history import History
+
 from .config import VerifyConfig
 from .judge import Judgement, Standing
 from .nemesis import InjectedFault

@@ -7,10 +7,11 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from coterie.errors import CoterieError, InvalidArgument
 from coterie._core.ports.background import cancel_and_wait
 from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie.errors import CoterieError, InvalidArgument
 from coterie.testing.history import Recorder
+
 from .client_engine import ClientEngine
 from .config import VerifyConfig
 from .nemesis import InjectedFault, Nemesis

@@ -8,7 +8,6 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from coterie.errors import Conflict, CoterieError, Outcome, Unavailable
 from coterie._core.kernel.commits import erase
 from coterie._core.kernel.executions import PLAIN
 from coterie._core.ports import Log, Store
@@ -16,8 +15,10 @@ from coterie._core.ports.log import Record
 from coterie._core.ports.rows import Rows
 from coterie._core.ports.store import ABSENT, Check, Commit, Fence, Put, version_of
 from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie.errors import Conflict, CoterieError, Outcome, Unavailable
 from coterie.replicated.crdt import AddWinsSet, Delta, Dot, Entries, kind_of
 from coterie.replicated.large.on_rows import OnRows
+
 from .parcels import Parcels
 from .trips import Trips
 

@@ -6,6 +6,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from coterie._core.ports import Consistency, Durability, LogGuarantees, StoreGuarantees
+
 from .workload import Promise
 
 __all__ = ["Terms"]

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from coterie.testing.history import History, Operation, write_history
+
 from .config import VerifyConfig
 from .judge import judge, judge_progress
 from .nemesis import InjectedFault

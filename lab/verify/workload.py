@@ -10,6 +10,7 @@ from typing import Any
 
 from coterie.errors import CoterieError, Outcome
 from coterie.testing.history import Interval, Recorder
+
 from .target import Target
 
 __all__ = ["Action", "Client", "Promise", "Workload", "distinct"]

@@ -1,73 +1,88 @@
-"""Coterie: one typed asyncio program, embedded, distributed or simulated, held to its promises.
+"""Coterie: one typed Python program, embedded, distributed or simulated, held to its promises.
 
     from coterie import App
 
     app = App("shop")
-    stock = app.map("stock", int)
 
-    @app.service
-    class Shop:
-        async def available(self, sku: str) -> int:
-            return await stock.get(sku, 0)
+    @app.task
+    def send_receipt(order_id: str) -> None: ...
 
-Run it with `coterie run shop:app`. More names are in `coterie.errors`, `coterie.crdt`, `coterie.access`,
-`coterie.types` and `coterie.testing`.
+    run = await send_receipt.start("o-17")
+
+Run it with `coterie run shop:app`. The errors are in `coterie.errors`, and what tests need in
+`coterie.testing`. Extensions such as `coterie.services` and `coterie.events` are imported when you need them.
 """
 
-from .services.resilience import Policy, Retry, deadline, idempotency_key
-from .services import Replicated, cacheable, fallback, idempotent, last_good, limit, policy, priority, quorum
-from .errors import CoterieError
-from .events import Event, Hopping, Latest, SessionWindow, Sliding, Topic, Tumbling
+from ._core.kernel.authorization import Authorizer, acting_as, principal
+from ._core.kernel.deadlines import deadline, remaining_s
 from ._core.kernel.executions import once
-from ._core.node.app import App
+from ._core.kernel.retry import Retry
+from ._core.kernel.settings.config import NodeConfig
+from ._core.node import App, Node
+from ._core.ports.codec import PayloadCodec
+from ._core.ports.context import Principal, RunInfo
+from ._core.ports.guarantees import Durability
 from ._core.state.coordination import Lease
-from .replicated.merged.maps import MergedMap
-from ._core.state.strong import StrongMap, Transaction
+from ._core.state.strong import Item, MapChange, StrongMap, Transaction
 from ._core.version import __version__ as __version__
-from .actors import Actor, reentrant
 from ._core.work.schedules import SchedulePolicy, Tick
-from ._core.work.workflows import Handle, Task, Workflow, current_run, first, gather, now, patched, sleep, step, step_key, wait_for
+from ._core.work.workflows import (
+    Batch,
+    Handle,
+    Query,
+    Queue,
+    RunStatus,
+    Signal,
+    Task,
+    Workflow,
+    current_run,
+    first,
+    gather,
+    now,
+    patched,
+    sleep,
+    step,
+    step_key,
+    wait_for,
+)
+from .errors import CoterieError
 
 __all__ = [
-    "Actor",
     "App",
+    "Authorizer",
+    "Batch",
     "CoterieError",
-    "Event",
+    "Durability",
     "Handle",
-    "Hopping",
-    "Latest",
+    "Item",
     "Lease",
-    "MergedMap",
-    "Policy",
-    "Replicated",
+    "MapChange",
+    "Node",
+    "NodeConfig",
+    "PayloadCodec",
+    "Principal",
+    "Query",
+    "Queue",
     "Retry",
+    "RunInfo",
+    "RunStatus",
     "SchedulePolicy",
-    "SessionWindow",
-    "Sliding",
+    "Signal",
     "StrongMap",
     "Task",
     "Tick",
-    "Topic",
     "Transaction",
-    "Tumbling",
     "Workflow",
-    "cacheable",
+    "acting_as",
     "current_run",
     "deadline",
-    "fallback",
     "first",
     "gather",
-    "idempotency_key",
-    "idempotent",
-    "last_good",
-    "limit",
     "now",
     "once",
     "patched",
-    "policy",
-    "priority",
-    "quorum",
-    "reentrant",
+    "principal",
+    "remaining_s",
     "sleep",
     "step",
     "step_key",

@@ -7,8 +7,11 @@ import random
 import sys
 from dataclasses import dataclass
 
-from coterie import Actor, App, Lease, Retry, step, wait_for
-from coterie.crdt import Register
+from coterie import App, Lease, Retry, step, wait_for
+from coterie.actors import Actor, actor
+from coterie.events import Topic
+from coterie.replicated import EventualMap, Register
+from coterie.services import client, service
 
 app = App("shop")
 
@@ -24,8 +27,8 @@ approved = app.signal("approved", bool)
 stock = app.map("stock", int)
 repaired = app.map("repaired", bool)
 parcels = app.map("parcels", str)
-postcodes = app.map("postcodes", Register[str], consistency="eventual")
-orders = app.topic("orders", Order, key=lambda order: order.id, partitions=3)
+postcodes = EventualMap(app, "postcodes", Register[str])
+orders = Topic(app, "orders", Order, key=lambda order: order.id, partitions=3)
 
 
 class Payments:
@@ -34,8 +37,8 @@ class Payments:
 
 
 if "shop-1" not in " ".join(sys.argv):  # This makes shop-1 call the other nodes.
-    app.service(Payments)
-payments = app.client(Payments)
+    service(app)(Payments)
+payments = client(app, Payments)
 
 
 async def reserve(order: Order) -> None:
@@ -72,7 +75,7 @@ async def ship(order: Order) -> None:
     await parcels.put(order.id, order.postcode)
 
 
-@app.actor
+@actor(app)
 class Basket(Actor[int]):
     async def add(self) -> None:
         self.state += 1
@@ -82,7 +85,7 @@ class Basket(Actor[int]):
         self.state = 0
 
 
-@app.service
+@service(app)
 class Shop:
     async def buy(self, order: Order) -> None:
         """Start the checkout of an order."""
@@ -90,7 +93,7 @@ class Shop:
 
     async def visit(self, user: str, postcode: str = "10115") -> None:
         await postcodes.put(user, postcode)
-        await app.client(Basket).for_key(user).add()
+        await client(app, Basket).for_key(user).add()
 
     async def move(self, user: str, postcode: str) -> None:
         await postcodes.put(user, postcode)

@@ -57,13 +57,13 @@ def test_the_main_job_balances_the_books(version: str, tmp_path: Path) -> None:
 @each_version(NEWEST)
 def test_what_stands_on_the_internals_of_python(version: str, tmp_path: Path) -> None:
     parts = ("parity", "loop", "tasks", "hosts", "modules", "files", "system")
-    simulator = (f"tests/simulation/test_{part}.py" for part in parts)
-    run_tests(version, tmp_path, *simulator, "tests/unit/engines/common/test_wire_steps.py")
+    simulator = (f"tests/testing/simulation/test_{part}.py" for part in parts)
+    run_tests(version, tmp_path, *simulator, "tests/core/unit/engines/common/test_wire_steps.py")
 
 
 @each_version()
 def test_synchronous_code(version: str, tmp_path: Path) -> None:
-    run_tests(version, tmp_path, "tests/integration/tasks/test_sync.py")
+    run_tests(version, tmp_path, "tests/core/integration/tasks/test_sync.py")
 
 
 @each_version()

@@ -14,10 +14,10 @@ from coterie._core.ports.store import ABSENT, Check, Commit
 from coterie._core.state.coordination import Lease, queueing
 from coterie._core.state.coordination.lock_machine import Granted, Removed, Waiting
 from coterie._core.state.strong.draft import Draft
-from coterie.two_phase.coordinator import Decision
-from coterie.actors.saving import Saver
 from coterie._core.work.schedules import runner
 from coterie._core.work.workflows import ownership
+from coterie.actors.saving import Saver
+from coterie.two_phase.coordinator import Decision
 
 from .switches import safeguard
 from .wrapping import around

@@ -7,18 +7,18 @@ from typing import Any
 
 import pytest
 
-from coterie.services import Replies
-from coterie.events.checkpoints import Checkpoint
-from coterie.events.publishing import Publisher
 from coterie._core.kernel import Journal
 from coterie._core.kernel.executions import Ask, steps
 from coterie._core.kernel.executions.pages import Pages
 from coterie._core.ports.context import current
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Commit
-from coterie.actors.activation import Activation
 from coterie._core.work.tables import SqlStep
 from coterie._core.work.tables.relay import Relay
+from coterie.actors.activation import Activation
+from coterie.events.checkpoints import Checkpoint
+from coterie.events.publishing import Publisher
+from coterie.services import Replies
 
 from .switches import safeguard
 from .wrapping import await_nothing

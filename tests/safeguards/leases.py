@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from coterie.services import Replies
 from coterie._core.kernel import StoreLease, claims
 from coterie._core.ports.store import Put
 from coterie._core.work.schedules import runner
 from coterie._core.work.workflows.ownership import OwnedRun
+from coterie.services import Replies
 
 from .switches import safeguard
 from .wrapping import await_nothing

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coterie.services import binding
-from coterie.access.permissions import Permissions
 from coterie._core.work.workflows import runs
+from coterie.access.permissions import Permissions
+from coterie.services import binding
 
 from .switches import safeguard
 from .wrapping import around, await_nothing

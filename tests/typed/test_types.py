@@ -17,7 +17,7 @@ from hatchling.builders.wheel import WheelBuilder
 pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
-PROGRAMS = [*HERE.glob("programs/*.py"), HERE.parent / "unit/crdt/five_programs.py"]
+PROGRAMS = [*HERE.glob("programs/*.py"), HERE.parent / "replicated/unit/crdt/five_programs.py"]
 
 FOR_DJANGO = ("coterie.django.models.", "coterie.django.migrations.")
 """Only Django uses these, and dictates their names and their form."""

@@ -6,8 +6,9 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
-from coterie.errors import CoterieError, InvalidArgument, Outcome, TooLarge, Unavailable
 from coterie._core.ports.log import Log, Record
+from coterie.errors import CoterieError, InvalidArgument, Outcome, TooLarge, Unavailable
+
 from ..suite import HANG_S, background, check, expect, expect_equal, raises
 from .fixture import TOPIC, LogFixture, append, durable, everything, several_clients, values
 

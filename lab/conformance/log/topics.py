@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from coterie.errors import Conflict, InvalidArgument, NotFound, Outcome
 from coterie._core.ports.log import Log, Record
+from coterie.errors import Conflict, InvalidArgument, NotFound, Outcome
+
 from ..suite import HANG_S, check, expect, expect_equal, raises
 from .fixture import TOPIC, LogFixture, append, everything, values
 

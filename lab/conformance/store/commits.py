@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from coterie.errors import Conflict, Fenced, InvalidArgument, Outcome, TooLarge
 from coterie._core.ports.store import ABSENT, Check, Commit, Entry, Fence, Page, Put, Range, Store
+from coterie.errors import Conflict, Fenced, InvalidArgument, Outcome, TooLarge
+
 from ..suite import check, expect, expect_equal, raises
 from .fixture import StoreFixture, contents, multi_key, put, single_key, versions
 

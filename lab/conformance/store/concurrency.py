@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 
-from coterie.errors import Conflict, CoterieError, Outcome
 from coterie._core.ports.store import ABSENT, Check, Commit, Put, Store
+from coterie.errors import Conflict, CoterieError, Outcome
+
 from ..suite import Violation, background, check, expect, expect_equal
 from .fixture import StoreFixture, contents, multi_key, put, versions
 

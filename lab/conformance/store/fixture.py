@@ -7,6 +7,7 @@ from typing import Protocol
 
 from coterie._core.ports.guarantees import Durability, Scope
 from coterie._core.ports.store import Batch, Check, Commit, Entry, Put, Store
+
 from ..suite import eventually
 
 __all__ = [

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import math
 
-from coterie.errors import Conflict, InvalidArgument, LeaseLost, Outcome
 from coterie._core.ports.store import ABSENT, Check, Commit, Put, Store
+from coterie.errors import Conflict, InvalidArgument, LeaseLost, Outcome
+
 from ..suite import check, eventually, expect, expect_equal, raises
 from .fixture import (
     StoreFixture,

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from coterie.errors import Conflict, CoterieError, Fenced, Outcome, Unavailable
 from coterie._core.ports.store import Check, Commit, Fence, Put
+from coterie.errors import Conflict, CoterieError, Fenced, Outcome, Unavailable
+
 from ..suite import HANG_S, background, check, expect, expect_equal, raises
 from .fixture import StoreFixture, contents, durable, put, put_all, several_clients, versions
 

@@ -10,8 +10,9 @@ from collections.abc import Awaitable
 from contextlib import suppress
 from itertools import product
 
-from coterie.errors import Conflict, CoterieError, Fenced, LeaseLost
 from coterie._core.ports.store import ABSENT, Check, Commit, Fence, Put, Range, Store
+from coterie.errors import Conflict, CoterieError, Fenced, LeaseLost
+
 from ..suite import check, expect, expect_equal, raises
 from .fixture import StoreFixture, contents, lease_ttl_s, multi_key, put
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from coterie.errors import InvalidArgument
 from coterie._core.ports.store import Commit, Store
+from coterie.errors import InvalidArgument
+
 from ..suite import background, check, expect, expect_equal, raises
 from .fixture import StoreFixture, contents, put, put_all
 

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from coterie._core.ports.store import Batch, Change, Commit, Put, Store, Watch
+
 from ..suite import HANG_S, Violation, background, check, expect, expect_equal
 from .fixture import Replay, StoreFixture, contents, lease_ttl_s, multi_key, put
 

@@ -10,8 +10,9 @@ from typing import Any, Protocol, cast
 
 import msgspec
 
-from coterie.errors import Outcome
 from coterie._core.ports.wire import Channel, Failure, Handlers, Listener, Request, Wire
+from coterie.errors import Outcome
+
 from ..suite import HANG_S, Violation, eventually
 
 __all__ = [

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from coterie.errors import CoterieError, Outcome, Unavailable
+
 from ..suite import HANG_S, check, eventually, expect, expect_equal, raises
 from .fixture import Service, WireFixture, call, connected, encoded, gather_items, wait_pending
 

@@ -6,9 +6,17 @@ import asyncio
 from contextvars import ContextVar
 from typing import Any
 
-from coterie.errors import CoterieError, DeadlineExceeded, InvalidConfiguration, Outcome, TooLarge, Unavailable
 from coterie._core.ports.context import Metadata
 from coterie._core.ports.wire import Channel, Failure, Handlers, Request
+from coterie.errors import (
+    CoterieError,
+    DeadlineExceeded,
+    InvalidConfiguration,
+    Outcome,
+    TooLarge,
+    Unavailable,
+)
+
 from ..suite import HANG_S, Violation, check, expect, expect_equal, raises
 from .fixture import Service, WireFixture, call, connected, decoded, encoded, framed, wait_pending
 

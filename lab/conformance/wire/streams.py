@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from coterie.errors import DeadlineExceeded, Outcome, Unavailable
 from coterie._core.ports.wire import Failure
+from coterie.errors import DeadlineExceeded, Outcome, Unavailable
+
 from ..suite import HANG_S, Violation, check, eventually, expect, expect_equal, raises, settle
 from .fixture import WireFixture, call, connected, decoded, encoded, gather_items, leave, wait_pending
 

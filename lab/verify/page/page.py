@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from coterie._core.gateway.html import Markup, Template, element
 from coterie.testing.pages import PAGE, fault_list, headline
+
 from ..judge import Judgement, Standing
 from ..report import Part, Report
 from .timeline import draw_timeline

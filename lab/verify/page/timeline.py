@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from coterie._core.gateway.html import Markup, Timeline
+
 from ..report import Part, Report
 from ..tally import Tally, percentile
 

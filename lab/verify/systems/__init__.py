@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from coterie._core.engines import find_engine, find_storage, keeps_events, keeps_state, load
-from coterie.errors import InvalidArgument
 from coterie._core.ports import mask_url
+from coterie.errors import InvalidArgument
+
 from ..config import VerifyConfig
 from .laboratory import LabSystem
 from .nodes import NodeSystem

@@ -9,6 +9,7 @@ from coterie._core.node.engines import open_engine, open_rows
 from coterie._core.ports import Engine
 from coterie._core.ports.rows import Rows
 from coterie._core.ports.system import SystemClock, SystemEntropy
+
 from ... import servers as lab
 from .system import System
 

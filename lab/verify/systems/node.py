@@ -9,6 +9,7 @@ import os
 from pathlib import Path
 
 from coterie._core.node import App
+
 from ...servers.linux import die_with_parent
 from ..parcels import Parcels
 from ..trips import Trips

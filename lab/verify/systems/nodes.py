@@ -10,11 +10,12 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from coterie.errors import CoterieError, Unavailable
 from coterie._core.kernel import NodeConfig
 from coterie._core.node import App
 from coterie._core.ports import Engine
 from coterie._core.ports.system import SystemEntropy
+from coterie.errors import CoterieError, Unavailable
+
 from ..parcels import Parcels
 from ..target import Target
 from ..trips import Trips

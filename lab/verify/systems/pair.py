@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 from itertools import cycle
 
 from coterie._core.ports import Engine
+
 from .system import System
 
 __all__ = ["PairSystem"]

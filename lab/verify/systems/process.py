@@ -12,8 +12,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, cast
 
-from coterie.errors import Outcome, Unavailable
 from coterie._core.ports import Log, Store
+from coterie.errors import Outcome, Unavailable
 
 __all__ = ["Child", "Process", "read_message", "write_message"]
 

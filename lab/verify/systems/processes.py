@@ -11,8 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlencode
 
-from coterie.errors import CoterieError, Unavailable
 from coterie._core.ports import Engine
+from coterie.errors import CoterieError, Unavailable
+
 from .process import Process
 from .system import System
 

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from coterie._core.node.engines import open_engine
 from coterie._core.ports import Engine, Scope
 from coterie._core.ports.system import SystemClock, SystemEntropy
+
 from .system import System
 
 __all__ = ["RunningSystem"]

@@ -7,8 +7,9 @@ from collections.abc import Mapping
 from types import TracebackType
 from typing import Self
 
-from coterie.errors import Outcome, Unavailable
 from coterie._core.ports import Engine
+from coterie.errors import Outcome, Unavailable
+
 from ..parcels import Parcels
 from ..trips import Trips
 

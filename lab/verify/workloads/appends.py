@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from itertools import count
 
 from coterie.testing.history import Interval
+
 from ..target import MicroOperation, Target
 from ..workload import Action, Client, Promise, Workload, distinct
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from itertools import count
 
 from coterie.errors import Outcome, Unavailable
+
 from ..parcels import WITH_IDS
 from ..target import Target
 from ..workload import Action, Client, Promise, Workload, distinct

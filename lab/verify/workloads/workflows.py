@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from itertools import count
 
 from coterie.errors import Outcome, Unavailable
+
 from ..target import Target
 from ..trips import BOOKINGS
 from ..workload import Action, Client, Promise, Workload, distinct

@@ -22,10 +22,8 @@ __all__ = [
     "Role",
     "Rule",
     "Who",
-    "acting_as",
-    "allow",
-    "principal",
-]
+        "allow",
+    ]
 
 F = TypeVar("F", bound=Callable[..., Any])
 Action: TypeAlias = Literal[
@@ -150,30 +148,7 @@ def _caller() -> str:
     return "" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
-def _call() -> Call:
-    """Return the running call. Like any handle, this raises in the body of a workflow, which has none."""
-    call = current()
-    call.bindings.get(Principal)
-    return call
 
 
-def principal() -> Principal:
-    """Return who the running code acts for. Its kind is `node` if that is the app itself."""
-    call = _call()
-    return call.principal or Principal("node", call.node)
 
 
-@contextmanager
-def acting_as(who: Principal | None) -> Iterator[None]:
-    """Act for `who` within the `with`; with None, as the app itself, which may do everything.
-
-    Use it in tests, and in endpoints of your own web framework after they have authenticated a user.
-    """
-    _call()  # Around `app.connect()` or in a workflow's body, it would silently have no effect.
-    inner, token = enter()
-    who = None if who is None or who.kind == "node" else who
-    inner.metadata = msgspec.structs.replace(inner.metadata or Metadata(), principal=who)
-    try:
-        yield
-    finally:
-        leave(inner, token)

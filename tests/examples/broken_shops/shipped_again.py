@@ -13,7 +13,7 @@ __all__ = ["app"]
 @app.transactional
 async def announce(txn: Transaction, order: Order) -> None:
     for _ in range(2 if order.id.endswith("7") else 1):
-        txn.publish(paid, order)
+        txn.add(paid.event(order))
 
 
 shop.announce = announce

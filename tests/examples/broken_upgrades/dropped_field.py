@@ -5,8 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from coterie import App
+from coterie.testing import Simulation
 
 app = App("dropped-field")
+simulation = Simulation(app)
 
 
 @dataclass(frozen=True)
@@ -20,7 +22,7 @@ counts = app.map("counts", int)
 priced = app.map("priced", bool)
 
 
-@app.workload(clients=2, pause_s=0.5)
+@simulation.workload(clients=2, pause_s=0.5)
 async def counter() -> None:
     count = await counts.update("tea", lambda old: old + 1, default=0)
     if await priced.get("tea"):
@@ -30,6 +32,6 @@ async def counter() -> None:
         await priced.put("tea", True)
 
 
-@app.always
+@simulation.always
 async def a_price_stays() -> bool:
     return not await priced.get("tea") or (await articles.get("tea", Article())).price == 12

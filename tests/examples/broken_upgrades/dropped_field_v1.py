@@ -5,8 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from coterie import App
+from coterie.testing import Simulation
 
 app = App("dropped-field")
+simulation = Simulation(app)
 
 
 @dataclass(frozen=True)
@@ -18,7 +20,7 @@ articles = app.map("articles", Article)
 counts = app.map("counts", int)
 
 
-@app.workload(clients=2, pause_s=0.5)
+@simulation.workload(clients=2, pause_s=0.5)
 async def counter() -> None:
     count = await counts.update("tea", lambda old: old + 1, default=0)
     await articles.put("tea", Article(count))

@@ -6,22 +6,25 @@ As a parameter, or as a field of a dataclass, it would be refused by old nodes.
 from __future__ import annotations
 
 from coterie import App
+from coterie.services import client, service
+from coterie.testing import Simulation
 
 app = App("ignored-argument")
+simulation = Simulation(app)
 articles = app.map("articles", int)
 
 
-@app.service
+@service(app)
 class Stock:
     async def clear(self, sku: str, options: dict[str, bool]) -> None:
         if not options.get("dry_run"):
             await articles.delete(sku)
 
 
-stock = app.client(Stock)
+stock = client(app, Stock)
 
 
-@app.workload
+@simulation.workload
 async def clerk() -> None:
     await articles.put("cup", 7)
     await stock.clear("cup", {"dry_run": True})

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from coterie import App
+from coterie.services import client, service
+from coterie.testing import Simulation
 
 app = App("ignored-argument")
+simulation = Simulation(app)
 articles = app.map("articles", int)
 
 
-@app.service
+@service(app)
 class Stock:
     async def clear(self, sku: str, options: dict[str, bool]) -> None:
         await articles.delete(sku)
 
 
-stock = app.client(Stock)
+stock = client(app, Stock)
 
 
-@app.workload
+@simulation.workload
 async def clerk() -> None:
     await stock.clear("tea", {})

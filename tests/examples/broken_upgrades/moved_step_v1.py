@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import random
 
-from coterie import App, CoterieError, idempotency_key, idempotent
+from coterie import App, CoterieError
+from coterie.services import client, idempotency_key, idempotent, service
+from coterie.testing import Simulation
 
 app = App("moved-step")
+simulation = Simulation(app)
 amounts = app.map("amounts", int)
 
 
-@app.service
+@service(app)
 class Bank:
     @idempotent
     async def pay(self, name: str) -> None:
@@ -20,10 +23,10 @@ class Bank:
         await amounts.update("total", lambda paid: paid + 1, default=0)
 
 
-bank = app.client(Bank)
+bank = client(app, Bank)
 
 
-@app.workload(clients=6, pause_s=0.1)
+@simulation.workload(clients=6, pause_s=0.1)
 async def customer(number: int) -> None:
     with idempotency_key(f"{random.getrandbits(64):x}"):
         while True:

@@ -5,8 +5,10 @@ from __future__ import annotations
 from enum import Enum
 
 from coterie import App
+from coterie.testing import Simulation
 
 app = App("new-member")
+simulation = Simulation(app)
 
 
 class Kind(Enum):
@@ -17,7 +19,7 @@ class Kind(Enum):
 articles = app.map("articles", Kind)
 
 
-@app.workload(clients=2)
+@simulation.workload(clients=2)
 async def librarian(number: int) -> None:
     await articles.put(f"record {number}", Kind.RECORD)
     assert [item async for item in articles.scan()]

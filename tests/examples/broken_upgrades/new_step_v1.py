@@ -5,8 +5,10 @@ from __future__ import annotations
 import random
 
 from coterie import App, CoterieError, Transaction, sleep, step, wait_for
+from coterie.testing import Simulation
 
 app = App("travel")
+simulation = Simulation(app)
 booked = app.map("booked", int)
 confirmed = app.signal("confirmed", bool)
 
@@ -33,7 +35,7 @@ async def ask() -> bool:
     return await wait_for(confirmed)
 
 
-@app.workload(clients=2, pause_s=2.0)
+@simulation.workload(clients=2, pause_s=2.0)
 async def traveller() -> None:
     try:
         await travel.start(random.choice((0.1, 5.0, 15.0)))
@@ -43,6 +45,6 @@ async def traveller() -> None:
         pass
 
 
-@app.eventually(within_s=60.0)
+@simulation.eventually(within_s=60.0)
 async def trips_are_whole() -> bool:
     return await booked.get("flight", 0) == await booked.get("hotel", 0)

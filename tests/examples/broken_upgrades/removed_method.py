@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from coterie import App, CoterieError
+from coterie.services import client, service
+from coterie.testing import Simulation
 
 app = App("removed-method")
+simulation = Simulation(app)
 
 
-@app.service
+@service(app)
 class Prices:
     async def price_in_cents(self, sku: str) -> int:
         return 100
 
 
-prices = app.client(Prices)
+prices = client(app, Prices)
 
 
-@app.workload(clients=2)
+@simulation.workload(clients=2)
 async def customer() -> None:
     try:
         await prices.price_in_cents("tea")

@@ -4,20 +4,23 @@ from __future__ import annotations
 
 from coterie import App
 from coterie.errors import NotFound
+from coterie.services import client, service
+from coterie.testing import Simulation
 
 app = App("removed-method")
+simulation = Simulation(app)
 
 
-@app.service
+@service(app)
 class Prices:
     async def price(self, sku: str) -> int:
         return 100
 
 
-prices = app.client(Prices)
+prices = client(app, Prices)
 
 
-@app.workload(clients=2)
+@simulation.workload(clients=2)
 async def customer() -> None:
     try:
         await prices.price("tea")

@@ -6,19 +6,22 @@ As parameters, or as fields of a dataclass, both would arrive by their names.
 from __future__ import annotations
 
 from coterie import App
+from coterie.services import client, service
+from coterie.testing import Simulation
 
 app = App("shifted-arguments")
+simulation = Simulation(app)
 
 
-@app.service
+@service(app)
 class Till:
     async def charge(self, amounts: list[int]) -> int:
         return sum(amounts)
 
 
-till = app.client(Till)
+till = client(app, Till)
 
 
-@app.workload
+@simulation.workload
 async def customer() -> None:
     assert await till.charge([50, 500]) == 550

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from coterie import App
+from coterie.services import client, service
+from coterie.testing import Simulation
 
 app = App("shifted-arguments")
+simulation = Simulation(app)
 
 
-@app.service
+@service(app)
 class Till:
     async def charge(self, amounts: list[int]) -> int:
         return amounts[0]
 
 
-till = app.client(Till)
+till = client(app, Till)
 
 
-@app.workload
+@simulation.workload
 async def customer() -> None:
     assert await till.charge([500]) == 500

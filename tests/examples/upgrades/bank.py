@@ -6,10 +6,13 @@ import asyncio
 import random
 from dataclasses import dataclass, replace
 
-from coterie import App, CoterieError, Transaction, idempotency_key, idempotent
+from coterie import App, CoterieError, Transaction
 from coterie._core.work.schedules import SchedulePolicy
+from coterie.services import client, idempotency_key, idempotent, service
+from coterie.testing import Simulation
 
 app = App("bank")
+simulation = Simulation(app)
 
 
 @dataclass(frozen=True)
@@ -31,7 +34,7 @@ async def pay(txn: Transaction, name: str, cents: int, tip: int = 0) -> int:
     return account.paid + cents
 
 
-@app.service
+@service(app)
 class Bank:
     @idempotent
     async def charge(self, name: str, cents: int, tip: int = 0) -> int:
@@ -41,7 +44,7 @@ class Bank:
         return paid
 
 
-bank = app.client(Bank)
+bank = client(app, Bank)
 
 
 @app.every(1.0, policy=SchedulePolicy(missed="all", overlap="queue"))
@@ -51,7 +54,7 @@ async def interest() -> None:
     await totals.update("paid", lambda total: total + 1, default=0)
 
 
-@app.workload(clients=4, pause_s=0.5)
+@simulation.workload(clients=4, pause_s=0.5)
 async def customer(number: int) -> None:
     tip = random.choice(({}, {"tip": 2}))  # Old nodes can answer the calls without a tip.
     with idempotency_key(f"{random.getrandbits(64):x}"):
@@ -64,7 +67,7 @@ async def customer(number: int) -> None:
         assert replies[0] == replies[1]
 
 
-@app.eventually(within_s=60.0)
+@simulation.eventually(within_s=60.0)
 async def the_books_balance() -> bool:
     held = [item.value async for item in accounts.scan()]
     paid, tips = await totals.get("paid", 0), await totals.get("tips", 0)

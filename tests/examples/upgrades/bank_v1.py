@@ -6,10 +6,13 @@ import asyncio
 import random
 from dataclasses import dataclass, replace
 
-from coterie import App, CoterieError, Transaction, idempotency_key, idempotent
+from coterie import App, CoterieError, Transaction
 from coterie._core.work.schedules import SchedulePolicy
+from coterie.services import client, idempotency_key, idempotent, service
+from coterie.testing import Simulation
 
 app = App("bank")
+simulation = Simulation(app)
 
 
 @dataclass(frozen=True)
@@ -28,7 +31,7 @@ async def pay(txn: Transaction, name: str, cents: int) -> int:
     return account.paid + cents
 
 
-@app.service
+@service(app)
 class Bank:
     @idempotent
     async def charge(self, name: str, cents: int) -> int:
@@ -38,7 +41,7 @@ class Bank:
         return paid
 
 
-bank = app.client(Bank)
+bank = client(app, Bank)
 
 
 @app.every(1.0, policy=SchedulePolicy(missed="all", overlap="queue"))
@@ -48,7 +51,7 @@ async def interest() -> None:
     await totals.update("paid", lambda total: total + 1, default=0)
 
 
-@app.workload(clients=4, pause_s=0.5)
+@simulation.workload(clients=4, pause_s=0.5)
 async def customer(number: int) -> None:
     with idempotency_key(f"{random.getrandbits(64):x}"):
         replies: list[int] = []

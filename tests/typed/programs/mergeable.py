@@ -5,7 +5,8 @@ from typing import assert_type
 from five_programs import Checkout
 
 from coterie import App
-from coterie.crdt import AddWinsSet, MultiValue, PNCounter, Record, Register
+from coterie.replicated import AddWinsSet, CausalMap, EventualMap, MultiValue, PNCounter, Record, Register
+from coterie.services import client
 
 
 class Hour(Record):
@@ -15,9 +16,9 @@ class Hour(Record):
 
 
 app = App("shop")
-carts = app.map("carts", AddWinsSet[str], consistency="eventual")
-hours = app.map("hours", Hour, consistency="causal")
-app.map("plain", int, consistency="eventual")  # wrong
+carts = EventualMap(app, "carts", AddWinsSet[str])
+hours = CausalMap(app, "hours", Hour)
+EventualMap(app, "plain", int)  # wrong
 
 
 def note(hour: Hour) -> None:
@@ -35,7 +36,7 @@ async def fill(user: str) -> bool:
     await carts.update(user, lambda cart: cart.add(1))  # wrong
     await carts.update(user, note)  # wrong
     carts.update(user, lambda cart: cart.clear())  # wrong
-    await app.client(Checkout).for_key(user).add(1)  # wrong
+    await client(app, Checkout).for_key(user).add(1)  # wrong
     return "apple" in await carts.get(user) and await carts.get(user) == {"apple"}
 
 

@@ -2,7 +2,8 @@
 
 from typing import assert_type
 
-from coterie import App, Replicated, quorum
+from coterie import App
+from coterie.services import Replicated, client, quorum
 
 
 class Plain:
@@ -16,7 +17,7 @@ class Shelf(Replicated):
 
 
 app = App("typed")
-plain, shelf = app.client(Plain), app.client(Shelf)
+plain, shelf = client(app, Plain), client(app, Shelf)
 
 
 async def use() -> None:

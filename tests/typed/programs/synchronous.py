@@ -8,11 +8,13 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from coterie import Actor, App, Event, Handle, Lease, Retry, Tick, Transaction, step
-from coterie.crdt import PNCounter
+from coterie import App, Handle, Item, Lease, Retry, Tick, Transaction, step
 from coterie._core.kernel.synchronous.forms import BlockingCluster, BlockingHandle, BlockingStoredSchedule
+from coterie.actors import Actor, actor
+from coterie.events import Event, Topic
+from coterie.replicated import EventualMap, PNCounter
+from coterie.services import client, service
 from coterie.testing import Cluster
-from coterie.types import Item
 
 
 @dataclass
@@ -22,8 +24,8 @@ class Limits:
 
 app = App("shop")
 stock, loose = app.map("stock", int), app.map("loose", dict[str, Any])
-likes = app.map("likes", PNCounter, consistency="eventual")
-sold, approved, progress = app.topic("sold", str), app.signal("approved", bool), app.query("progress", float)
+likes = EventualMap(app, "likes", PNCounter)
+sold, approved, progress = Topic(app, "sold", str), app.signal("approved", bool), app.query("progress", float)
 db, async_db = app.sqlalchemy(create_engine("")), app.sqlalchemy(create_async_engine(""), name="other")
 
 
@@ -116,7 +118,7 @@ def sweep() -> None: ...
 def report(tick: Tick) -> None: ...
 
 
-@app.service
+@service(app)
 class Till:
     async def total(self, cents: int) -> int:
         return cents
@@ -131,7 +133,7 @@ class Till:
         yield ""
 
 
-@app.actor
+@actor(app)
 class Cart(Actor[Limits]):
     async def add(self, item: str) -> int:
         return len(item)
@@ -190,13 +192,13 @@ def state() -> None:
 
 
 def clients() -> None:
-    till = app.client(Till)
+    till = client(app, Till)
     assert_type(app.sync(till.total)(1), int)
     assert_type(till.rounded(1), float)
     assert_type(app.sync(till.details)(), dict[str, Any])
     assert_type(app.sync(waiting.options().start)(1), BlockingHandle[bytes])
     assert_type(app.sync(till.lines)(), Iterator[str])
-    assert_type(app.sync(app.client(Cart).for_key("ann").add)("tea"), int)
+    assert_type(app.sync(client(app, Cart).for_key("ann").add)("tea"), int)
     app.sync(till.total)("one")  # wrong
     with Cluster(app).sync as cluster:
         assert_type(cluster, BlockingCluster)
@@ -210,10 +212,10 @@ def own_tables(session: Session, other: AsyncSession) -> None:
     assert_type(db.start(session, plain.sync, 1), Handle[str])
     assert_type(db.start(session, checkout.sync.options(id="x"), 1), Handle[int])
     db.signal(session, checkout.sync.start(1), approved, True)
-    db.publish(session, sold.sync, "tea")
+    db.add(session, sold.event("tea"))
     db.start(session, plain, "one")  # wrong
     db.start(other, plain, 1)  # wrong
-    db.publish(session, sold, 1)  # wrong
+    db.add(session, sold.event(1))  # wrong
     book.sync(session, 1)  # wrong
 
 

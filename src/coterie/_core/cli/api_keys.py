@@ -10,11 +10,11 @@ from msgspec import Meta
 from ..errors import InvalidArgument
 from ..gateway.admin.registry import Cli
 from ..kernel import Runtime, checked_name
+from ..kernel.authorization import VIEWER
 from ..kernel.membership import MembershipBlock
 from ..node import App
 from ..ports.context import Principal
 from ..security.api_keys import ApiKeys
-from coterie.access.permissions import VIEWER, Permissions
 from .generator import Program, command
 from .options import no_node
 from .output import pick, print_json, print_rows
@@ -30,13 +30,13 @@ _Sessions = Annotated[bool, Cli(help="Work on browser sessions instead of API ke
 
 def checked_roles(app: App, names: tuple[str, ...]) -> tuple[str, ...]:
     """Return `names`; raise `InvalidArgument` unless the app has such roles."""
-    known = Permissions(app).roles
-    if unknown := set(names) - known.keys():
+    known = app.authorizer.roles
+    if unknown := set(names).difference(known):
         raise InvalidArgument(f"there is no role {min(unknown)!r}", hint=f"there are: {', '.join(known)}")
     return names
 
 
-@command("security api-keys create")
+@command("security api-keys create", acts=True)
 def create(
     program: Program,
     name: str,
@@ -80,7 +80,7 @@ def list_keys(program: Program, *, sessions: _Sessions = False) -> None:
     print_rows(rows, "There are no sessions." if sessions else "There are no keys.")
 
 
-@command("security api-keys revoke")
+@command("security api-keys revoke", acts=True)
 def revoke(program: Program, id: _KeyId, *, sessions: _Sessions = False) -> None:  # noqa: A002
     """Revoke a key. All nodes refuse it from the next request on.
 
@@ -91,7 +91,7 @@ def revoke(program: Program, id: _KeyId, *, sessions: _Sessions = False) -> None
     program.report(f"revoked {id}", revoked=id)
 
 
-@command("security login")
+@command("security login", acts=True)
 def login(program: Program, name: str, *, roles: Roles = (), url: str = "") -> None:
     """Print a link that logs a browser in as user:NAME. It works once, within ten minutes.
 
@@ -105,7 +105,7 @@ def login(program: Program, name: str, *, roles: Roles = (), url: str = "") -> N
         coterie security login shop:app ada
         coterie security login shop:app ada --role clerk --url https://shop.example
     """
-    who = Principal("user", name, roles=(VIEWER.name, *checked_roles(program.app, roles)))
+    who = Principal("user", name, roles=(VIEWER, *checked_roles(program.app, roles)))
 
     async def create_link(runtime: Runtime) -> str:
         base = url or next((each.http for each in runtime.block(MembershipBlock).members if each.http), "")

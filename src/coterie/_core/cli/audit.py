@@ -10,25 +10,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from ..gateway.admin.registry import endpoints
+from ..kernel.telemetry.audit import AUDIT_LOGGER, log_line, outcome_of
 from ..kernel.telemetry.log_output import LogFormatter
-from ..security.audit import AUDIT_LOGGER, log_line, outcome_of
 
 __all__ = ["audited"]
 
-_ACTIONS = {
-    "data copy",
-    "data in-doubt forget",
-    "schedules backfill",
-    "security api-keys create",
-    "security api-keys revoke",
-    "security login",
-    "services call",
-    "topics publish",
-    "topics replay",
-    "workflows export",
-}
-"""The actions that the admin registry does not list, or not as actions."""
 _SHOWN = {
     *("name", "method", "key", "prefix", "run", "paths", "id", "ids", "group", "roles", "number", "node"),
     *("levels", "lifetime_s", "file", "path", "tick", "reminder"),
@@ -38,8 +24,7 @@ _SHOWN = {
 
 @contextmanager
 def audited(words: str, app: str, arguments: Mapping[str, Any], log_format: str) -> Iterator[None]:
-    """Log the command `words` with its outcome when the block ends, if the command is an action."""
-    acts = words in _ACTIONS or any(each.acts and each.words == words for each in endpoints().values())
+    """Log the command `words` with its outcome when the block ends."""
     failure: BaseException | None = None
     try:
         yield
@@ -47,7 +32,7 @@ def audited(words: str, app: str, arguments: Mapping[str, Any], log_format: str)
         failure = error
         raise
     finally:
-        if acts and not arguments.get("dry_run"):
+        if not arguments.get("dry_run"):
             shown = (
                 f"{name}={_text(value)}" for name, value in arguments.items() if value and name in _SHOWN
             )

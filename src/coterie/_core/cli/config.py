@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 from ..gateway.admin.config import masked
-from ..kernel.settings.config import CONFIG_FILE
+from ..kernel.settings.config import CONFIG_FILE, options_of
 from .generator import Program, command
 from .options import as_json, name_option, node_options, note_unknown_variables
 from .output import print_json, print_table
@@ -28,6 +30,10 @@ def list_settings(program: Program) -> None:
             value = config.engine_url(app.name)
         rows.append((option.name, masked(option, value), setting.source, option.environment))
     rows += [(f"gateway.{name}", value, CONFIG_FILE, "") for name, value in sorted(config.gateway.items())]
+    for part in config.extensions:  # The settings that only the file can give.
+        names = [each.name for each in dataclasses.fields(part) if each.name not in options_of(type(part))]
+        given = [name for name in names if getattr(part, name) != getattr(type(part)(), name)]
+        rows += [(f"{part.table}.{name}", getattr(part, name), CONFIG_FILE, "") for name in given]
     if program.json:
         print_json({name: {"value": value, "source": source} for name, value, source, _ in rows})
     else:

@@ -16,7 +16,7 @@ __all__ = ["copy"]
 _PROGRESS_S = 2.0
 
 
-@command("data copy")
+@command("data copy", acts=True)
 def copy(
     program: Program,
     to: Annotated[str, Cli(metavar="URL", variable=COPY_VARIABLE)],
@@ -47,7 +47,7 @@ def copy(
             next_report_s = time.monotonic() + _PROGRESS_S
             echo(f"{_in_words(amount)} so far", err=True)
 
-    amount = run_async(copy_data(program.app.name, program.config, to, events_to=events_to, progress=report))
+    amount = run_async(copy_data(program.app, program.config, to, events_to=events_to, progress=report))
     done = f"{_in_words(amount)} copied and verified. Start the nodes on the new engine."
     program.report(done, **pick(amount, "entries events"))
 

@@ -11,22 +11,22 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Annotated, Literal
+from typing import Literal
 
 import click
 import msgspec
 
 from ..errors import CoterieError
-from ..gateway.admin.checks import CHECKS
-from ..gateway.admin.diagnosis import Facts, Finding
+from ..gateway.admin.checks import CHECKS, Finding
+from ..gateway.admin.diagnosis import Facts
 from ..gateway.admin.doctor import Diagnosis, doctor, gather_from_nodes
-from ..gateway.admin.registry import Cli
 from ..kernel import Runtime
 from ..kernel.executions import OUTAGES
 from ..kernel.members import members_of
 from ..kernel.questions import TIMEOUT_S
 from ..node import App
 from ..node.connection import connect_without_engine
+from ..ports.ranges import check_known
 from .generator import Program, Via, command
 from .options import with_nodes
 from .output import echo, print_json, visible
@@ -41,7 +41,7 @@ _MARGIN = " " * 10
 def diagnose(
     program: Program,
     *,
-    ignore: Annotated[tuple[str, ...], Cli(choices=tuple(sorted(CHECKS)))] = (),
+    ignore: tuple[str, ...] = (),
     fail_on: Literal["warning", "critical"] = "warning",
     via: Via = "",
 ) -> None:
@@ -58,6 +58,9 @@ def diagnose(
         coterie doctor shop:app --ignore engine_without_sync
         coterie doctor shop:app --fail-on critical --json   # for a monitoring check
     """
+    known = [*CHECKS, *(name for each in program.app.extensions for name in each.checks)]
+    for name in ignore:
+        check_known(name, known, f"--ignore: there is no check {name!r}")
     try:
         found = with_nodes(program.app, program.config, via, partial(_examine, via))
     except OUTAGES as error:

@@ -15,6 +15,7 @@ import re
 import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import datetime
 from enum import Enum
@@ -26,7 +27,15 @@ import click
 import msgspec
 
 from ..errors import CoterieError, InvalidArgument
-from ..gateway.admin.registry import PROGRESS, Cli, Endpoint, Parameter, Table, endpoints, parameters_of
+from ..gateway.admin.registry import (
+    PROGRESS,
+    Cli,
+    Endpoint,
+    Parameter,
+    Table,
+    endpoint_of,
+    parameters_of,
+)
 from ..kernel import Runtime
 from ..kernel.members import members_of
 from ..node import App, NodeConfig
@@ -128,14 +137,18 @@ class Generated(Command):
 
 
 def command(
-    words: str, shared: Sequence[_Decorator] = (options.engine_options, options.as_json)
+    words: str,
+    shared: Sequence[_Decorator] = (options.engine_options, options.as_json),
+    *,
+    acts: bool = False,
 ) -> Callable[[Callable[..., None]], Generated]:
     """Make a command of a function, and add the `shared` options.
 
     If its first parameter is a `Program`, the command takes a TARGET and loads it with the shared options.
-    Otherwise that is a `Terminal`, and the function gets them by name.
+    Otherwise that is a `Terminal`, and the function gets them by name. A command that `acts` is an
+    operator's action, and gets a line in the audit log.
     """
-    return lambda function: _build(words, function, function, shared)
+    return lambda function: _build(words, function, function, shared, acts=acts)
 
 
 def view(
@@ -145,7 +158,7 @@ def view(
 
     That function also gets the arguments, and `target`. For `empty`, see `with_runtime`.
     """
-    return lambda show: generate(endpoints()[function.__name__], show, empty)
+    return lambda show: generate(endpoint_of(function), show, empty)
 
 
 def generate(
@@ -182,7 +195,14 @@ def generate(
         consent.append(click.Option(["--yes"], is_flag=True, help="Do not ask for confirmation."))
     if endpoint.danger:
         consent.append(click.Option(["--force"], is_flag=True, help="Do it in spite of the danger."))
-    return _build(endpoint.words, endpoint.function, run, (options.engine_options, options.as_json), consent)
+    return _build(
+        endpoint.words,
+        endpoint.function,
+        run,
+        (options.engine_options, options.as_json),
+        consent,
+        acts=endpoint.acts,
+    )
 
 
 def print_result(table: Table, result: Any) -> None:
@@ -224,6 +244,8 @@ def _build(
     run: Callable[..., None],
     shared: Sequence[_Decorator],
     extra: Sequence[click.Parameter] = (),
+    *,
+    acts: bool,
 ) -> Generated:
     """Return a command that has the parameters and the help of `declaration`, and calls `run`."""
     text, *parts = _SECTION.split(inspect.getdoc(declaration) or "")
@@ -240,7 +262,9 @@ def _build(
             return
         target, arguments = given.pop("target"), {str(each.name): given.pop(str(each.name)) for each in own}
         program = Program(json_, target, *load(target, given))
-        with audited(words, program.app.name, arguments, program.config.log_format):
+        with (
+            audited(words, program.app.name, arguments, program.config.log_format) if acts else nullcontext()
+        ):
             run(program, **arguments)
 
     examples = options.epilog(*map(str.strip, sections.get("Examples", "").splitlines()))

@@ -10,6 +10,8 @@ from collections.abc import Sequence
 import click
 
 from ..errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome
+from ..gateway.extension import Extension
+from .extensions import WORDS, installed_commands, installed_extensions, program_extensions
 from .options import Group
 from .output import fail, tolerate_console, usage_error
 from .program import ProgramError, program_error
@@ -27,42 +29,55 @@ EXIT_CODES = {
 _NO_ROOM = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 """Errors of writing, which do not name the file."""
 
-_SECTIONS = {
-    "Develop": ("init", "run", "up", "sim", "check"),
-    "Look": ("doctor", "status", "logs"),
-    "Manage": (
-        *("services", "workflows", "schedules", "topics", "maps", "actors", "locks"),
-        *("config", "security", "ledger"),
-    ),
-    "Engines": ("lab", "verify", "data"),
-}
-_MODULES = (*_SECTIONS["Develop"], "lab", "verify")
-"""The modules of all commands but the operators'. Each is imported when used: a node needs no simulator."""
+
+_MODULES = ("init", "run", "up")
+"""The commands that have a module of their own. Each is imported when it is used."""
+_LOOK = ("doctor", "status", "logs")
 
 
-def _operators() -> dict[str, click.Command]:
-    commands: dict[str, click.Command] = importlib.import_module(".operators", __package__).commands()
+def _operators(extensions: tuple[type[Extension], ...]) -> dict[str, click.Command]:
+    commands: dict[str, click.Command] = importlib.import_module(".operators", __package__).commands(
+        extensions
+    )
     return commands
 
 
 class _Root(Group):
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta[WORDS] = list(args)
+        return super().parse_args(ctx, args)
+
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return [name for names in _SECTIONS.values() for name in names]
+        return [name for names in self._sections(ctx).values() for name in names]
+
+    def _sections(self, ctx: click.Context) -> dict[str, list[str]]:
+        """Return the names of the commands by the title of their section. Only the program's extensions count."""
+        own = _operators(())
+        return {
+            "Develop": [*_MODULES, *(name for name in installed_commands() if " " not in name)],
+            "Look": [*_LOOK],
+            "Manage": [name for name in sorted(own) if name not in _LOOK],
+            "Extensions": sorted(_operators(program_extensions(ctx) or ()).keys() - own.keys()),
+        }
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in _MODULES:
-            return _operators().get(cmd_name)
-        module = importlib.import_module(f".{cmd_name}", __package__)
-        command: click.Command = module.command
-        return command
+        if cmd_name in _MODULES:
+            command: click.Command = importlib.import_module(f".{cmd_name}", __package__).command
+            return command
+        if (load := installed_commands().get(cmd_name)) is not None:
+            return load()
+        extensions = program_extensions(ctx)
+        if extensions is None and all(word.startswith("-") for word in ctx.meta.get(WORDS, ())[1:]):
+            extensions = ()  # Help without a program shows only the core.
+        found = None if extensions is None else _operators(extensions).get(cmd_name)
+        return found or _operators(installed_extensions()).get(cmd_name)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        for title, names in _SECTIONS.items():
+        for title, names in self._sections(ctx).items():
             commands = {name: self.get_command(ctx, name) for name in names}
-            with formatter.section(title):
-                formatter.write_dl(
-                    [(name, each.get_short_help_str(200)) for name, each in commands.items() if each]
-                )
+            if rows := [(name, each.get_short_help_str(200)) for name, each in commands.items() if each]:
+                with formatter.section(title):
+                    formatter.write_dl(rows)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Exit codes"):
@@ -74,9 +89,8 @@ _EXAMPLES = """Examples:
   coterie init
   coterie run examples/shop.py
   coterie up examples/shop.py --nodes 3
-  coterie services call examples/shop.py Shop.restock '{"sku": "tea", "quantity": 10}'
+  coterie workflows list examples/shop.py --status failed
   coterie status examples/shop.py --json
-  coterie sim examples/shop.py --universes 200
 """
 
 
@@ -86,10 +100,12 @@ _EXAMPLES = """Examples:
 )
 @click.version_option(package_name="coterie", message="coterie %(version)s")
 def _cli() -> None:
-    """Run, call and look at distributed programs.
+    """Run and look at distributed programs.
 
     TARGET is module:attribute or path/to/file.py:attribute; `:app` may be left out. So may all of TARGET,
     if coterie.toml has a line such as program = "shop.py".
+
+    The extensions that a program uses add commands and options. To see them, write `coterie --help TARGET`.
     """
 
 

@@ -18,7 +18,6 @@ from ..gateway.admin.registry import Cli
 from ..gateway.admin.values import json_of
 from ..kernel import Runtime
 from ..ports.codec import codec_for
-from coterie.replicated.merged.maps import MergedMap
 from ..state.strong import Item
 from .generator import Program, command, view
 from .output import echo, json_line, print_json, print_table, visible
@@ -40,9 +39,7 @@ def get(program: Program, name: str, key: str) -> None:
 
     async def read(runtime: Runtime) -> Item[Any] | None:
         found = find_any_map(runtime, name)
-        item = (
-            Item(key, await found.get(key), 0) if isinstance(found, MergedMap) else await found.get_item(key)
-        )
+        item = await found.get_item(key)
         return (
             None if item is None else Item(key, _plain(found.type, item.value), item.version, item.expires_at)
         )
@@ -62,7 +59,7 @@ def _plain(tp: object, value: object) -> object:
 
 @view(put_entry)
 def put(version: int, _: SimpleNamespace) -> None:
-    """Print only the version, which a script can give to --expect. Eventual and causal maps have none."""
+    """Print only the version, which a script can give to --expect. Only strong maps have one."""
     if version:
         print_json(version)
 

@@ -14,18 +14,18 @@ from typing import Any, TypeVar
 import click
 from click.shell_completion import CompletionItem
 
-from ..errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable, most_similar
+from ..errors import CoterieError, InvalidArgument, Outcome, Unavailable, most_similar
 from ..kernel import Runtime
 from ..kernel.executions import OUTAGES
 from ..kernel.settings.config import OPTIONS, Option
 from ..kernel.versions import format_key
-from ..node import App, Connection, NodeConfig, connect, load_app
+from ..node import App, Connection, NodeConfig, connect
 from ..node.connection import connect_without_engine
-from ..node.settings import KEYS, Setting, resolve
+from ..node.settings import Setting, all_options, configured, resolve
 from ..ports import Store, mask_url
 from ..ports.ranges import unit_of
+from .extensions import installed_extensions, load_program, program_extensions
 from .output import note
-from .program import program_error
 from .target import is_target, named_program, omitted_target
 
 __all__ = [
@@ -57,8 +57,9 @@ COPY_VARIABLE = "COTERIE_COPY_TO"
 _CONNECT_S = 15.0
 """How long a command tries to read which nodes there are. An engine may elect a leader meanwhile."""
 
-_ON_EDGES = ("run", "status", "services call", "config", "logs")
-"""The commands that work on an edge node."""
+
+_ADDED = "coterie.options"
+"""Where `ctx.meta` has the options that extensions add to a command."""
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -69,9 +70,13 @@ as_json: Callable[[F], F] = click.option("--json", "json_", is_flag=True, help="
 def _with_settings(function: F, settings: Iterable[Option]) -> F:
     """Add an option for each setting. They pass text on, so that `resolve` checks all places alike."""
     for each in reversed(list(settings)):
-        repeated: dict[str, Any] = {"multiple": True, "callback": _joined} if each.repeated else {}
-        function = click.option(each.flag, metavar=_metavar(each), help=_help(each), **repeated)(function)
+        function = click.option(each.flag, **_traits(each))(function)
     return function
+
+
+def _traits(option: Option) -> dict[str, Any]:
+    repeated = {"multiple": True, "callback": _joined} if option.repeated else {}
+    return {"metavar": _metavar(option), "help": _help(option), **repeated}
 
 
 def _help(option: Option) -> str:
@@ -123,7 +128,26 @@ class Command(click.Command):
     Its TARGET may be left out if the program is named in a file, and must be if `ctx.obj` names it.
     """
 
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        return [*super().get_params(ctx), *ctx.meta.get(f"{_ADDED} {ctx.command_path}", ())]
+
+    def _options_of_extensions(self, ctx: click.Context, args: list[str]) -> list[click.Option]:
+        """Return the options for the settings of extensions. They are looked for only if `args` need them."""
+        flags = {flag for each in self.params for flag in (*each.opts, *each.secondary_opts)}
+        unknown = {word.partition("=")[0] for word in args if word.startswith("-")} - flags
+        if not unknown or OPTIONS["cluster_key"].flag not in flags:
+            return []
+        extensions = program_extensions(ctx)
+        if not unknown <= {"-h", "--help"}:  # `resolve` explains an option that the program does not have.
+            extensions = (*(extensions or ()), *installed_extensions())
+        runs_nodes = OPTIONS["listen"].flag in flags
+        options = (each for each in all_options(extensions or ()).values() if each.name not in OPTIONS)
+        return [
+            click.Option([each.flag], **_traits(each)) for each in options if runs_nodes or each.for_clients
+        ]
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta[f"{_ADDED} {ctx.command_path}"] = self._options_of_extensions(ctx, args)
         arguments = [each for each in self.params if isinstance(each, click.Argument)]
         if arguments and arguments[0].name == "target" and not ctx.resilient_parsing:
             found, extra, order = self.make_parser(ctx).parse_args(list(args))
@@ -185,27 +209,9 @@ def load(target: str, options: dict[str, Any]) -> tuple[App, NodeConfig, list[Se
     Raises `InvalidConfiguration` for what is wrong with these, `ProgramError` when the program fails
     while it is loaded.
     """
-    config, settings = resolve(options, os.environ)
-    context = click.get_current_context(silent=True)
-    name = context.command_path.partition(" ")[2] if context else ""
-    if config.edge and name and not any(f"{name} ".startswith(f"{each} ") for each in _ON_EDGES):
-        hint = f"run it in the centre; on an edge there are: {', '.join(_ON_EDGES)}"
-        raise InvalidConfiguration(f"`coterie {name}` does not work on an edge node", hint=hint)
-    where = target.partition(":")[0]
-    try:
-        return load_app(target), config, settings
-    except CoterieError:
-        raise
-    except SystemExit as error:
-        raise InvalidConfiguration(
-            f"{where} ended itself while it was loaded: sys.exit({error.code!r})",
-            hint='keep what runs it under: if __name__ == "__main__":',
-        ) from error
-    except Exception as error:
-        told = program_error(error, f"{where} cannot be loaded", loading=True)
-        if told is None:
-            raise
-        raise told from error
+    app = load_program(target)
+    config, settings = resolve(options, os.environ, extensions=app.extensions)
+    return app, configured(app, config), settings
 
 
 def note_exposed(settings: list[Setting]) -> None:
@@ -218,8 +224,9 @@ def note_exposed(settings: list[Setting]) -> None:
 
 def note_unknown_variables(app: App, *, only_misspelt: bool = False) -> None:
     """Warn about environment variables that look like settings and are none."""
-    known = [COPY_VARIABLE, *(f"COTERIE_{key.upper()}" for key in KEYS)]
-    known += [database.variable for database in app.databases.values()]
+    keys = (key for each in all_options(app.extensions).values() for key in (each.name, each.file_key) if key)
+    known = [COPY_VARIABLE, *(f"COTERIE_{key.upper()}" for key in keys)]
+    known += [name for each in app.extensions for name in each.variables(app)]
     endings = [name.removeprefix("COTERIE_") for name in known]  # With the prefix, all would be similar.
     for name in sorted(os.environ):
         if name.startswith("COTERIE_") and name not in known and not name.startswith("COTERIE_LAB_"):

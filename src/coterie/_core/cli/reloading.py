@@ -35,8 +35,9 @@ def run_reloading(
     terminal: Terminal, target: str, options: dict[str, object], *, until_eof: bool, console: bool
 ) -> None:
     """Run a node in a child process until a signal arrives, and replace it after each change."""
-    patience_s, folder = resolve(options, os.environ)[0].drain_s + _GRACE_S, folder_of(target)
-    flags = [f"{OPTIONS[name].flag}={value}" for name, value in options.items() if value is not None]
+    own = {name: value for name, value in options.items() if name in OPTIONS}
+    patience_s, folder = resolve(own, os.environ, strict=False)[0].drain_s + _GRACE_S, folder_of(target)
+    flags = [f"--{name.replace('_', '-')}={value}" for name, value in options.items() if value is not None]
     flags += ["--json"] * terminal.json + ["--console"] * console
     command = [sys.executable, "-m", "coterie", "run", "--until-eof", *flags, "--", target]
     node: subprocess.Popen[bytes] | None = None

@@ -59,7 +59,6 @@ def command(
         coterie run shop.py --reload
         coterie run shop:app --http 127.0.0.1:8080 --name alpha
         coterie run shop:app --engine sqlite:////var/lib/shop/shop.db --http off
-        coterie run plant.py --edge wss://centre.example --sync hours=hall-7/
     """
     if reload:
         run_reloading(terminal, target, options, until_eof=until_eof, console=console)
@@ -95,7 +94,7 @@ async def serve(app: App, config: NodeConfig, *, until_eof: bool, as_json: bool)
         if not drain.is_set():
             addresses = {
                 "http": node.http_address,
-                "grpc": node.runtime.grpc_address,
+                **node.runtime.addresses,
                 "wire": node.wire_address,
                 "console": node.console_address,
             }
@@ -174,9 +173,9 @@ def _sentence(node: Node, event: str, facts: dict[str, Any]) -> str:
     if event == "ready":
         name = click.style(node.name, bold=True)
         where = click.style(facts["http"], fg="cyan") if facts["http"] else "no HTTP"
-        where += facts["grpc"] and f", gRPC at {click.style(facts['grpc'], fg='cyan')}"
-        peers = f"edge of {node.config.edge}" if node.config.edge else f"other nodes: {facts['wire']}"
-        others = f"{peers}, pid {os.getpid()}"
+        for protocol, address in node.runtime.addresses.items():
+            where += f", {protocol} at {click.style(address, fg='cyan')}"
+        others = f"other nodes: {facts['wire']}, pid {os.getpid()}"
         console = facts["console"] and f"\nconsole: {click.style(facts['console'], fg='cyan')}"
         return f"{name} is ready: {where}  (data: {facts['engine']}, {others}){console}"
     if event == "draining":

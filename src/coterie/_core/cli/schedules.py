@@ -54,7 +54,7 @@ def list_schedules(
             _show_history(latest, found.now)
 
 
-@command("schedules backfill")
+@command("schedules backfill", acts=True)
 def backfill(program: Program, name: str, *, since: datetime, until: datetime) -> None:
     """Start the runs of the task or workflow NAME for all past ticks that have none.
 

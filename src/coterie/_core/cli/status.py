@@ -12,7 +12,7 @@ from .output import Row, advise, echo, print_json, print_rows, span
 
 __all__ = ["block_lines", "show_status"]
 
-_IN_TABLE = frozenset({"services", "membership", "detection"})
+_IN_TABLE = frozenset({"membership", "detection"})
 """The blocks whose facts have columns of their own."""
 
 

@@ -11,12 +11,11 @@ from typing import Any
 
 import click
 
-from ..errors import InvalidArgument, InvalidConfiguration
+from ..errors import InvalidArgument, InvalidConfiguration, most_similar
 from ..kernel.settings.config import CONFIG_FILE
-from ..node.settings import read_file
 from ..ports.ranges import check_known
 
-__all__ = ["is_target", "named_program", "omitted_target"]
+__all__ = ["is_surely_target", "is_target", "named_program", "omitted_target"]
 
 
 def named_program() -> str | None:
@@ -50,7 +49,7 @@ def _read(file: str, *tables: str) -> dict[str, Any]:
 
 def is_target(word: str) -> bool:
     """Return whether `word` could name a program. Nothing is imported."""
-    if _is_surely_target(word):
+    if is_surely_target(word):
         return True
     module, _, attribute = word.partition(":")
     top, *below = module.split(".")
@@ -61,7 +60,8 @@ def is_target(word: str) -> bool:
     return top not in {"__main__", *sys.stdlib_module_names} and bool(find_spec(top))
 
 
-def _is_surely_target(word: str) -> bool:
+def is_surely_target(word: str) -> bool:
+    """Return whether `word` can be nothing but the name of a program."""
     return word.partition(":")[0].endswith(".py") or word.endswith(":app")
 
 
@@ -74,12 +74,12 @@ def omitted_target(context: click.Context, arguments: list[click.Argument], word
     too_many = len(words) > len(others) and all(each.nargs == 1 for each in others)
     too_few = len(words) <= sum(each.required for each in others)
     first = words[0] if words else ""
-    if too_many or _is_surely_target(first):
+    if too_many or is_surely_target(first):
         return None
     program = named_program()
     if not is_target(first):
         if program is None and too_few:
-            read_file(Path(CONFIG_FILE))  # It explains a `program` that is misspelt or misplaced.
+            _explain_misplaced_program()
             raise click.MissingParameter(ctx=context, param=target)
         return program
     if too_few and ":" not in first:  # A map may have the name of a module.
@@ -92,3 +92,14 @@ def omitted_target(context: click.Context, arguments: list[click.Argument], word
         f"{first!r} could be a module, so it is not clear which program you mean",
         hint=f"name the program first, as FILE.py or MODULE:app: {context.command_path} {program} ...",
     )
+
+
+def _explain_misplaced_program() -> None:
+    """Raise `InvalidConfiguration` if coterie.toml seems to name a program, but not where it should."""
+    for key, value in _read(CONFIG_FILE).items():
+        if isinstance(value, dict) and "program" in value:
+            raise InvalidConfiguration(
+                f"{CONFIG_FILE} has program under [{key}]", hint="move it above all tables"
+            )
+        if most_similar(key, ["program"]):
+            check_known(key, ["program"], f"{CONFIG_FILE} has an unknown key {key!r} above all tables")

@@ -4,26 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import shlex
 import signal
 import sys
-from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from itertools import cycle
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 from msgspec import Meta
 
-from ..errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
+from ..errors import InvalidConfiguration, Outcome, Unavailable
 from ..kernel.settings.addresses import is_loopback, parse_advertise
-from ..kernel.settings.config import OPTIONS
+from ..kernel.settings.config import OPTIONS, options_of
 from ..node import App, NodeConfig, check_guarantees, open_engine
+from ..node.settings import all_options
 from ..ports import Scope, mask_url
 from ..ports.system import SystemClock, SystemEntropy
-from lab.servers import Cluster
 from . import generator
 from .board import Board
-from lab.cli.engines import find_clusters, keep, running
 from .generator import Terminal
 from .options import as_json, load, node_options, note_exposed, run_async
 from .output import on_terminal
@@ -31,12 +28,6 @@ from .sources import Sources
 from .supervisor import Child, Supervisor, node_arguments
 
 __all__ = ["command"]
-
-_OWN = ("advertise", "grpc", "zone")
-"""What each node gets by its environment."""
-
-Urls = dict[str, Any]
-"""The URLs of engines that were started here, by the option that named them."""
 
 
 @generator.command("up", (node_options, as_json))
@@ -47,7 +38,6 @@ def command(
     nodes: Annotated[int, Meta(ge=1, le=64)] = 3,
     restart: bool = True,
     reload: bool = False,
-    members: Literal[1, 3] | None = None,
     zones: str = "",
     console: bool = False,
     **options: Any,
@@ -57,15 +47,10 @@ def command(
     The nodes are processes of their own: kill one and see what happens. Each gets the next port after
     that of --http, and of --listen. They end with this command, however it ends.
 
-    --engine, --store and --events take a URL or the name of an engine, such as etcd: see coterie lab list.
-    One that is named is started as well, empty, and ends with this command, with all that it holds.
-
     Options:
         --nodes: How many nodes.
         --restart: Start a node that died again.
         --reload: Restart the nodes whenever a Python file of the program changes. For development.
-        --members: How many members of an engine that is started here; by default 3 if they elect a leader,
-            else 1.
         --zones A,B,C: Spread the nodes over these zones.
         --console: Serve the console without a login. Never behind a proxy.
 
@@ -73,15 +58,12 @@ def command(
         coterie up examples/shop.py --nodes 3                     # http://127.0.0.1:8400, :8401, :8402
         coterie up shop.py --nodes 1 --reload                     # while you work on it
         coterie up shop:app --nodes 2 --http 127.0.0.1:0          # any free ports
-        coterie up examples/shop.py --engine etcd                 # starts three members of etcd as well
-        coterie up examples/shop.py --engine postgres             # or another of: coterie lab list
         coterie up examples/shop.py --zones a,b,c                 # one node in each zone
         coterie up shop:app --json | jq -c 'select(.event == "ready")'
     """
-    clusters = find_clusters(options, members)
     sources = Sources(target) if reload else None
     with nullcontext() if sources is None else sources.waiting_out_errors(terminal):
-        app, config, settings = load(target, {**options, **dict.fromkeys(clusters)})
+        app, config, settings = load(target, options)
     note_exposed(settings)
     if config.log_format == "text" and on_terminal() and not terminal.json:
         options["log_format"] = "color"  # The nodes write to pipes.
@@ -92,24 +74,21 @@ def command(
         ]
     flags = ["--console"] if console or (sys.stdout.isatty() and not _looks_deployed(app, config)) else []
 
-    def children(urls: Urls) -> list[Child]:
-        # By environment, where other users of the machine do not see the secrets.
-        environment = {
-            OPTIONS[name].environment: str(value)
-            for name, value in {**options, **urls}.items()
-            if value is not None
-        }
-        return [
-            Child(
-                name=each.name,
-                arguments=node_arguments(target, each.name, each.http, each.listen, *flags),
-                environment=environment | {OPTIONS[name].environment: getattr(each, name) for name in _OWN},
-            )
-            for each in configs
-        ]
-
+    # The settings go by the environment, where other users of the machine do not see the secrets.
+    known = all_options(app.extensions)
+    environment = {
+        known[name].environment: str(value) for name, value in options.items() if value is not None
+    }
+    children = [
+        Child(
+            name=each.name,
+            arguments=node_arguments(target, each.name, each.http, each.listen, *flags),
+            environment=environment | _own_environment(each, index),
+        )
+        for index, each in enumerate(configs)
+    ]
     up = Up(app, config, children, restart=restart, as_json=terminal.json, sources=sources)
-    lost = run_async(up.run(clusters))
+    lost = run_async(up.run())
     if lost:
         raise Unavailable(
             f"{len(lost)} of {nodes} nodes did not stay up: {', '.join(child.name for child in lost)}",
@@ -118,9 +97,19 @@ def command(
         )
 
 
+def _own_environment(config: NodeConfig, index: int) -> dict[str, str]:
+    """Return the settings that differ from node to node, and are not on its command line."""
+    own = {OPTIONS[name].environment: getattr(config, name) for name in ("advertise", "zone")}
+    for part in config.extensions:
+        for option in options_of(type(part)).values():
+            if option.per_node:
+                own[option.environment] = _address(getattr(part, option.name), index)
+    return own
+
+
 def _looks_deployed(app: App, config: NodeConfig) -> bool:
     has_peers = not config.listen.startswith(("unix:", "memory:")) and not is_loopback(config.listen)
-    return has_peers or bool(app.rules) or "trusted_hosts" in config.gateway
+    return has_peers or app.authorizer.is_restrictive or "trusted_hosts" in config.gateway
 
 
 def node_config(app: str, config: NodeConfig, index: int) -> NodeConfig:
@@ -133,7 +122,6 @@ def node_config(app: str, config: NodeConfig, index: int) -> NodeConfig:
         config,
         name=f"{(config.name or app)[:61]}-{index + 1}",
         http=_address(config.http, index),
-        grpc=_address(config.grpc, index),
         listen=_address(config.listen, index),
         advertise=_address(config.advertise, index) if has_port else config.advertise,
     )
@@ -149,13 +137,13 @@ def _address(address: str, index: int) -> str:
 
 
 class Up:
-    """One `coterie up`: the engines that it starts, and the nodes on them."""
+    """One `coterie up`: the nodes that it starts and watches."""
 
     def __init__(
         self,
         app: App,
         config: NodeConfig,
-        children: Callable[[Urls], list[Child]],
+        children: list[Child],
         *,
         restart: bool,
         as_json: bool,
@@ -168,20 +156,12 @@ class Up:
         self._restart = restart
         self._as_json = as_json
 
-    async def run(self, clusters: dict[str, Cluster]) -> list[Child]:
+    async def run(self) -> list[Child]:
         """Run until told to stop; return the nodes that did not stay up."""
-        async with running(clusters) as urls:
-            return await self._run(urls, list(dict.fromkeys(clusters.values())))
-
-    async def _run(self, urls: Urls, clusters: list[Cluster]) -> list[Child]:
-        children = self._children(urls)
-        config = dataclasses.replace(self._config, **urls)
+        children, config = self._children, self._config
         url = config.store or config.engine_url(self._app.name)
         await _check_engine(self._app, url, len(children))
         title = f"{len(children)} nodes of {self._app.name} on {mask_url(url)}"
-        if urls:
-            named = (f"{OPTIONS[name].environment}={shlex.quote(url)}" for name, url in urls.items())
-            title += f"\nfor other commands: export {' '.join(named)}"
         if self._sources is not None:
             title += f"\nthey restart when a Python file in {self._sources.folder} changes"
         board = Board(title, children, as_json=self._as_json)
@@ -197,21 +177,14 @@ class Up:
             loop = asyncio.get_running_loop()
             for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
                 loop.add_signal_handler(number, supervisor.stop)
-            return await self._supervise(supervisor, board, clusters)
+            return await self._supervise(supervisor, board)
         finally:
             board.close()
 
-    async def _supervise(self, supervisor: Supervisor, board: Board, clusters: list[Cluster]) -> list[Child]:
+    async def _supervise(self, supervisor: Supervisor, board: Board) -> list[Child]:
         def tell(event: str, text: str, **facts: Any) -> None:
             with suppress(OSError):  # Nobody reads it any more; the nodes have more to say soon.
                 board.tell(event, text, **facts)
-
-        async def keep_engine(cluster: Cluster) -> None:
-            try:
-                await keep(cluster, restart=self._restart, tell=tell)
-            except* CoterieError:
-                supervisor.stop()  # It cannot be started again, and without it there is nothing to do.
-                raise
 
         async def keep_reloading(sources: Sources) -> None:
             while True:
@@ -220,17 +193,13 @@ class Up:
                     tell("reloading", f"{files[0]} has changed: restarting", files=files)
                     supervisor.reload()
 
-        keeping = [asyncio.create_task(keep_engine(cluster)) for cluster in clusters]
-        if self._sources is not None:
-            keeping.append(asyncio.create_task(keep_reloading(self._sources)))
+        reloading = [] if self._sources is None else [asyncio.create_task(keep_reloading(self._sources))]
         try:
             return await supervisor.run()
         finally:
-            for task in keeping:
+            for task in reloading:
                 task.cancel()
-            for told in await asyncio.gather(*keeping, return_exceptions=True):
-                if isinstance(told, ExceptionGroup):
-                    raise told.exceptions[0]
+            await asyncio.gather(*reloading, return_exceptions=True)
 
 
 async def _check_engine(app: App, url: str, nodes: int) -> None:

@@ -31,6 +31,7 @@ from ..gateway.admin.workflows import (
 )
 from ..kernel import Runtime
 from ..work.workflows import Status
+from ..work.workflows.workflow import Workflow
 from .generator import Generated, Program, command, view
 from .output import Row, advise, echo, json_line, moment, pick, print_json, print_rows, visible
 from .workflow_timeline import lines
@@ -80,7 +81,7 @@ def list_workflow_runs(
         coterie workflows shop:app --with customer=ada --status done --status failed
         coterie workflows shop:app --workflow checkout@1   # what still needs the old version
     """
-    if not program.app.workflows:
+    if not program.app.declared(Workflow):
         program.report(f"The app {program.app.name!r} declares no tasks or workflows.", runs=[])
         return
 
@@ -161,7 +162,7 @@ def show(program: Program, run: str) -> None:
         return
     for line in _story(program.target, found):
         echo(line)
-    kinds = {each.base: each.kind for each in program.app.workflows.values()}
+    kinds = {each.base: each.kind for each in program.app.declared(Workflow).values()}
     told = _told(found, kinds.get(found.workflow, "workflow")) | {
         name: json_line(value) for name, value in values.items() if value
     }

@@ -1,13 +1,14 @@
 """Which engines there are, and what each guarantees. `docs/new-engine.md` shows how to add one.
 
-Each engine has a folder here and describes itself in that folder's `__init__.py`, as `ENGINE`. Other
-packages add engines by entry points in the group `coterie.engines`, which name such a descriptor.
+Each engine has a folder here and describes itself in that folder's `__init__.py`, as `ENGINE`. All
+others are added by entry points in the group `coterie.engines`, which name such a descriptor.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from importlib import import_module
 from importlib.metadata import entry_points
 from pkgutil import resolve_name
@@ -30,27 +31,16 @@ __all__ = [
     "load",
 ]
 
-_BUILT_IN = (
-    "sqlite",
-    "memory",
-    "etcd",
-    "postgres",
-    "redis",
-    "kafka",
-    "rabbitmq",
-    "cassandra",
-    "zookeeper",
-    "consul",
-    "spanner",
-)
+_BUILT_IN = ("sqlite", "memory", "postgres")
 
 
 def all_engines() -> Iterator[EngineDescriptor]:
-    """Yield the descriptors of Coterie's own engines, then of those that other packages add."""
+    """Yield the descriptors of the core's engines, then of those that entry points add."""
     for name in _BUILT_IN:
         yield import_module(f"{__name__}.{name}").ENGINE
-    for point in entry_points(group=__name__):
-        yield point.load()
+    for point in entry_points(group="coterie.engines"):
+        with suppress(ModuleNotFoundError):  # Its package was removed, but not its entry point.
+            yield point.load()
 
 
 def find_engine(url: str) -> EngineDescriptor:
@@ -74,11 +64,10 @@ def find_storage(url: str) -> EngineDescriptor:
     """Do as `find_engine`, but refuse an engine that can keep neither the state nor the events of an app."""
     engine = find_engine(url)
     if not engine.open:
-        others = ", ".join(each.name for each in all_engines() if each.servers and keeps_events(each))
-        hint = f"keep events in one of {others}; to use an existing queue, declare app.topic(..., at=URL)"
+        others = ", ".join(each.name for each in all_engines() if keeps_events(each))
         raise InvalidConfiguration(
             f"{engine.name} cannot keep the state or the events of an app",
-            hint="it keeps only large maps: give its URL to --rows" if engine.open_rows else hint,
+            hint=f"{engine.purpose}; engines with a Log are {others}",
         )
     return engine
 

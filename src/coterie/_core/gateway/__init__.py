@@ -1,11 +1,10 @@
-"""Services as HTTP: JSON over POST, problem details, OpenAPI, probes and metrics.
+"""A node's HTTP listener: authentication, health checks, metrics, the console, and the routes of extensions.
 
-It uses no web framework. `HttpServer` runs the app on aiohttp's server, and any ASGI server can run it too.
+It uses no web framework. `HttpServer` runs the `Gateway` on aiohttp's server, and any ASGI server can too.
 """
 
-from .app import Gateway, create_asgi
-from coterie.services.http.backend import Backend
+from .app import Gateway
 from .config import GatewayConfig
 from .server import HttpServer
 
-__all__ = ["Backend", "Gateway", "GatewayConfig", "HttpServer", "create_asgi"]
+__all__ = ["Gateway", "GatewayConfig", "HttpServer"]

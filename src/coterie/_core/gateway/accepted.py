@@ -1,4 +1,4 @@
-"""What the connections of HTTP and of gRPC have in common: their number is limited, and they are watched."""
+"""What the connections of all protocols have in common: their number is limited, and they are watched."""
 
 from __future__ import annotations
 

@@ -8,9 +8,7 @@ from urllib.parse import urlsplit
 
 from ..errors import PermissionDenied
 from ..kernel import Runtime
-from coterie.access.rules import Action
-from ..ports.system import SystemClock
-from ..security.audit import AuditLogger
+from ..kernel.telemetry.audit import AuditLogger
 from .config import LOOPBACK_HOSTS, GatewayConfig
 from .exchange import OWN_SERVER, Exchange
 from .guard import RequestGuard
@@ -26,7 +24,7 @@ _PREFLIGHT = [
         b"access-control-allow-headers",
         (
             b"authorization, content-type, coterie-timeout, idempotency-key, "
-            b"traceparent, tracestate, baggage, x-request-id, coterie-seen, coterie-stale"
+            b"traceparent, tracestate, baggage, x-request-id"
         ),
     ),
     (b"access-control-max-age", b"600"),
@@ -34,7 +32,7 @@ _PREFLIGHT = [
 _EXPOSED = [
     (
         b"access-control-expose-headers",
-        b"retry-after, www-authenticate, x-request-id, server-timing, coterie-seen",
+        b"retry-after, www-authenticate, x-request-id, server-timing",
     )
 ]
 
@@ -48,13 +46,10 @@ class Access:
     listens, and a sender can choose any Host. So without credentials it also checks the client's address.
     """
 
-    def __init__(
-        self, config: GatewayConfig, runtime: Runtime | None = None, *, mounted: bool = False
-    ) -> None:
+    def __init__(self, config: GatewayConfig, runtime: Runtime, *, mounted: bool = False) -> None:
         self.tokens: tuple[str, ...] = tuple(config.token.splitlines()) or ("",)
         """The lines of the node's token, each of which is accepted."""
-        clock = SystemClock() if runtime is None else runtime.ports.clock
-        self.audit: AuditLogger = AuditLogger(clock.monotonic)
+        self.audit: AuditLogger = runtime.audit
         hosts = config.trusted_hosts
         if hosts is None and not config.secured:
             hosts = LOOPBACK_HOSTS
@@ -92,18 +87,14 @@ class Access:
             self.denied("call", "gateway", error.message)
             raise
 
-    def authorize(self, exchange: Exchange, action: Action, target: str, key: str | None = None) -> None:
-        """Raise unless the sender may do this. With a `key`, the condition of the rule is checked too.
+    def authorize(self, exchange: Exchange, action: str, target: str) -> None:
+        """Raise a 401 or `PermissionDenied` unless the app's `Authorizer` admits the sender to do this.
 
         Without principals, whoever is let in may do everything.
         """
 
-    def admits(self, exchange: Exchange, action: Action, target: str) -> bool:
-        """Return whether the sender's roles are enough for `authorize`."""
-        return exchange.principal is None
-
-    def may_browse(self, exchange: Exchange) -> bool:
-        """Return whether the sender may learn which methods there are."""
+    def admits(self, exchange: Exchange, action: str, target: str) -> bool:
+        """Return whether `authorize` would pass, without logging a denial."""
         return exchange.principal is None
 
     def watch_revocation(self, exchange: Exchange, guard: RequestGuard) -> None:

@@ -1,139 +1,129 @@
-"""The ASGI app: services as HTTP.
-
-It uses no web framework: its routes are a few fixed paths and one dict of methods.
-"""
+"""The ASGI app of a node: it limits, authenticates and counts each request, and passes it to a route."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 import msgspec
 
-from coterie.services import Dispatcher
-from coterie.services.spec import MethodSpec, ServiceSpec
-from coterie.services.versions import refer_to_other_versions
-from ..errors import InvalidConfiguration, NotFound, Overloaded, RemoteError, TooLarge, most_similar
+from ..errors import InvalidConfiguration, NotFound, Overloaded, RemoteError, TooLarge
 from ..kernel import Runtime
-from coterie.access.rules import Action
-from ..kernel.telemetry import Counter, Family, Histogram, gauge
+from ..kernel.telemetry import Counter, Family, Histogram, gauge, render
 from ..kernel.telemetry.logs import logged_as, request_id
-from ..ports import Clock
-from ..ports.context import CURRENT, Caller, Metadata
+from ..ports.context import CURRENT, request_id_in
 from ..ports.usage import Usage
 from .access import OPEN_PATHS, Access
 from .authentication import AuthenticatingAccess
-from coterie.services.http.backend import Backend
-from coterie.services.http.caching import READS, Caching, query_as_json
 from .config import GatewayConfig
-from coterie.replicated.edge.route import serve_edge
-from .exchange import EDGE, JSON, Exchange, WebSocketExchange
+from .exchange import JSON, Exchange, WebSocketExchange
 from .guard import RequestGuard
-from coterie.ledger.http import LEDGERS, LedgerPages
-from .operators import Console
-from .pages import Pages
+from .operators import Console, ConsoleParts
 from .problems import (
     PROBLEM_HEADERS,
-    BadArguments,
-    HttpError,
     Problem,
     ResponseHeaders,
     internal_problem,
     problem_of,
 )
-from .request import (
-    Disconnected,
-    Receive,
-    Scope,
-    Send,
-    arguments,
-    check_head,
-    idempotency_key,
-    read_body,
-    timeout,
-)
-from coterie.services.http.streams import send_stream
-from coterie.services.http.tracing import end_span, start_span
-from coterie.services.http.workflows import WorkflowServices
+from .request import Disconnected, Receive, Scope, Send, check_head
+from .tracing import end_span
 
-__all__ = ["Gateway", "create_asgi"]
+__all__ = ["Gateway", "Route"]
 
 logger: logging.Logger = logging.getLogger("coterie.gateway")
 _MAX_POLL_S = 60.0
 
 
-def create_asgi(
-    backend: Backend,
-    config: GatewayConfig | None = None,
-    *,
-    clock: Clock | None = None,
-    runtime: Runtime | None = None,
-) -> Gateway:
-    """Return an ASGI app that serves `backend`, to be mounted or run by any ASGI server.
+class Route(NamedTuple):
+    """What answers the requests for a path. The sender is authenticated, but not yet authorized.
 
-    It does not start or stop the backend, which must be running when a request comes. Latencies are measured
-    with `clock`, or else with the event loop's, which may be a thousand times coarser. The backend's
-    `runtime` is needed if the configuration has principals or workflows.
+    `answer` responds through the `Exchange`, or raises an error, which the client gets as problem details.
     """
-    return Gateway(backend, config or GatewayConfig(), clock, runtime, mounted=True)
+
+    answer: Callable[[Exchange], Awaitable[None]]
+    websocket: bool = False
+    """Whether it takes WebSockets. These are not counted towards `max_requests`."""
 
 
 class Gateway:
-    """An ASGI app that turns requests into calls of a backend; docs/http.md has the mapping."""
+    """An ASGI app that serves health checks, metrics, the console, and the routes that extensions add.
+
+    `ready` returns why the node should get no requests, and `collect` adds the node's metrics to those that
+    it is given. A `mounted` gateway runs in somebody else's server.
+    """
 
     def __init__(
         self,
-        backend: Backend,
+        runtime: Runtime,
         config: GatewayConfig,
-        clock: Clock | None = None,
-        runtime: Runtime | None = None,
+        ready: Callable[[], Sequence[str]],
+        collect: Callable[[Iterable[Family]], Iterable[Family]],
+        console: ConsoleParts,
         *,
-        mounted: bool = False,
+        mounted: bool,
     ) -> None:
-        self._backend = backend
-        self.monotonic: Callable[[], float] = _loop_time if clock is None else clock.monotonic
-        self._config = config
-        self._mounted = mounted
-        self._sessions = None if runtime is None else runtime.sessions
-        self._access = _access(config, runtime, mounted=mounted)
-        self._caching = Caching(config, mounted=mounted)
-        self._workflows = _workflows(config, runtime, self._access)
-        self.services: dict[str, ServiceSpec] = {
-            **backend.services,
-            **(self._workflows.specs if self._workflows else {}),
-        }
-        self._methods: dict[str, MethodSpec] = {
-            f"/{service.name}/{method.name}": method
-            for service in self.services.values()
-            for method in service.methods.values()
-        }
+        self.config: GatewayConfig = config
+        self.mounted: bool = mounted
+        self.monotonic: Callable[[], float] = runtime.ports.clock.monotonic
+        self.access: Access = _access(config, runtime, mounted=mounted)
+        """Authorizes the sender of a request."""
+        self.on_shutdown: list[Callable[[], None]] = []
+        """Each is called when the node shuts down, to end streams that would never end by themselves."""
         self.console_off: str = _why_no_console(config, runtime, mounted=mounted)
         """Why the console is not served; empty if it is."""
+        self.sources: list[Callable[[], Iterable[Family]]] = []
+        """Functions that return further metrics, such as those of the server."""
         self._runtime = runtime
-        self._console: Console | None = None
-        self._pages = Pages(backend, self.services, config, self._access, self.collect)
-        self._ledgers = None if runtime is None else LedgerPages(runtime, config, self._access)
+        self._ready = ready
+        self._collect = collect
+        self._console = Console(runtime, config, self.access, console)
+        self._routes: dict[str, Route] = {}
+        self._prefixes: list[str] = []
+        self.add_routes({"/healthz": Route(self._health), "/readyz": Route(self._readiness)})
+        self.add_routes({"/metrics": Route(self._metrics)})
         self._running: set[RequestGuard] = set()
         self._polls = (-math.inf, -math.inf)
         """The last two times, a second or more apart, at which `/readyz` said 200."""
         self._requests = Counter(
-            "coterie_http_requests_total",
-            "HTTP requests answered, by service, method and status.",
-            ("service", "method", "status"),
+            "coterie_http_requests_total", "HTTP requests answered, by route and status.", ("route", "status")
         )
         self._latency = Histogram(
             "coterie_http_request_duration_seconds",
             "Time from a request's head to the end of its response.",
-            ("service", "method"),
+            ("route",),
         )
         self._disconnects = Counter(
             "coterie_http_disconnects_total", "HTTP requests whose client left before the answer."
         )
-        self.sources: list[Callable[[], Iterable[Family]]] = []
-        """Functions that return further metrics, such as those of the server."""
+
+    def add_routes(self, routes: Mapping[str, Route]) -> None:
+        """Serve further paths. Of those that end with `/*`, the longest one that matches a request wins."""
+        if taken := self._routes.keys() & routes.keys():
+            raise InvalidConfiguration(f"two extensions serve the path {min(taken)}")
+        self._routes |= routes
+        self._prefixes = sorted((path for path in self._routes if path.endswith("/*")), key=len, reverse=True)
+
+    @property
+    def paths(self) -> list[str]:
+        """The paths that it serves, without prefixes."""
+        return [path for path in self._routes if path not in self._prefixes]
+
+    def _match(self, path: str) -> str:
+        """Return the key of the route for `path`, or an empty string. Clients cannot make up a key."""
+        if path in self._routes:
+            return path
+        return next((each for each in self._prefixes if path.startswith(each[:-1])), "")
+
+    def end_streams(self) -> None:
+        """Tell the clients of streams to reconnect: this node is shutting down."""
+        self.access.audit.flush()
+        for end in self.on_shutdown:
+            end()
 
     @property
     def running(self) -> int:
@@ -145,23 +135,16 @@ class Gateway:
         """Whether something keeps asking `/readyz`, unlike a script that only waits for the start."""
         return self.monotonic() - self._polls[0] < 2 * _MAX_POLL_S
 
-    def end_streams(self) -> None:
-        """Tell the clients that follow runs to reconnect: this node is shutting down."""
-        self._access.audit.flush()
-        if self._workflows is not None:
-            self._workflows.dispatcher.cutoff.end()
-
     def cancel_all(self) -> None:
         """Cancel the requests that are being answered; their clients get a 502."""
-        self._access.audit.flush()
-        if self._console is not None:
-            self._console.close()
+        self.access.audit.flush()
+        self._console.close()
         for guard in tuple(self._running):
             guard.close()
 
     def queues(self) -> Iterable[Usage]:
         """Return how full its queues and pools are."""
-        yield Usage("http", "requests", self.running, self._config.max_requests)
+        yield Usage("http", "requests", self.running, self.config.max_requests)
 
     def collect(self) -> list[Family]:
         """Return the gateway's own metrics."""
@@ -176,15 +159,15 @@ class Gateway:
             await _lifespan(receive, send)
             return
         started, around = self.monotonic(), CURRENT.get(None)
-        exchange = (Exchange if scope["type"] == "http" else WebSocketExchange)(scope, send)
+        guard = RequestGuard(receive, body_timeout_s=self.config.body_timeout_s)
+        exchange = (Exchange if scope["type"] == "http" else WebSocketExchange)(scope, receive, send, guard)
         if exchange.websocket:
             await receive()  # websocket.connect
-        method = self._methods.get(exchange.path)
-        guard = RequestGuard(receive, body_timeout_s=self._config.body_timeout_s)
+        key = self._match(exchange.path)
         try:
             with guard:
                 try:
-                    await self._answer(exchange, method, guard, receive)
+                    await self._answer(exchange, self._routes.get(key))
                 finally:
                     self._running.discard(guard)
         except Disconnected:
@@ -197,158 +180,70 @@ class Gateway:
                 end_span(exchange.span, exchange.status)
             if around is not None:  # Middleware, or a test's client, must not go on as the sender.
                 CURRENT.set(around)
-        self._count(exchange, method, self.monotonic() - started)
+        label = "" if key == "/*" else key
+        self._requests.add((label, str(exchange.status)))
+        if not exchange.websocket:  # How long a WebSocket is open is not latency.
+            self._latency.observe((label,), self.monotonic() - started)
+
+    async def _answer(self, exchange: Exchange, route: Route | None) -> None:
+        check_head(exchange.scope, exchange.headers, self.config.max_head_bytes)
+        is_websocket = exchange.websocket and route is not None and route.websocket
+        # Health checks are always answered. Otherwise a node would be restarted for being busy.
+        if exchange.path not in OPEN_PATHS and not is_websocket:
+            self._admit(exchange.guard)
+        if not exchange.websocket and f"{exchange.path}/".startswith("/console/"):
+            if self.console_off:
+                raise NotFound("the console is off", hint=self.console_off)
+            await self._console.answer(exchange)
+        elif await self.access.check(exchange):
+            if exchange.websocket and not is_websocket:
+                raise NotFound("there is no WebSocket at this path")
+            await (self._not_found if route is None else route.answer)(exchange)
+
+    async def _not_found(self, exchange: Exchange) -> None:
+        if exchange.is_anonymous:  # They get a 401 for every path, so that they cannot probe for names.
+            self.access.authorize(exchange, "view", "pages")
+        if not self.access.admits(exchange, "view", "pages"):
+            raise NotFound("there is nothing at this path")
+        paths = [*self.paths, *([] if self.console_off else ["/console/"])]
+        raise NotFound(f"there is nothing at {exchange.path[:200]!r}", hint=f"there are: {', '.join(paths)}")
+
+    async def _health(self, exchange: Exchange) -> None:
+        facts = {"status": "alive", "app": self._runtime.app.name, "node": self._runtime.name}
+        if await exchange.is_read():
+            await exchange.respond(200, JSON, msgspec.json.encode(facts))
+
+    async def _readiness(self, exchange: Exchange) -> None:
+        if not await exchange.is_read():
+            return
+        if reasons := list(self._ready()):
+            exchange.extra.append((b"retry-after", b"1"))
+            if not self.access.is_the_app(exchange):  # They name the engine's servers, and other nodes.
+                reasons = ["`coterie doctor` says why"]
+        elif self.monotonic() >= self._polls[1] + 1:
+            self._polls = (self._polls[1], self.monotonic())
+        facts = {"ready": not reasons, "node": self._runtime.name, "reasons": reasons}
+        await exchange.respond(503 if reasons else 200, JSON, msgspec.json.encode(facts))
+
+    async def _metrics(self, exchange: Exchange) -> None:
+        self.access.authorize(exchange, "view", "metrics")
+        if await exchange.is_read():
+            accept = exchange.headers.get(b"accept", b"").decode("latin-1")
+            text, content_type = render(self._collect(self.collect()), accept)
+            await exchange.respond(200, [(b"content-type", content_type.encode())], text)
 
     def _admit(self, guard: RequestGuard) -> None:
-        limit = self._config.max_requests
+        limit = self.config.max_requests
         if len(self._running) >= limit:
             raise Overloaded(f"{limit} requests are being served, which is the limit", hint="try again later")
         self._running.add(guard)
-
-    async def _answer(
-        self, exchange: Exchange, method: MethodSpec | None, guard: RequestGuard, receive: Receive
-    ) -> None:
-        check_head(exchange.scope, exchange.headers, self._config.max_head_bytes)
-        if method is None and exchange.path == EDGE:
-            await serve_edge(self._runtime, self._access, exchange, guard, receive, config=self._config)
-            return
-        if exchange.path not in OPEN_PATHS:  # Otherwise a node would be restarted for being busy.
-            self._admit(guard)
-        if method is None and not exchange.websocket and f"{exchange.path}/".startswith("/console/"):
-            await self._open_console().answer(exchange, guard, receive)
-            return
-        if not await self._access.check(exchange):
-            return
-        if exchange.websocket:
-            raise NotFound("there is no WebSocket at this path")
-        if method is None:
-            await self._page(exchange)
-            return
-        callee = await self._callee(exchange, method)
-        if exchange.method != "POST" and not (method.max_age_s and exchange.method in READS):
-            allowed = b"GET, HEAD, POST, OPTIONS" if method.max_age_s else b"POST, OPTIONS"
-            await exchange.answer_other_method(allowed)
-            return
-        exchange.span = start_span(exchange, self._backend.entropy, mounted=self._mounted)
-        with exchange.span.current():
-            await self._call(exchange, callee, method, guard, receive)
-
-    async def _callee(self, exchange: Exchange, method: MethodSpec) -> Backend | Dispatcher:
-        """Raise unless the sender may call a method; return what answers it."""
-        if self._workflows is not None and method.service in self._workflows.specs:
-            self._workflows.authorize(exchange, method)
-            return self._workflows.dispatcher
-        await self._authorize(exchange, "call", method.target)
-        return self._backend
-
-    async def _authorize(self, exchange: Exchange, action: Action, target: str) -> None:
-        try:
-            self._access.authorize(exchange, action, target)
-        except HttpError:  # The caller is anonymous, and another version may let anyone call this path.
-            if exchange.method == "POST":
-                await refer_to_other_versions(self._runtime, exchange.path, is_anonymous=True)
-            raise
-
-    async def _call(
-        self,
-        exchange: Exchange,
-        callee: Backend | Dispatcher,
-        method: MethodSpec,
-        guard: RequestGuard,
-        receive: Receive,
-    ) -> None:
-        headers = exchange.headers
-        timeout_s, call_metadata = timeout(headers, method, self._config), exchange.metadata
-        if exchange.method in READS:  # Any web page can link here, so the call may have no effects.
-            call_metadata = msgspec.structs.replace(call_metadata or Metadata(), caller=Caller())
-        elif key := idempotency_key(headers):
-            call_metadata = msgspec.structs.replace(call_metadata or Metadata(), idempotency_key=key)
-        if exchange.principal is not None:
-            call_metadata = msgspec.structs.replace(call_metadata or Metadata(), principal=exchange.principal)
-            if method.streaming:
-                timeout_s = min(timeout_s, exchange.expires - self._backend.clock.time())
-        session = None
-        if self._sessions:  # The token of a session must not get into an answer that others are given.
-            is_public = self._caching.is_public(exchange)
-            session = self._sessions.start() if is_public else exchange.resume(self._sessions)
-        body = await read_body(receive, headers, self._config.max_body_bytes)
-        given = await self._arguments(exchange, method, body)
-        guard.called(timeout_s, watch_now=method.streaming)
-        if method.streaming:
-            self._access.watch_revocation(exchange, guard)
-            items = callee.stream(method, given, timeout_s=timeout_s, metadata=call_metadata, session=session)
-            await send_stream(exchange, method, items)
-            return
-        result = await callee.invoke(
-            method, given, timeout_s=timeout_s, metadata=call_metadata, session=session
-        )
-        guard.answered()
-        if exchange.method in READS:
-            await self._caching.respond(exchange, method, given, method.result.encode_json(result))
-        else:
-            await exchange.respond(200, JSON, method.result.encode_json(result))
-
-    async def _arguments(self, exchange: Exchange, method: MethodSpec, body: bytes) -> object:
-        headers = exchange.headers
-        if exchange.method in READS:
-            headers, body = dict(JSON), query_as_json(exchange, method, body)
-        try:
-            return arguments(method, headers, body)
-        except BadArguments:
-            await refer_to_other_versions(
-                self._runtime, exchange.path, body or b"{}", is_anonymous=exchange.is_anonymous
-            )
-            raise
-
-    def _open_console(self) -> Console:
-        if self.console_off or self._runtime is None:
-            raise NotFound("the console is off", hint=self.console_off)
-        if self._console is None:
-            self._console = Console(self._runtime, self._config, self._access)
-        return self._console
-
-    async def _page(self, exchange: Exchange) -> None:
-        if self._ledgers is not None and self._config.ledgers and exchange.path.startswith(LEDGERS):
-            await self._ledgers.answer(exchange)
-            return
-        # Anonymous callers get a 401 for every path, so that they cannot probe for names.
-        if exchange.path not in OPEN_PATHS and (exchange.is_anonymous or exchange.path in self._pages):
-            await self._authorize(exchange, "view", "metrics" if exchange.path == "/metrics" else "pages")
-        if exchange.path not in self._pages:
-            if exchange.method == "POST":
-                await refer_to_other_versions(self._runtime, exchange.path)
-            if not self._access.may_browse(exchange):  # The hint would name methods.
-                raise NotFound("there is nothing at this path")
-            raise self._no_such_path(exchange.path)
-        if exchange.method not in {"GET", "HEAD"}:
-            await exchange.answer_other_method(b"GET, HEAD, OPTIONS")
-            return
-        page = self._pages.get(exchange)
-        if exchange.path == "/readyz" and page.status == 200 and self.monotonic() >= self._polls[1] + 1:
-            self._polls = (self._polls[1], self.monotonic())
-        await exchange.respond(page.status, [(b"content-type", page.content_type)], page.body)
-
-    def _no_such_path(self, path: str) -> NotFound:
-        path = path[:200]  # Looking for similar names is slow on long texts.
-        service, _, method = path.strip("/").partition("/")
-        spec = self._backend.services.get(service)
-        if service == "workflows" and method.partition("/")[0] not in self._config.workflows:
-            hint = "name the workflow or task in coterie.toml: [gateway.workflows] NAME = []"
-        elif spec is not None:
-            known = [f"/{service}/{name}" for name in spec.methods]
-            near = most_similar(method.strip("/"), spec.methods)
-            hint = f"did you mean /{service}/{near}?" if near else f"there are: {', '.join(known[:20])}"
-        else:
-            near = most_similar(path, [*self._methods, *self._pages])
-            hint = f"did you mean {near}?" if near else "POST to /Service/method; GET / lists all services"
-        return NotFound(f"there is nothing at {path!r}", hint=hint)
 
     async def _fail(self, exchange: Exchange, error: Exception) -> None:
         problem, headers = self._problem(error, exchange)
         encoded = msgspec.json.encode(problem)
         if exchange.stream is not None:
             with suppress(OSError):  # The client has left, or reads nothing.
-                async with asyncio.timeout(self._config.stall_timeout_s):
+                async with asyncio.timeout(self.config.stall_timeout_s):
                     await exchange.end_stream(encoded)
         elif not exchange.status:
             if isinstance(error, TooLarge):
@@ -356,76 +251,47 @@ class Gateway:
             await exchange.respond(problem.status, PROBLEM_HEADERS + headers, encoded)
 
     def _problem(self, error: Exception, exchange: Exchange) -> tuple[Problem, ResponseHeaders]:
-        found = problem_of(error, self._backend.errors, for_operator=exchange.operator)
+        found = problem_of(error, self._runtime.app.errors, for_operator=exchange.operator)
         if found is not None:
             return found
         return internal_problem(logged_as(error) or self._log_internal(error, exchange)), []
 
     def _log_internal(self, error: Exception, exchange: Exchange) -> str:
-        """Log an error that no method has logged for this request, and return the id to find it by."""
+        """Log an error that nobody has logged for this request, and return the id to find it by."""
         elsewhere = logged_as(error) is not None or (
             isinstance(error, RemoteError) and error.remote_traceback
         )
         level, cause = (logging.WARNING, None) if elsewhere else (logging.ERROR, error)
-        own = exchange.metadata and exchange.metadata.request_id
+        own = exchange.metadata and request_id_in(exchange.metadata.context)
         if own and own == request_id():  # The line gets the id, and repeats are counted.
             logger.log(level, "internal error at %s: %s", exchange.path, error, exc_info=cause)
             return own
-        identifier = self._backend.entropy.identifier()
+        identifier = self._runtime.ports.entropy.identifier()
         logger.log(level, "internal error %s at %s: %s", identifier, exchange.path, error, exc_info=cause)
         return identifier
 
-    def _count(self, exchange: Exchange, method: MethodSpec | None, seconds: float) -> None:
-        # Clients must not be able to make up labels: all unknown paths count under "".
-        if method is not None:
-            labels = (method.service, method.name)
-        else:
-            labels = ("", exchange.path if exchange.path in self._pages else "")
-        self._requests.add((*labels, str(exchange.status)))
-        if method is not None or exchange.stream is None:  # How long an edge is connected is not latency.
-            self._latency.observe(labels, seconds)
 
-
-def _access(config: GatewayConfig, runtime: Runtime | None, *, mounted: bool) -> Access:
-    has_rules = runtime is not None and bool(runtime.app.rules)
+def _access(config: GatewayConfig, runtime: Runtime, *, mounted: bool) -> Access:
+    is_restricted = runtime.operations.is_restricted
     # Another server may listen on any address. Without a token, strangers would count as the app itself.
-    exposed = mounted and has_rules and not config.token
-    if not config.has_principals and not exposed:
-        if has_rules:
-            logger.warning(
-                "the app's rules do not apply over HTTP: %s may call every method. "
-                "To enforce them, set api_keys, oidc, login or client_ca in [gateway]",
-                "whoever has the http_token" if config.token else "every local program, including a proxy,",
-            )
-        return Access(config, runtime, mounted=mounted)
-    if runtime is None:
-        raise InvalidConfiguration("oidc, api_keys, login and client_ca need the runtime of a node")
-    return AuthenticatingAccess(config, runtime, mounted=mounted)
+    if config.has_principals or (mounted and is_restricted and not config.token):
+        return AuthenticatingAccess(config, runtime, mounted=mounted)
+    return Access(config, runtime, mounted=mounted)
 
 
-def _workflows(config: GatewayConfig, runtime: Runtime | None, access: Access) -> WorkflowServices | None:
-    if not config.workflows:
-        return None
-    if runtime is None:
-        raise InvalidConfiguration("[gateway.workflows] needs the runtime of a node")
-    return WorkflowServices(runtime, config.workflows, access)
-
-
-def _why_no_console(config: GatewayConfig, runtime: Runtime | None, *, mounted: bool) -> str:
+def _why_no_console(config: GatewayConfig, runtime: Runtime, *, mounted: bool) -> str:
     """Return what to do to get the console, or nothing if it is on."""
-    if config.console is False or runtime is None or not runtime.node:
+    if config.console is False or not runtime.node:
         return "it needs a node, and [gateway] must not have console = false"
     if config.has_principals:
         return ""
     login = "set login = true in [gateway], and use `coterie security login`"
-    if config.token or (mounted and runtime.app.rules):  # Whoever may call methods is not yet an operator.
+    if config.token or (
+        mounted and runtime.operations.is_restricted
+    ):  # Whoever has the token is not yet an operator.
         return login
     # A proxy on loopback can look exactly like a local browser, so somebody has to say that there is none.
     return "" if config.console else f"{login}; or, if no proxy leads here, use --console or console = true"
-
-
-def _loop_time() -> float:
-    return asyncio.get_running_loop().time()
 
 
 async def _lifespan(receive: Receive, send: Send) -> None:

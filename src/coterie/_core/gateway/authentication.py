@@ -7,15 +7,12 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ..kernel.outcomes import withheld
 from ..errors import InvalidConfiguration, PermissionDenied
 from ..kernel import Runtime
-from coterie.access.rules import Action
-from ..ports.bindings import Bindings
-from ..ports.context import Call, Metadata, Principal
+from ..kernel.authorization import denial
+from ..kernel.outcomes import withheld
+from ..ports.context import Principal
 from ..security.api_keys import ApiKeys
-from ..security.audit import AuditLogger
-from ..security.permission_block import PermissionBlock
 from .access import OPEN_PATHS, Access, check_same_site, unauthorized
 from .config import GatewayConfig
 from .exchange import PEER, Exchange
@@ -33,13 +30,12 @@ ANONYMOUS = Principal("anonymous", "")
 
 
 class AuthenticatingAccess(Access):
-    """Access by the app's rules. Only the node's own token stands for the app, which may do everything."""
+    """Access by the app's `Authorizer`. Only the node's own token stands for the app, which may do everything."""
 
     def __init__(self, config: GatewayConfig, runtime: Runtime, *, mounted: bool = False) -> None:
         super().__init__(config, runtime, mounted=mounted)
         self._runtime = runtime
-        self._block = runtime.block(PermissionBlock)
-        self.audit: AuditLogger = self._block.audit
+        self._authorizer = runtime.app.authorizer
         self._keys = ApiKeys(runtime) if config.api_keys else None
         self._issuer: Issuer | None = None
         if config.oidc is not None:
@@ -108,33 +104,20 @@ class AuthenticatingAccess(Access):
                 raise PermissionDenied("the client certificate has expired")
             exchange.principal = Principal("cert", _name_in(certificate))
 
-    def denied(self, action: str, target: str, reason: str) -> None:
-        self._block.denied(ANONYMOUS, action, target, reason)
-
-    def authorize(self, exchange: Exchange, action: Action, target: str, key: str | None = None) -> None:
-        who, permissions = exchange.principal, self._block.permissions
-        try:
-            if who is not None:
-                permissions.check(who, action, target)
-            if key is not None:
-                permissions.authorize(
-                    action, target, key, call=Call("", Bindings(), None, Metadata(principal=who))
-                )
-        except PermissionDenied:
-            if who is not ANONYMOUS:
-                raise
-            if self._login is not None and b"text/html" in exchange.headers.get(b"accept", b""):
-                login = (b"location", f"{exchange.root}/login".encode())
-                raise HttpError(303, "this needs a login", headers=[login]) from None
-            raise unauthorized("this needs a token", b"Bearer") from None
-
-    def admits(self, exchange: Exchange, action: Action, target: str) -> bool:
+    def authorize(self, exchange: Exchange, action: str, target: str) -> None:
         who = exchange.principal
-        return who is None or self._block.permissions.admits(who, action, target)
+        if who is None or not (reason := self._authorizer.admit(who, action, target)):
+            return
+        error = denial(self.audit, who, action, target, reason)
+        if who is not ANONYMOUS:
+            raise error
+        if self._login is not None and b"text/html" in exchange.headers.get(b"accept", b""):
+            login = (b"location", f"{exchange.root}/login".encode())
+            raise HttpError(303, "this needs a login", headers=[login])
+        raise unauthorized("this needs a token", b"Bearer")
 
-    def may_browse(self, exchange: Exchange) -> bool:
-        who = exchange.principal
-        return who is None or self._block.permissions.holds(who, "coterie:pages")
+    def admits(self, exchange: Exchange, action: str, target: str) -> bool:
+        return exchange.principal is None or not self._authorizer.admit(exchange.principal, action, target)
 
     async def _check_revocation(self, exchange: Exchange) -> None:
         if await self._runtime.ports.store.get(exchange.credential) is None:

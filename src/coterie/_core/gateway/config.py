@@ -81,18 +81,8 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The PEM file with its key, unless `certificate` holds that too."""
     client_ca: str = ""
     """The PEM file with the authorities whose client certificates are accepted."""
-    workflows: dict[str, tuple[str, ...]] = {}
-    """The workflows and tasks at `/workflows/NAME`, each with the signals, updates and queries to serve."""
-    ledgers: tuple[str, ...] = ()
-    """The ledgers whose checkpoints and tiles are at `/ledgers/NAME/`."""
-    max_edges: _Limit = 512
-    """How many edge nodes may be connected at the same time. They count towards `max_connections`."""
-    max_edge_bytes: _Limit = 64 * 1024 * 1024
-    """How much of each node's memory the uploads of one edge principal may take, in all eventual maps."""
-    max_edge_writers: _Limit = 10_000
-    """How many writers and edge names one principal may ever register. Each stays in the Store."""
     heartbeat_s: _Time = 10.0
-    """How often the credential of an open stream or of an edge node is checked again, in seconds."""
+    """How often the credential of an open stream or WebSocket is checked again, in seconds."""
     timeout_s: Annotated[float, Range(above=0, most="max_timeout_s")] = 5.0
     """The timeout of a call whose request sets none, in seconds."""
     max_timeout_s: _Time = 300.0
@@ -139,7 +129,7 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
     @property
     def has_principals(self) -> bool:
-        """Whether callers are told apart, so that the app's rules decide what each may do."""
+        """Whether callers are told apart, so that the app's `Authorizer` decides what each may do."""
         return bool(self.oidc or self.api_keys or self.login or self.client_ca)
 
     @property

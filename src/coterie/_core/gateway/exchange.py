@@ -7,29 +7,24 @@ import math
 from http import HTTPStatus
 from typing import ClassVar
 
-from coterie.replicated.merged.session import Session, Sessions
 from ..kernel.telemetry.tracing import Span
 from ..ports.context import Metadata, Principal
+from .guard import RequestGuard
 from .problems import HttpError, ResponseHeaders
-from .request import Headers, Scope, Send
-from .sessions import resume_session
+from .request import Headers, Receive, Scope, Send
 
 __all__ = [
-    "EDGE",
     "JSON",
     "NDJSON",
     "OWN_SERVER",
     "PEER",
-    "SSE",
     "WITHOUT_BODY",
     "Exchange",
     "WebSocketExchange",
-    "stream_format",
 ]
 
 
 JSON: ResponseHeaders = [(b"content-type", b"application/json")]
-EDGE = "/edge"
 OWN_SERVER = "coterie.server"
 """The ASGI extension that marks requests from the gateway's own server."""
 PEER = "coterie.peer"
@@ -47,12 +42,14 @@ class Exchange:
         "credential",
         "expires",
         "extra",
+        "guard",
         "headers",
         "metadata",
         "method",
         "operator",
         "path",
         "principal",
+        "receive",
         "root",
         "scope",
         "send",
@@ -63,7 +60,10 @@ class Exchange:
 
     websocket: ClassVar[bool] = False
 
-    def __init__(self, scope: Scope, send: Send) -> None:
+    def __init__(self, scope: Scope, receive: Receive, send: Send, guard: RequestGuard) -> None:
+        self.receive: Receive = receive
+        self.guard: RequestGuard = guard
+        """Cancels the request if it takes too long, or if its client leaves."""
         self.send: Send = send
         self._lock: asyncio.Lock | None = None
         self.scope: Scope = scope
@@ -82,7 +82,7 @@ class Exchange:
         self.credential: str = ""
         """Where the Store keeps its API key or session; empty if its credential cannot be revoked."""
         self.metadata: Metadata | None = None
-        """The trace context and the request id, if the request is a call."""
+        """The trace, the principal and the request id, once `start_span` has been called."""
         self.span: Span | None = None
         self.status: int = 0
         """The status that was sent; 0 before that."""
@@ -102,10 +102,11 @@ class Exchange:
         # The response to HEAD has the length of the body, but not the body.
         await self.send({"type": "http.response.body", "body": b"" if self.method == "HEAD" else body})
 
-    def resume(self, sessions: Sessions) -> Session:
-        """Return the client's causal session. The response gets its new token."""
-        session, self.send = resume_session(sessions, self.scope, self.send)
-        return session
+    async def is_read(self) -> bool:
+        """Return whether the method is GET or HEAD. Any other is answered as by `answer_other_method`."""
+        if self.method not in {"GET", "HEAD"}:
+            await self.answer_other_method(b"GET, HEAD, OPTIONS")
+        return self.method in {"GET", "HEAD"}
 
     async def answer_other_method(self, allowed: bytes) -> None:
         """Answer OPTIONS with the `allowed` methods; raise a 405 for any other method."""
@@ -194,19 +195,6 @@ class StreamFormat:
 
 NDJSON = StreamFormat(b"application/x-ndjson", item=b"%b\n", error=b'{"$error":%b}\n', end=b"")
 """One item on each line. A last line with the key `$error`, which no field can have, is an error."""
-
-SSE = StreamFormat(
-    b"text/event-stream",
-    item=b"data: %b\n\n",
-    error=b"event: error\ndata: %b\n\n",
-    end=b"event: end\ndata: null\n\n",
-)
-"""Server-sent events. The event `end` is for clients that would otherwise connect again."""
-
-
-def stream_format(headers: Headers) -> StreamFormat:
-    """Return the format that a request's Accept header asks for."""
-    return SSE if b"text/event-stream" in headers.get(b"accept", b"").lower() else NDJSON
 
 
 def _below(root: str, path: str) -> str:

@@ -7,9 +7,8 @@ from contextlib import suppress
 
 from ..errors import PermissionDenied
 from ..kernel import Runtime
+from ..kernel.telemetry.audit import AuditLogger
 from ..security.api_keys import ApiKeys
-from ..security.audit import AuditLogger
-from ..security.permission_block import describe
 from .access import check_same_site
 from .config import GatewayConfig
 from .exchange import Exchange
@@ -79,7 +78,7 @@ class Login:
         link = await ApiKeys(self._runtime, "login link").verify(text, consume=True)
         who = link.principal
         _set_cookie(exchange, await self.sessions.create(who, self._session_s), self._session_s)
-        self._audit.action(describe(who), "log in", "gateway")
+        self._audit.action(str(who), "log in", "gateway")
         await exchange.respond(204, [], b"")
 
     async def _log_out(self, exchange: Exchange) -> None:

@@ -13,8 +13,9 @@ import functools
 import gzip
 import hashlib
 import re
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -29,20 +30,18 @@ from ..errors import (
 from ..kernel import Runtime
 from ..kernel.executions import OUTAGES
 from ..kernel.questions import TIMEOUT_S
+from ..kernel.telemetry.audit import outcome_of
 from ..ports.background import ignore_error
 from ..ports.context import CURRENT, Call
-from ..security.audit import outcome_of
-from coterie.access.permissions import Permissions
 from .access import Access, is_from_loopback
 from .admin.about import about
 from .admin.registry import Endpoint, endpoints
 from .config import LOOPBACK_HOSTS, GatewayConfig
 from .exchange import JSON, Exchange
-from .guard import RequestGuard
 from .problems import HttpError
-from .request import Receive, read_body
+from .request import read_body
 
-__all__ = ["Console"]
+__all__ = ["Console", "ConsoleParts"]
 
 _HEADERS = [
     (
@@ -70,10 +69,20 @@ _AUDIT_READS_S = 3600.0
 _MAX_READS = 1024
 
 
+class ConsoleParts(NamedTuple):
+    """What the extensions of an app add to its console."""
+
+    modules: tuple[str, ...]
+    """The modules with their queries and actions."""
+    folders: tuple[Path, ...]
+    """The folders with their scripts. Each script called `*.page.js` adds a page."""
+
+
 class Console:
     """Answers all requests under `/console`. It keeps nothing for a tab, and does nothing unless asked."""
 
-    def __init__(self, runtime: Runtime, config: GatewayConfig, access: Access) -> None:
+    def __init__(self, runtime: Runtime, config: GatewayConfig, access: Access, parts: ConsoleParts) -> None:
+        self._parts = parts
         self._runtime = runtime
         self._config = config
         self._access = access
@@ -87,13 +96,13 @@ class Console:
         for task in self._running:
             task.cancel()
 
-    async def answer(self, exchange: Exchange, guard: RequestGuard, receive: Receive) -> None:
+    async def answer(self, exchange: Exchange) -> None:
         """Answer a request, or raise the error that it gets."""
         exchange.extra += _HEADERS
         if not self._config.has_principals:
             _require_local(exchange, self._access)
         if not exchange.path.startswith("/console/api/"):
-            await _send_file(exchange)
+            await _send_file(exchange, _files(self._parts.folders))
             return
         exchange.extra.append((b"cache-control", b"no-store"))
         if exchange.method != "POST":
@@ -102,30 +111,32 @@ class Console:
         name = exchange.path.removeprefix("/console/api/").removesuffix("/preview")
         previews = exchange.path.endswith("/preview")
         endpoint = await self._admit(exchange, name, previews=previews)
-        body = await read_body(receive, exchange.headers, self._config.max_body_bytes)
-        guard.called(self._config.max_timeout_s)
+        body = await read_body(exchange.receive, exchange.headers, self._config.max_body_bytes)
+        exchange.guard.called(self._config.max_timeout_s)
         arguments, reason = _decode(endpoint, body)
         if arguments.get(endpoint.data_if):
             self._access.authorize(exchange, "manage", "the cluster")
         who = "console:localhost" if exchange.principal is None else str(exchange.principal)
         result: object
         if previews:
-            result = endpoint.preview(self._runtime.app.target, arguments)
+            result = endpoint.preview(self._runtime.app.presence.target, arguments)
         elif endpoint.acts:
             result = await self._act(endpoint, arguments, who, reason)
         elif endpoint.function is about:
-            result = await about(self._runtime)
-            if exchange.principal is not None:
-                may_act = self._runtime.bindings[Permissions].holds(exchange.principal, "coterie:operate")
-                result = msgspec.structs.replace(result, principal=who, may_act=may_act)
+            result = msgspec.structs.replace(
+                await about(self._runtime),
+                pages=[name for name in _files(self._parts.folders) if name.endswith(".page.js")],
+                principal="" if exchange.principal is None else who,
+                may_act=self._access.admits(exchange, "manage", "the cluster"),
+            )
         else:
             result = await self._query(endpoint, arguments, who)
-        guard.answered()
+        exchange.guard.answered()
         await exchange.respond(200, JSON, msgspec.json.encode(result))
 
     async def _admit(self, exchange: Exchange, name: str, *, previews: bool) -> Endpoint:
         """Return the query or action called `name` if the sender may use it."""
-        # The origins that may call methods get no exception. And no form can send this content type.
+        # The allowed origins get no exception. And no form can send this content type.
         self._access.require_same_site(exchange, "only the console's own page may use its API")
         if exchange.headers.get(b"content-type", b"").partition(b";")[0].strip() != b"application/json":
             raise HttpError(415, "the body must be JSON", hint="send `Content-Type: application/json`")
@@ -138,7 +149,7 @@ class Console:
                 "the http_token does not open the console", hint="use `coterie security login`"
             )
         exchange.operator = True
-        endpoint = endpoints().get(name)
+        endpoint = endpoints(self._parts.modules).get(name)
         if endpoint is None or (previews and not endpoint.acts):
             raise NotFound(f"the console has no such query or action: {name[:100]!r}")
         if endpoint.data or (endpoint.acts and not previews):
@@ -237,10 +248,12 @@ def _require_local(exchange: Exchange, access: Access) -> None:
 
 
 @functools.cache
-def _files() -> dict[str, tuple[bytes, bytes, bytes, bytes]]:
+def _files(folders: tuple[Path, ...]) -> dict[str, tuple[bytes, bytes, bytes, bytes]]:
     """Return the type, ETag, content and compressed content of each file. No request names a path on disk."""
     found = {}
-    for path in Path(__file__).with_name("console").glob("*"):
+    for path in (
+        path for each in (*folders, Path(__file__).with_name("console")) for path in sorted(each.glob("*"))
+    ):
         if path.suffix in _TYPES:
             body = path.read_bytes()
             tag = f'W/"{hashlib.sha256(body).hexdigest()[:20]}"'.encode()
@@ -248,16 +261,16 @@ def _files() -> dict[str, tuple[bytes, bytes, bytes, bytes]]:
     return found
 
 
-async def _send_file(exchange: Exchange) -> None:
+async def _send_file(exchange: Exchange, files: Mapping[str, tuple[bytes, bytes, bytes, bytes]]) -> None:
     name = exchange.path.removeprefix("/console/") or "index.html"
     if exchange.method not in {"GET", "HEAD"}:
         await exchange.answer_other_method(b"GET, HEAD, OPTIONS")
     elif exchange.path == "/console":
         await exchange.respond(307, [(b"location", b"console/")], b"")
-    elif name not in _files():
+    elif name not in files:
         raise NotFound(f"the console has no file {name[:100]!r}")
     else:
-        kind, tag, body, compressed = _files()[name]
+        kind, tag, body, compressed = files[name]
         headers = [
             (b"content-type", kind),
             (b"etag", tag),

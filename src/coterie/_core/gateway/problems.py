@@ -14,8 +14,6 @@ from typing import ClassVar
 
 import msgspec
 
-from ..kernel.outcomes import COME_BACK, withheld
-from coterie.services.spec import MethodSpec
 from ..errors import (
     Cancelled,
     Conflict,
@@ -35,8 +33,8 @@ from ..errors import (
     TooLarge,
     Unavailable,
 )
-from ..ports.codec import type_name
-from coterie.services.http.backend import DeclaredErrors
+from ..kernel.error_registry import ErrorRegistry
+from ..kernel.outcomes import COME_BACK, withheld
 
 __all__ = [
     "PROBLEM_HEADERS",
@@ -46,7 +44,6 @@ __all__ = [
     "HttpError",
     "Problem",
     "ResponseHeaders",
-    "argument_fault",
     "coterie_problem",
     "http_problem",
     "internal_problem",
@@ -137,7 +134,7 @@ class BadArguments(InvalidArgument):
 
 
 def problem_of(
-    error: BaseException, declared: DeclaredErrors, *, for_operator: bool = False
+    error: BaseException, declared: ErrorRegistry, *, for_operator: bool = False
 ) -> tuple[Problem, ResponseHeaders] | None:
     """Return what a client is told of `error`, and headers for the response.
 
@@ -189,7 +186,7 @@ def internal_problem(identifier: str) -> Problem:
         type="urn:coterie:error:internal",
         title="Internal error",
         status=500,
-        detail="The service failed with an error that it does not declare.",
+        detail="The request failed with an error that it does not declare.",
         code="internal",
         outcome=Outcome.UNKNOWN.value,
         hint=f"look for {identifier} in the log of the node, or with `coterie logs errors`",
@@ -223,41 +220,3 @@ def _declared_problem(error: BaseException, name: str, status: int) -> Problem:
         outcome=outcome.value,
         hint=error.hint if isinstance(error, CoterieError) else None,
     )
-
-
-_PATH = re.compile(r" - at `(?P<path>[^`]*)`$")
-_MISSING = re.compile(r"Object missing required field `(?P<name>[^`]*)`")
-_UNKNOWN = re.compile(r"Object contains unknown field `(?P<name>[^`]*)`")
-_EXPECTED = re.compile(r"Expected `(?P<type>[^`]*)`")
-_STEP = re.compile(r"\.([^.\[]+)|\[([^\]]*)\]")
-
-
-def argument_fault(method: MethodSpec, error: msgspec.ValidationError) -> ArgumentFault:
-    """Return which argument of `method` msgspec has refused, and why, from its message."""
-    text = str(error)
-    at = _PATH.search(text)
-    steps = [name or index for name, index in _STEP.findall(at["path"])] if at else []
-    message = text[: at.start()] if at else text
-    missing, unknown = _MISSING.match(message), _UNKNOWN.match(message)
-    named = missing or unknown
-    if named is not None:
-        steps.append(named["name"])
-    parameter = steps[0] if steps else ""
-    expected = _EXPECTED.match(message)
-    kind = expected["type"] if expected else ""
-    if missing and len(steps) == 1:
-        kind = next((type_name(p.type) for p in method.parameters if p.name == parameter), "")
-        message = f"the parameter `{parameter}` is missing"
-    elif unknown and len(steps) == 1:
-        message = f"there is no parameter `{parameter}`"
-    elif unknown:
-        message = f"there is no field `{unknown['name']}`"
-    elif not steps:
-        kind = kind or "object"
-    # msgspec writes [...] for an unknown key or index; a JSON pointer has - for that.
-    pointer = "#" + "".join("/" + _escaped("-" if step == "..." else step) for step in steps)
-    return ArgumentFault(parameter=parameter, pointer=pointer, message=message, expected=kind)
-
-
-def _escaped(step: str) -> str:
-    return step.replace("~", "~0").replace("/", "~1")

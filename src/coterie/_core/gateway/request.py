@@ -1,20 +1,12 @@
-"""Reads a request: its headers, its body up to a limit, and the arguments of the call."""
+"""Reads a request: its headers, and its body up to a limit."""
 
 from __future__ import annotations
 
-import json
-import re
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
-import msgspec
-
-from coterie.services.resilience.keys import MAX_KEY
-from coterie.services.spec import MethodSpec
-from ..errors import InvalidArgument, TooLarge
-from ..ports.codec import type_name
-from .config import GatewayConfig
-from .problems import ArgumentFault, BadArguments, HttpError, argument_fault
+from ..errors import TooLarge
+from .problems import HttpError
 
 __all__ = [
     "ASGIApp",
@@ -24,12 +16,9 @@ __all__ = [
     "Receive",
     "Scope",
     "Send",
-    "arguments",
     "check_head",
     "cookie",
-    "idempotency_key",
     "read_body",
-    "timeout",
 ]
 
 Scope = MutableMapping[str, Any]
@@ -40,7 +29,6 @@ ASGIApp = Callable[[Scope, Receive, Send], Awaitable[None]]
 Headers = dict[bytes, bytes]
 
 _DISCARD_BODIES = 8
-_SECONDS = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")
 
 
 class Disconnected(Exception):
@@ -101,118 +89,6 @@ def _too_large(max_bytes: int) -> TooLarge:
     return TooLarge(f"the body has more than {max_bytes} bytes, which is the limit")
 
 
-def arguments(method: MethodSpec, headers: Headers, body: bytes) -> Any:
-    """Return the typed arguments in `body`; raise `BadArguments` or an `HttpError` (415) if there are none.
-
-    An empty body stands for no arguments.
-    """
-    if body:
-        check_content_type(headers.get(b"content-type", b""))
-    try:
-        if body:  # First, since the codec would not screen a value that a repeated key hides.
-            _SCANNER.raw_decode(body.decode().lstrip())
-        return method.arguments_json.decode_json(body or b"{}")
-    except InvalidArgument as error:
-        raise _bad_arguments(method, error) from error
-    except RecursionError:
-        raise _bad_body("the JSON is nested too deeply") from None
-    except _RefusedJson as error:
-        raise _bad_body(str(error)) from None
-    except ValueError as error:
-        raise _bad_body(f"the body is not valid JSON: {error}") from None
-
-
-def check_content_type(value: bytes) -> None:
-    """Raise a 415 unless `value` is JSON in UTF-8.
-
-    Otherwise a form on any web page could make a browser call a node on the same machine.
-    """
-    if value == b"application/json":
-        return
-    media_type, _, parameters = value.decode("latin-1").lower().partition(";")
-    media_type = media_type.strip()
-    charset = re.search(r"charset\s*=\s*\"?([^\s;\"]+)", parameters)
-    json_type = media_type == "application/json" or re.fullmatch(r"application/[\w.-]+\+json", media_type)
-    if not json_type or (charset and charset[1] not in {"utf-8", "utf8"}):
-        raise HttpError(
-            415,
-            f"the body must be application/json in UTF-8, not {value.decode('latin-1')!r}"
-            if value
-            else "the body has no content type",
-            hint="send the header `Content-Type: application/json`",
-            headers=[(b"accept", b"application/json")],
-        )
-
-
-class _RefusedJson(Exception):
-    """Valid JSON that the gateway does not accept."""
-
-
-def _pairs(pairs: list[tuple[str, Any]]) -> None:
-    if len({name for name, _ in pairs}) != len(pairs):
-        seen = set()
-        for name, _ in pairs:
-            if name in seen:
-                raise _RefusedJson(f"the key {name[:100]!r} appears twice in one object")
-            seen.add(name)
-
-
-def _integer(text: str) -> None:
-    if len(text) > 18 and not -(1 << 63) <= int(text[:21]) < 1 << 64:
-        raise _RefusedJson(f"the number {text[:24]}… does not fit into 64 bits")
-
-
-# msgspec accepts duplicate keys, and whole numbers that cannot cross the wire. A separate scan finds both.
-# It runs in C and builds no objects.
-_SCANNER = json.JSONDecoder(object_pairs_hook=_pairs, parse_int=_integer, parse_float=len)
-
-
-def _bad_body(message: str) -> BadArguments:
-    return BadArguments(message, faults=(ArgumentFault(parameter="", pointer="#", message=message),))
-
-
-def _bad_arguments(method: MethodSpec, error: InvalidArgument) -> BadArguments:
-    cause = error.__cause__
-    form = "the query or the JSON body holds" if method.max_age_s else "the body is a JSON object"
-    hint = f"{form}: {signature(method)}"
-    if isinstance(cause, msgspec.ValidationError):
-        fault = argument_fault(method, cause)
-        where = f" (at {fault.pointer})" if fault.pointer.count("/") > 1 else ""
-        about = f"{fault.parameter}: " if fault.parameter and fault.parameter not in fault.message else ""
-        expected = (
-            f", which is a {fault.expected}" if "is missing" in fault.message and fault.expected else ""
-        )
-        return BadArguments(
-            f"{method.target}: {about}{fault.message}{expected}{where}", hint=hint, faults=(fault,)
-        )
-    return _bad_body(f"the body is not valid JSON: {cause or error}")
-
-
-def signature(method: MethodSpec) -> str:
-    """Return the parameters of a method as a JSON object with types for values."""
-    shown = ", ".join(
-        f'"{p.name}": {type_name(p.type)}' + ("" if p.required else f" = {p.default!r}")
-        for p in method.parameters
-    )
-    return "{" + shown + "}"
-
-
-def timeout(headers: Headers, method: MethodSpec, config: GatewayConfig) -> float:
-    """Return the seconds that a call may take, from `Coterie-Timeout` or the default."""
-    value = headers.get(b"coterie-timeout")
-    limit = config.stream_timeout_s if method.streaming else config.max_timeout_s
-    if value is None:
-        return limit if method.streaming else config.timeout_s
-    text = value.decode("latin-1").strip()
-    if not _SECONDS.fullmatch(text) or not 0 < float(text) <= limit:
-        raise HttpError(
-            400,
-            f"Coterie-Timeout must be a number of seconds above 0 and at most {limit:g}, not {text[:40]!r}",
-            hint="for instance `Coterie-Timeout: 2.5`",
-        )
-    return float(text)
-
-
 def cookie(headers: Headers, name: str) -> str:
     """Return the value of a cookie, or an empty string."""
     for pair in headers.get(b"cookie", b"").decode("latin-1").split(";"):
@@ -220,26 +96,6 @@ def cookie(headers: Headers, name: str) -> str:
         if found == name:
             return value
     return ""
-
-
-def idempotency_key(headers: Headers) -> str | None:
-    """Return the idempotency key of a request, if it has one.
-
-    A malformed key is a 400: the client relies on the key, so the call must not run without it.
-    """
-    if (key := headers.get(b"idempotency-key")) is None:
-        return None
-    text = key.decode("latin-1").strip()
-    # By the draft of the header the key is in quotes. Most clients leave them out.
-    if len(text) > 1 and text[0] == text[-1] == '"':
-        text = text[1:-1]
-    if not text or len(text) > MAX_KEY or not (text.isascii() and text.isprintable()):
-        raise HttpError(
-            400,
-            f"Idempotency-Key must have 1 to {MAX_KEY} printable ASCII characters",
-            hint="a UUID is a good choice",
-        )
-    return text
 
 
 _ONCE = (

@@ -18,15 +18,12 @@ from functools import partial
 from typing import ClassVar
 
 from ..errors import InvalidConfiguration
-from ..kernel import Runtime
 from ..kernel.settings.addresses import is_loopback
 from ..kernel.telemetry import Family, counters, gauge
-from ..ports import Clock
 from ..ports.forks import keep_from_children, return_to_children
 from ..ports.usage import Usage
 from .accepted import Accepted, Connections
 from .app import Gateway
-from coterie.services.http.backend import Backend
 from .config import GatewayConfig
 from .https import Https
 
@@ -228,14 +225,12 @@ class Listener(ABC):
 
 
 class HttpServer(Listener):
-    """Serves a backend over HTTP/1.1."""
+    """Serves a gateway over HTTP/1.1."""
 
     protocol: ClassVar[str] = "HTTP"
 
-    def __init__(
-        self, backend: Backend, config: GatewayConfig, *, clock: Clock, runtime: Runtime | None = None
-    ) -> None:
-        super().__init__(Gateway(backend, config, clock, runtime), config)
+    def __init__(self, gateway: Gateway, config: GatewayConfig) -> None:
+        super().__init__(gateway, config)
         self.gateway.sources.append(self._collect)
 
     def _connection_maker(self) -> Callable[[], Accepted]:

@@ -9,7 +9,6 @@ from contextlib import suppress
 from aiohttp import WSMsgType, web
 
 from .asgi import HttpCall
-from .exchange import EDGE
 from .handler import invalid
 from .request import Message
 
@@ -17,7 +16,7 @@ __all__ = ["WebSocketCall", "wants_websocket"]
 
 _CLOSE_S = 0.5
 """How long the client may take to confirm the end."""
-_MAX_EDGE_BYTES = 4 * 1024 * 1024
+_MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 _HANDSHAKE = ("upgrade", "sec-websocket-key", "sec-websocket-version")
 """The headers that aiohttp may see. It would log the subprotocols that a client asks for."""
 
@@ -27,7 +26,6 @@ def wants_websocket(request: web.BaseRequest) -> bool:
     return (
         request.headers.get("upgrade", "").lower() == "websocket"
         and request.method == "GET"
-        and request.path == EDGE
         and not request.body_exists
     )
 
@@ -41,7 +39,7 @@ class WebSocketCall(HttpCall):
         super().__init__(request, writable, must_close)
         self.scope["type"] = "websocket"
         self._socket = web.WebSocketResponse(
-            timeout=_CLOSE_S, autoping=False, compress=False, max_msg_size=_MAX_EDGE_BYTES + 1
+            timeout=_CLOSE_S, autoping=False, compress=False, max_msg_size=_MAX_MESSAGE_BYTES + 1
         )
         self._socket.headers["server"] = "coterie"
         with suppress(ValueError):  # A header is not ASCII.

@@ -3,12 +3,11 @@
 from .channels import Channels
 from .contention import Attempts
 from .declarations import Declarations, Startable, checked_function, checked_name
-from coterie.services.resilience.events import Listener, PolicyEvent, PolicyEventKind
 from .executions import (
     Execution,
-    GlobalTransactions,
     Journal,
     Owner,
+    PendingCommits,
     SelfRecording,
     Step,
     StepRecord,
@@ -16,7 +15,7 @@ from .executions import (
     read_record,
 )
 from .leases import StoreLease
-from .operations import Kind, Observer, Operation, Operations
+from .operations import Observer, Operation, Operations
 from .reading import follow, read_all
 from .requirement import Requirement
 from .retention import Retention
@@ -29,17 +28,13 @@ __all__ = [
     "Channels",
     "Declarations",
     "Execution",
-    "GlobalTransactions",
     "Journal",
-    "Kind",
-    "Listener",
     "NodeConfig",
     "Observer",
     "Operation",
     "Operations",
     "Owner",
-    "PolicyEvent",
-    "PolicyEventKind",
+    "PendingCommits",
     "Ports",
     "Requirement",
     "Retention",

@@ -6,8 +6,6 @@ import asyncio
 from collections.abc import Callable, Iterable
 
 from ..ports.wire import Channel, Wire
-from .sessions.calls import SessionChannel
-from coterie.replicated.merged.session import Session
 
 __all__ = ["Channels"]
 
@@ -27,12 +25,6 @@ class Channels(dict[str, Channel]):
     def __missing__(self, address: str) -> Channel:
         channel = self[address] = self._wire.connect(address)
         return channel
-
-    def within(self, session: Session | None, address: str) -> Channel | SessionChannel:
-        """Return the channel for one call to `address` that carries `session` there and back."""
-        if session is None:
-            return self[address]
-        return SessionChannel(self[address], session)
 
     def alarm(self, address: str) -> None:
         """Tell the calls that wait for `address` that its node is suspected, or has left."""

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from ..errors import InvalidArgument
-from .synchronous import has_loop
 from ..ports.context import CURRENT, current, enter, leave
 from ..ports.threads import ProgramThreads
+from .synchronous import has_loop
 
 __all__ = ["deadline", "remaining_s"]
 
@@ -23,8 +23,8 @@ __all__ = ["deadline", "remaining_s"]
 def deadline(seconds: float) -> Iterator[float]:
     """Let the calls within this block take at most `seconds` in all. An earlier deadline still applies.
 
-    Yields the deadline as a time of the loop's clock. It bounds calls of services and whatever runs under a
-    policy: a call that would begin after it raises `DeadlineExceeded`. Other code that waits is not
+    Yields the deadline as a time of the loop's clock. It bounds calls to other nodes, and waits for
+    runs and locks: a call that would begin after it raises `DeadlineExceeded`. Other code that waits is not
     interrupted: for that there is `asyncio.timeout`.
     """
     if not 0 <= seconds < float("inf"):

@@ -16,11 +16,11 @@ import msgspec
 
 from .. import errors as _errors
 from ..errors import CoterieError, InvalidConfiguration, NotHereYet, Outcome, Parked, RemoteError, Unavailable
-from .telemetry.logs import redact
 from ..ports.annotations import signature_of
 from ..ports.codec import UNENCODABLE, Codec, codec_for, encode_hook
 from ..ports.ranges import Range
 from ..ports.wire import Failure
+from .telemetry.logs import redact
 
 __all__ = ["OURS", "ErrorRegistry", "is_confidential", "mark_confidential"]
 
@@ -169,10 +169,10 @@ def is_confidential(error: CoterieError) -> bool:
     modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
     origin = next((each for each in reversed(modules) if not each.startswith("asyncio.")), OURS)
     is_ours = origin.startswith(OURS) and type(error).__module__.startswith(OURS)
-    if not is_ours or origin.startswith(f"{OURS}gateway."):
+    if not is_ours or ".gateway." in origin:
         return False  # What the program or the gateway raises is written for the caller.
     may_quote = isinstance(error, Unavailable | Parked) and not isinstance(error, NotHereYet)
-    return may_quote or origin.startswith(f"{OURS}engines.")
+    return may_quote or ".engines." in origin
 
 
 def mark_confidential(error: CoterieError, is_secret: bool) -> CoterieError:

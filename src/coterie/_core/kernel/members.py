@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
 from ..ports.store import Batch, Change
 from .runtime import Runtime
 
-__all__ = ["Event", "EventKind", "Member", "MemberState", "View", "members_of"]
+__all__ = ["Announcement", "Event", "EventKind", "Member", "MemberState", "View", "members_of"]
+
+T = TypeVar("T")
 
 
 class MemberState(enum.StrEnum):
@@ -31,19 +33,18 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """Where other nodes call it; empty for one that only calls."""
     http: str = ""
     """The base URL of its HTTP gateway, or empty."""
-    services: tuple[str, ...] = ()
-    methods: int = 0
-    """A fingerprint of the methods of its services, and of their parameters."""
     workflows: tuple[str, ...] = ()
     """Each version by itself: `checkout` and `checkout@2`."""
     queues: tuple[str, ...] = ()
     """The only queues whose runs it takes; empty for all."""
-    subscriptions: tuple[str, ...] = ()
-    """The groups whose events it handles, with their topics: `shipping/orders`."""
-    schemas: tuple[tuple[str, int], ...] = ()
-    """The topics that it declares, each with a fingerprint of its type."""
-    copies: tuple[str, ...] = ()
-    """The logs of eventual and causal maps of which it keeps a copy."""
+    units: tuple[str, ...] = ()
+    """The partitioned work in which it takes part. See `Groups`."""
+    versions: tuple[tuple[str, int], ...] = ()
+    """The parts of its program that should be the same on all nodes, each with a fingerprint."""
+    addresses: dict[str, str] = {}
+    """The further ports of its gateway, as `host:port` by protocol."""
+    announced: dict[str, Any] = {}
+    """What its blocks tell the other nodes. See `Announcement`."""
     state: MemberState = MemberState.STARTING
     started: float = 0.0
     """Seconds since 1970, by its own clock; for people."""
@@ -54,16 +55,37 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """The same for nodes that share a kernel, its process ids and its network."""
     unreachable: str = ""
     """Why nodes on other hosts cannot connect to `address`; empty unless the node has found that out."""
-    grpc: str = ""
-    """Where it takes gRPC, as `host:port`; empty if it does not."""
     zone: str = ""
-    release: str = ""
-    """The version of the program, as its operator calls it. `version` is that of Coterie."""
-    weight: float = 1.0
     identity: str = ""
     """The name in its certificate, which callers expect at its address; empty if it has none."""
     doubted: bool = False
     """Whether another node takes it for crashed, and evicts it unless it rewrites this record at once."""
+
+    def __hash__(self) -> int:
+        return hash(self.id)
+
+
+class Announcement(Generic[T]):
+    """A value that a block puts into its node's member record, where all other nodes can read it.
+
+    `default` stands for nodes that announce nothing, or something that this version cannot read.
+    """
+
+    def __init__(self, name: str, tp: type[T], default: T) -> None:
+        self._name = name
+        self._type = tp
+        self._default = default
+
+    def make(self, runtime: Runtime, value: T) -> None:
+        """Announce `value`. Call this before the node runs: in `open` or `prepare`."""
+        runtime.announced[self._name] = msgspec.msgpack.decode(msgspec.msgpack.encode(value))
+
+    def of(self, member: Member) -> T:
+        """Return what `member` has announced."""
+        try:
+            return msgspec.convert(member.announced[self._name], self._type)
+        except (KeyError, msgspec.ValidationError):
+            return self._default
 
 
 class EventKind(enum.StrEnum):
@@ -104,15 +126,6 @@ class View(msgspec.Struct):
 
     def _remove(self, id_: str) -> Event:
         return Event(EventKind.LEFT, self.members.pop(id_))
-
-    def serving(self) -> Mapping[str, tuple[Member, ...]]:
-        """Return, by service, the members that take calls to it, ordered by id."""
-        found: dict[str, list[Member]] = {}
-        for _, member in sorted(self.members.items()):
-            if member.state is MemberState.SERVING and member.address:
-                for service in member.services:
-                    found.setdefault(service, []).append(member)
-        return {service: tuple(members) for service, members in found.items()}
 
 
 def members_of(runtime: Runtime) -> list[Member]:

@@ -1,4 +1,4 @@
-"""The one hook that sees every operation: each call, commit, lock and scheduled run.
+"""The one hook that sees every operation: each step, commit, lock and scheduled run.
 
 An operation is seen from outside: what kind it is, its name, who asked for it, until when, how it ended and
 how long it took. Metrics and the simulator's recorder get it as an `Observer`.
@@ -6,51 +6,35 @@ Nothing is built for a kind of operation without observers. Permissions are chec
 
     with operations.begin("acquire", "stock", spec) as operation:
         operation.result = await acquire(spec)
+
+These are the kinds of the core. A block may add its own.
+
+    read         One entry of a map is read. The subject is its key.
+    scan         Entries are read in order. The subject is prefix and limit, and each `Item` is progress.
+    commit       One commit to the maps. The subject is the `Commit`.
+    transaction  A transactional function runs until it has committed. Each `Transaction` is progress.
+    acquire      A wait for a lock, election or semaphore. The subject is the `QueueSpec`, the result a lease.
+    run          A scheduled function runs for one tick. The subject is the `Schedule` and the `Tick`.
+    lead         The function of a leader runs. The subject is the lease.
+    play         The body of a workflow or task runs until it ends or waits. The result is what it raised.
+    step         One attempt at a step or a task. The subject is the function.
+    undo         One attempt to undo a step. The subject is the function.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from types import TracebackType
-from typing import Any, Literal, Protocol, Self, TypeAlias, TypeVar, get_args
+from typing import Any, Literal, Self, TypeVar
 
 from ..errors import CoterieError, Outcome, outcome_of
 from ..ports.context import CURRENT, Call
-from coterie.services.resilience.events import PolicyEvent
-from coterie.access.rules import Action
+from .authorization import Authorize, Authorizer, default_authorizer
 
-__all__ = ["KINDS", "Authorize", "Kind", "Observer", "Operation", "Operations"]
+__all__ = ["Observer", "Operation", "Operations"]
 
 _log = logging.getLogger("coterie.operations")
-
-Kind: TypeAlias = Literal[
-    "call",  # a call to a service, as its caller sees it; subject: the `MethodSpec`
-    "serve",  # the same call, as the node that answers it sees it; subject: the `MethodSpec`
-    "execute",  # the body of an idempotent method runs, which a repeated call skips; subject: the key
-    "read",  # one entry of a map is read; subject: its key
-    "scan",  # entries of a map are read in order; subject: prefix and limit; progress: each `Item`
-    "commit",  # one commit to the maps; subject: the `Commit`
-    "get",  # a key of an eventual or causal map is read, including any wait; subject: the stored key
-    "update",  # such a key is changed; subject: the stored key
-    "transaction",  # a transactional function until it has committed; progress: each `Transaction` to commit
-    "acquire",  # waiting for a lock, an election or a semaphore; subject: the `QueueSpec`; result: the lease
-    "take",  # units of a shared rate limit; subject: limit, key, units; result: false if the Store was away
-    "run",  # a scheduled function runs for one tick; subject: the `Schedule` and the `Tick`
-    "lead",  # the function of a leader runs; subject: the lease
-    "play",  # the body of a workflow or a task runs, until it ends or rests; result: what it has raised
-    "step",  # one attempt at a step of a workflow, or at a task; subject: the function
-    "undo",  # one attempt to undo a step; subject: the function
-    "publish",  # events are published outside a transaction; subject: the `Publication`
-    "stamp",  # an event gets the context of its publisher's causal session; result: the `Record`
-    "inherit",  # a handler's causal session begins with the contexts of its events; subject: the events
-    "handle",  # a handler runs, until its transaction has committed if it has one; subject: the `Delivery`
-    "fire",  # a view closes windows, or makes a call that had to wait
-    "message",  # an actor handles a call, a reminder or a timer, until it is saved; subject: the `Turn`
-    "divert",  # events go to the outbox after all, behind others of their keys; subject: the records
-    "dead_letter",  # a group gives an event up; subject: the `Delivery`
-]
-KINDS: frozenset[Kind] = frozenset(get_args(Kind))
 
 
 class Operation:
@@ -72,17 +56,17 @@ class Operation:
 
     def __init__(
         self,
-        kind: Kind,
+        kind: str,
         name: str,
         subject: Any,
         observers: tuple[Observer, ...],
         time: Callable[[], float],
     ) -> None:
-        self.kind: Kind = kind
+        self.kind: str = kind
         self.name: str = name
-        """What it is about: `Shop.buy`, the name of a map or a lock."""
+        """What it is about: the name of a step, a map or a lock."""
         self.subject: Any = subject
-        """What it is about in detail; `Kind` says what that is."""
+        """What it is about in detail. That depends on its kind."""
         self.call: Call | None = CURRENT.get(None)
         """Who asked for it, on which node, and until when."""
         self.began_s: float = time()
@@ -162,80 +146,65 @@ class Observer:
     else an observer raises is logged, and the operation continues.
     """
 
-    kinds: frozenset[Kind] = KINDS
-    attempts: bool = False
-    """Whether `event` is told of each attempt of a call too, which makes calls cost a little more."""
+    kinds: frozenset[str] | None = None
+    """None stands for all kinds."""
 
     def began(self, operation: Operation) -> None:
         """An operation begins."""
 
     def progress(self, operation: Operation, detail: Any) -> None:
-        """A part of it is done; `Kind` says what `detail` is."""
+        """A part of it is done. What `detail` is depends on the kind."""
 
     def ended(self, operation: Operation) -> None:
         """It has ended: `outcome`, `error`, `result` and `duration_s` are known."""
-
-    def event(self, event: PolicyEvent) -> None:
-        """A policy did something on behalf of a call: a retry, a fallback, a breaker that opens."""
 
 
 ObserverT = TypeVar("ObserverT", bound=Observer)
 
 
-class Authorize(Protocol):
-    """Raises `PermissionDenied` if a rule forbids an action in `call`, by default the current one."""
+class _ByKind(dict[str, tuple[Observer, ...]]):
+    """The observers of each kind of operation."""
 
-    def __call__(
-        self,
-        action: Action,
-        target: str,
-        key: str = "",
-        arguments: Callable[[], Mapping[str, Any]] = dict,
-        call: Call | None = None,
-        /,
-    ) -> None: ...
+    def __init__(self, observers: Iterable[Observer]) -> None:
+        super().__init__()
+        self.observers = tuple(observers)
 
-
-def _allow_all(*_: object) -> None: ...
+    def __missing__(self, kind: str) -> tuple[Observer, ...]:
+        found = self[kind] = tuple(
+            each for each in self.observers if each.kinds is None or kind in each.kinds
+        )
+        return found
 
 
 class Operations:
     """Tells the observers of one node what happens on it. `time` is the node's monotonic clock."""
 
-    def __init__(self, observers: Iterable[Observer] = (), time: Callable[[], float] = lambda: 0.0) -> None:
-        self._observers: tuple[Observer, ...] = ()
-        self._by_kind: dict[Kind, tuple[Observer, ...]] = dict.fromkeys(KINDS, ())
+    def __init__(
+        self,
+        observers: Iterable[Observer] = (),
+        time: Callable[[], float] = lambda: 0.0,
+        authorizer: Authorizer | None = None,
+    ) -> None:
+        authorizer = authorizer or default_authorizer()
+        self.authorize: Authorize = authorizer.enforce
+        self.is_restricted: bool = authorizer.is_restrictive
+        """Whether `authorize` can deny anything. Hot paths skip it otherwise."""
+        self._by_kind = _ByKind(observers)
         self._time = time
-        self.authorize: Authorize = _allow_all
-        """`Permissions.authorize`, if the app has rules."""
-        self.has_rules: bool = False
-        """Hot paths skip `authorize` without rules."""
-        self.attempts: bool = False
-        """Whether anybody wants to know of each attempt of a call."""
-        for observer in observers:
-            self.observe(observer)
 
     def observe(self, observer: ObserverT) -> ObserverT:
-        """Tell `observer` from now on. Calls and maps look for observers only when a node opens them."""
-        self._observers += (observer,)
-        for kind in observer.kinds:
-            self._by_kind[kind] += (observer,)
-        self.attempts = self.attempts or observer.attempts
+        """Tell `observer` from now on. Maps look for observers only when a node opens them."""
+        self._by_kind = _ByKind((*self._by_kind.observers, observer))
         return observer
 
-    def observed(self, kind: Kind) -> bool:
+    def observed(self, kind: str) -> bool:
         """Return whether anybody observes operations of this kind."""
         return bool(self._by_kind[kind])
 
-    def begin(self, kind: Kind, name: str, subject: Any = None) -> Operation:
+    def begin(self, kind: str, name: str, subject: Any = None) -> Operation:
         """Return the operation that now begins, to be used with `with`."""
         observers = self._by_kind[kind]
         return Operation(kind, name, subject, observers, self._time) if observers else _UNOBSERVED
-
-    def event(self, event: PolicyEvent) -> None:
-        """Tell the observers what a policy did."""
-        for observer in self._observers:
-            _tell(observer.event, event)
 
 
 def _tell(method: Callable[..., None], *arguments: Any) -> None:

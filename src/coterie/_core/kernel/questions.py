@@ -1,4 +1,4 @@
-"""Questions that nodes ask each other on their own behalf, on the same wire as the calls of the program."""
+"""Questions that nodes ask each other on their own behalf."""
 
 from __future__ import annotations
 
@@ -49,10 +49,10 @@ class Question(Generic[Q, A]):
     def __init__(self, name: str) -> None:
         self.name = name
         self.target: str = f"_node.{name}"
-        """Its name on the wire, and for permissions. No service is called `_node`."""
+        """Its name on the wire, and for permissions."""
 
     def about(self, subject: str) -> Question[Q, A]:
-        """Return a question with the same types that each topic, say, answers by itself."""
+        """Return a question with the same types that each declaration answers by itself."""
         question = Question[Q, A](f"{self.name} {subject}")
         question.__orig_class__ = self.__orig_class__
         return question

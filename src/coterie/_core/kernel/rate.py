@@ -12,7 +12,7 @@ import msgspec
 
 from ..ports.ranges import DAY_S, Range, check_fields
 
-__all__ = ["Gcra", "Rate", "grant"]
+__all__ = ["Rate", "grant"]
 
 
 class Rate(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,30 +50,3 @@ def grant(rate: Rate, due: float, now: float, *, least: int, most: int) -> tuple
     if units < least:
         return 0, due, max(ahead_s + least * rate.interval_s - tolerance_s, 1e-6)
     return units, max(due, now) + units * rate.interval_s, 0.0
-
-
-class Gcra:
-    """The generic cell rate algorithm: it knows when the next units can be had."""
-
-    __slots__ = ("_due", "_interval_s", "_tolerance_s")
-
-    def __init__(self, rate: Rate) -> None:
-        self._interval_s = rate.interval_s
-        self._tolerance_s = rate.interval_s * rate.burst
-        self._due = 0.0
-
-    def wait_s(self, now: float, units: float = 1.0) -> float:
-        """Take `units` and return 0, or take nothing and return in how many seconds they can be had.
-
-        More units than the burst can never be had: infinity.
-        """
-        cost = units * self._interval_s
-        if cost > self._tolerance_s * (1 + 1e-9):
-            return float("inf")
-        due = max(self._due, now) + cost
-        # Sums of floats are not exact, so a billionth of the burst does not count.
-        over = due - now - self._tolerance_s * (1 + 1e-9)
-        if over > 0:
-            return over
-        self._due = due
-        return 0.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import cached_property, partial
 from typing import Any, ClassVar, TypeVar
@@ -17,24 +17,20 @@ from ..ports import Clock, Engine, Entropy, Log, Store, Wire
 from ..ports.background import Background
 from ..ports.bindings import Bindings
 from ..ports.context import Call
-from ..ports.external import ExternalTopic
-from ..ports.participant import Participant
-from ..ports.queue import Queue
 from ..ports.rows import Rows
 from ..ports.store import Entry
 from ..ports.threads import SPARE_THREADS, ProgramThreads, separate_threads
 from ..ports.tls import Credentials
 from ..ports.usage import Usage
-from ..ports.wire import Links
 from .channels import Channels
 from .declarations import Declarations
 from .executions import Supervisor, follow_branches
 from .operations import Observer, Operations
 from .requirement import Requirement
-from coterie.replicated.merged.session import Sessions
 from .settings.config import NodeConfig
 from .synchronous import Presence, follow_threads
 from .telemetry import Family, Key, Reading
+from .telemetry.audit import AuditLogger
 from .telemetry.failures import Failures
 
 __all__ = ["Block", "Ports", "Runtime"]
@@ -60,14 +56,8 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     """Only if the node has started without its engine: is set once the engine is open."""
     credentials: Credentials | None = None
     """What the wire uses for mutual TLS, if anything."""
-    links: Links | None = None
-    """The wire between edges and the centre, if this is either."""
     rows: Rows | None = None
-    """Where large maps are, if not in the Store."""
-    databases: Mapping[str, Participant] = {}
-    """The app's other databases, by name."""
-    external: Mapping[str, ExternalTopic | Queue] = {}
-    """The topics and queues that belong to other programs, by the name of their declaration."""
+    """An engine of rows that a test gives to the blocks, in place of one that they open by its URL."""
 
 
 class Runtime:
@@ -81,16 +71,12 @@ class Runtime:
     """Where other nodes reach this one, once it listens."""
     http_address: str = ""
     """The base URL of its HTTP gateway, or empty."""
-    grpc_address: str = ""
-    """Where its gateway takes gRPC, as `host:port`, or empty."""
-    services: tuple[str, ...] = ()
-    """The names of the services that it answers."""
     workflows: tuple[str, ...] = ()
     """The names of the workflows that it runs, with their versions."""
-    subscriptions: tuple[str, ...] = ()
-    """The groups, with their topics, whose events it handles: `shipping/orders`."""
-    copies: tuple[str, ...] = ()
-    """The logs of eventual and causal maps of which it keeps a copy."""
+    units: tuple[str, ...] = ()
+    """What becomes `Member.units`."""
+    failure: CoterieError | None = None
+    """Why the node has shut itself down. A server in which it is mounted keeps running."""
     left_behind: CoterieError | None = None
     """What it could not hand over when it stopped. `coterie run` then exits with this error."""
 
@@ -120,8 +106,12 @@ class Runtime:
         self.name: str = name or f"{socket.gethostname()[:59]}-{self.id[-4:].lower()}"
         self.lease_s: float = config.lease_s or ports.store.guarantees.lease_s
         """How long a silent node keeps what it holds. The engine's own default outlives a failover."""
-        self.schemas: dict[str, int] = {}
-        """A fingerprint of the type of each topic."""
+        self.addresses: dict[str, str] = {}
+        """What becomes `Member.addresses`."""
+        self.announced: dict[str, Any] = {}
+        """What becomes `Member.announced`."""
+        self.versions: dict[str, int] = {}
+        """What becomes `Member.versions`. A key names the part in a finding of the doctor."""
         self.fail = fail
         self.threads: ProgramThreads = ProgramThreads(config.threads + SPARE_THREADS)
         """What runs the program's plain functions."""
@@ -131,23 +121,24 @@ class Runtime:
         """What handles find on this node."""
         self.call: Call = Call(self.name, self.bindings)
         """The root call: handles work in code for which it is the current one."""
-        self.sessions: Sessions | None = None
-        """Starts causal sessions, if the app has any."""
-        if "sessions" in app.features and not config.edge:
-            self.sessions = self.bindings[Sessions] = Sessions(app.name)
-            self.call.session = self.sessions.start()
-        self.operations: Operations = Operations((*observers, *app.observers), ports.clock.monotonic)
+        self.operations: Operations = Operations(observers, ports.clock.monotonic, app.authorizer)
+        self.audit: AuditLogger = AuditLogger(ports.clock.monotonic)
+        self.bindings[AuditLogger] = self.audit
         self.failures: Failures = Failures(ports.clock.monotonic)
         self.bindings[Operations] = self.operations
         self.bindings[Supervisor] = Supervisor(ports.store, ports.clock, ports.entropy)
-        self.answers: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
+        self.answers: dict[str, Callable[[bytes], Coroutine[Any, Any, bytes]]] = {}
         """How this node answers each `Question`, by its target."""
         self.channels: Channels = Channels(ports.wire)
         self._stack = AsyncExitStack()
         self._stack.push_async_callback(self.channels.close)
+        self._stack.callback(self.audit.flush)
         self._deferred: list[Callable[[], Awaitable[object]]] = []
         self._background = Background(ports.entropy.random)
         self.blocks: tuple[Block, ...] = ()
+        blocks = tuple(blocks)
+        self.works_offline: bool = any(block.works_offline for block in blocks)
+        """Whether the node is of use while its engine is unreachable."""
         for block in blocks:  # A block may look for those before it.
             self.blocks += (block(self),)
 
@@ -257,6 +248,7 @@ class Runtime:
 
     def collect(self) -> Iterable[Family]:
         """Return the metrics of all blocks."""
+        yield self.audit.denials.family()
         for block in self.blocks:
             yield from block.collect()
 
@@ -264,8 +256,8 @@ class Runtime:
 class Block:
     """What one block does on a node, or in a connection, which only calls.
 
-    `coterie._core.node.blocks` lists the blocks of an app. Each node makes one instance of each, and
-    calls the methods below in the order of that list; a block overrides those that it needs.
+    Each node makes one instance of each block, and calls the methods below on all of them by their `order`.
+    A block overrides those that it needs. Blocks outside the core are subclasses of `Extension`.
 
         open -> [ prepare -> run -> retire -> drain -> ] leave -> close        [ ]: only on nodes
 
@@ -274,6 +266,11 @@ class Block:
 
     name: ClassVar[str]
     """The block's name in `coterie status`."""
+    order: ClassVar[int] = 50
+    """Blocks with a lower number start earlier and stop later. Membership has 10, maps, locks and schedules
+    20, the port for other nodes 35, tasks 40, and own tables 60."""
+    works_offline: ClassVar[bool] = False
+    """Whether a node with this block stays ready for traffic while it cannot reach the engine."""
     serves_without_a_node: ClassVar[bool] = False
     """Whether the methods in brackets are also called in a process that answers HTTP but is not a member."""
 
@@ -315,6 +312,11 @@ class Block:
         """Stop without a word to anyone, as a crash would. Idempotent; also after `open` has failed."""
 
     @property
+    def calls(self) -> int:
+        """How many calls the block has answered, or is answering."""
+        return 0
+
+    @property
     def pending(self) -> int:
         """How many calls the block is answering."""
         return 0
@@ -338,6 +340,10 @@ class Block:
     def status(self) -> Mapping[str, Any]:
         """Return what `coterie status` shows of the block: plain values by name."""
         return {}
+
+    async def unfinished(self) -> Iterable[str]:
+        """Return a few words on each piece of work that is under way or due. Tests wait until there is none."""
+        return ()
 
 
 async def _within(timeout_s: float, work: Awaitable[object]) -> None:

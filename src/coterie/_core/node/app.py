@@ -5,63 +5,46 @@ from __future__ import annotations
 from contextlib import AbstractAsyncContextManager
 from typing import cast
 
-from coterie.services.resilience.declarations import LimitDeclarations
-from coterie.services.declarations import ServiceDeclarations
-from coterie.events.declarations import TopicDeclarations
 from ..kernel import NodeConfig
-from ..kernel.operations import Authorize
 from ..kernel.synchronous import BlockingApp, forms
-from coterie.ledger.declarations import LedgerDeclarations
-from coterie.access.permissions import Permissions
 from ..state.coordination.declarations import CoordinationDeclarations
 from ..state.declarations import StateDeclarations
-from coterie.actors.declarations import ActorDeclarations
 from ..work.schedules.declarations import ScheduleDeclarations
 from ..work.tables.declarations import TablesDeclarations
 from ..work.workflows.declarations import WorkflowDeclarations
 from .connection import Connection, connect
+from .extensions import Extensible
 from .lifespans import LifespanDeclarations
 from .mount import MountedNode, asgi
-from coterie.testing.declarations import TrialDeclarations
 
 __all__ = ["App"]
 
 
 class App(
-    ActorDeclarations,
     WorkflowDeclarations,
-    ServiceDeclarations,
     StateDeclarations,
-    LedgerDeclarations,
     CoordinationDeclarations,
     ScheduleDeclarations,
-    LimitDeclarations,
-    TopicDeclarations,
     TablesDeclarations,
     LifespanDeclarations,
-    TrialDeclarations,
+    Extensible,
 ):
     """One program: what it declares, without a trace of where it runs.
 
     The declarations are handles. They work in any code that runs on a node of this app, or inside
-    `async with app.connect():`. `policy` is the default policy of all clients. `limit` is how many calls one
-    node answers at once, and `queue` says how further ones wait, for each service without its own limit.
-    `payload_codec` transforms the data that the app stores, usually to encrypt it: see `PayloadCodec`.
+    `async with app.connect():`. `payload_codec` transforms the data that the app stores, usually to encrypt it: see `PayloadCodec`.
     """
 
     @property
     def sync(self) -> forms.BlockingApp:
         """The app for code that is not `async`: `with app.sync.lock("stock"):`.
 
-        `app.sync(function)` makes any `async def` block, and keeps its types: use it for the methods of
-        clients and actors. `with app.sync.connect(url):` chooses an engine.
+        `app.sync(function)` makes any `async def` block, and keeps its types.
+        `with app.sync.connect(url):` chooses an engine.
 
-        Within `with app.sync:`, a thread can use `acting_as`, `idempotency_key` and `deadline`.
+        Within `with app.sync:`, a thread can use `acting_as` and `deadline`.
         """
         return cast("forms.BlockingApp", BlockingApp(self, self.presence))
-
-    def authorizer(self) -> Authorize:
-        return Permissions(self).authorize
 
     def connect(
         self, engine: str | None = None, *, config: NodeConfig | None = None
@@ -78,6 +61,6 @@ class App(
         Mount it in FastAPI or Starlette, or run it with any ASGI server.
 
         `member=False` is for AWS Lambda and the like, which freeze a process between requests. It then serves
-        the app's services, but holds no run, partition, actor or leadership. That is left to other nodes.
+        HTTP, but holds no run or leadership. That is left to other nodes.
         """
         return asgi(self, config=config, member=member)

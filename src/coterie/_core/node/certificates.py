@@ -26,13 +26,14 @@ _ROOT_WARNING_S = 180 * 86400.0
 class CertificateBlock(TlsBlock):
     """Reloads the certificate when its files change, and warns before an expiry."""
 
+    order = 0
     credentials: FileCredentials
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self._time = runtime.ports.clock.time
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=5.0)
-        self._replicates = runtime.node and "replication" in runtime.app.features
+        self._works_offline = runtime.node and runtime.works_offline
         self._failures: dict[str, str] = {}
 
     async def open(self) -> None:
@@ -50,8 +51,8 @@ class CertificateBlock(TlsBlock):
     async def _check_files(self) -> None:
         with self._reported("reloading"):
             self.credentials.reload()
-        if self._replicates:
-            with self._reported("replication"):
+        if self._works_offline:
+            with self._reported("expiry"):
                 if why := self.credentials.out_of_date(self.credentials.contexts().certificate):
                     raise PermissionDenied(f"{why}; this node works alone until it has a new one")
 
@@ -89,7 +90,7 @@ class CertificateBlock(TlsBlock):
             yield f"the newest root expires at {utc(root.not_after)}"
 
     def not_ready(self) -> Iterable[str]:
-        offline = self._replicates and not self.runtime.block(MembershipBlock).membership.joined
+        offline = self._works_offline and not self.runtime.block(MembershipBlock).membership.joined
         return self._problems(offline=offline)
 
     def _problems(self, *, offline: bool) -> Iterator[str]:

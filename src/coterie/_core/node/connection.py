@@ -15,12 +15,13 @@ from msgspec.structs import replace
 from ..errors import NotRunning
 from ..gateway.admin.facts import NodeStatus
 from ..gateway.admin.nodes import node_statuses
-from ..kernel import Block, Declarations, NodeConfig, Observer, Ports, Runtime
+from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
 from ..ports.context import CURRENT
 from ..ports.store import Commit, Put, Store
 from ..ports.system import SystemClock, SystemEntropy
 from .contacts import find_members
 from .engines import open_credentials, open_engine, open_wire
+from .extensions import Extensible
 from .opening import open_runtime
 from .settings import resolve
 
@@ -40,7 +41,7 @@ class Connection:
 
 @asynccontextmanager
 async def connect(
-    app: Declarations,
+    app: Extensible,
     *,
     engine: str | None = None,
     config: NodeConfig | None = None,
@@ -55,7 +56,7 @@ async def connect(
     is a deadline for all that is done inside. `blocks` and `observers` are as for `Node`.
     """
     if config is None:
-        config, _ = resolve({"engine": engine}, os.environ)
+        config, _ = resolve({"engine": engine}, os.environ, extensions=app.extensions)
     elif engine is not None:
         config = dataclasses.replace(config, engine=engine)
     if app.presence.tested and ports is None and _is_configured(app, config):
@@ -78,9 +79,7 @@ async def connect(
 
 
 @asynccontextmanager
-async def connect_without_engine(
-    app: Declarations, config: NodeConfig, via: str
-) -> AsyncIterator[Connection]:
+async def connect_without_engine(app: Extensible, config: NodeConfig, via: str) -> AsyncIterator[Connection]:
     """Connect only to ask the nodes questions. `app` must declare nothing: its Store holds just the members.
 
     They are those that the node at `via` knows; see `find_members`. Raises `Unavailable` if none answers.
@@ -106,9 +105,13 @@ async def connect_without_engine(
             engines=(),
             credentials=credentials,
         )
-        yield await stack.enter_async_context(connect(app, config=config, ports=ports))
+        yield await stack.enter_async_context(
+            connect(app, config=dataclasses.replace(config, extensions=()), ports=ports)
+        )
 
 
-def _is_configured(app: Declarations, config: NodeConfig) -> bool:
+def _is_configured(app: Extensible, config: NodeConfig) -> bool:
     """Return whether `config` leads to the engine that `coterie run` would use here."""
-    return config.engine_url(app.name) == resolve({}, os.environ)[0].engine_url(app.name)
+    return config.engine_url(app.name) == resolve({}, os.environ, extensions=app.extensions)[0].engine_url(
+        app.name
+    )

@@ -40,7 +40,7 @@ def tell_members(runtime: Runtime) -> None:
 def leave_contacts(runtime: Runtime) -> None:
     """Write down the addresses of this node and of some others, if the data directory can be written."""
     app, config = runtime.app.name, runtime.config
-    is_alone = config.edge or runtime.ports.store.guarantees.scope is Scope.PROCESS
+    is_alone = runtime.ports.store.guarantees.scope is Scope.PROCESS
     if is_alone or getattr(asyncio.get_running_loop(), "virtual_time", False):
         return
     newest = sorted(members_of(runtime), key=lambda each: -each.started)[:_MAX_CONTACTS]

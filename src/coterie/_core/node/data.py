@@ -17,15 +17,19 @@ from typing import NamedTuple
 import msgspec
 
 from ..errors import AlreadyExists, Conflict, NotFound, Unsupported
+from ..gateway.extension import Opened
 from ..kernel import NodeConfig, Retention
 from ..kernel.commits import erase, fitting, piece_bytes
+from ..kernel.runtime import Block
 from ..kernel.versions import check_format
 from ..ports import Log, Store, mask_url
 from ..ports.log import Record, Stored
 from ..ports.store import Commit, Put
 from ..ports.system import SystemClock, SystemEntropy
+from ..work.workflows.block import WorkflowBlock
 from .blocks import blocks_of
-from .engines import Opened, open_engines, open_served
+from .engines import open_engines, open_served
+from .extensions import Extensible
 from .moved import Ends, Move, read_move, stays_behind, write_move
 from .moved_log import MovedLog, copied
 
@@ -57,13 +61,13 @@ class _Item(NamedTuple):
 class _Data:
     """The data of one app in the engines that a configuration names."""
 
-    def __init__(self, app: str, config: NodeConfig, opened: Opened) -> None:
-        self.app = app
+    def __init__(self, app: Extensible, config: NodeConfig, opened: Opened) -> None:
+        self.app = app.name
         self.store: Store = opened.store
         self.log: Log | None = opened.log
-        self.name: str = mask_url(config.store or config.engine_url(app))
+        self.name: str = mask_url(config.store or config.engine_url(app.name))
         self._config = config
-        self._blocks = tuple(blocks_of(None))
+        self._blocks: tuple[type[Block], ...] = (*blocks_of(app), WorkflowBlock)
 
     async def entries(self) -> AsyncIterator[_Item]:
         """Yield the entries in the order of their keys."""
@@ -114,7 +118,7 @@ async def _records(log: Log, topic: str, partition: int) -> AsyncIterator[Stored
 
 
 async def copy_data(
-    app: str,
+    app: Extensible,
     config: NodeConfig,
     to: str,
     *,
@@ -135,8 +139,8 @@ async def copy_data(
     clock, entropy = SystemClock(), SystemEntropy()
     new = replace(config, engine=to, store="", events=events_to or config.events)
     async with AsyncExitStack() as stack:
-        source = _Data(app, config, await open_served(app, config, stack, clock=clock, entropy=entropy))
-        target = _Data(app, new, await open_engines(app, new, stack, clock=clock, entropy=entropy))
+        source = _Data(app, config, await open_served(app.name, config, stack, clock=clock, entropy=entropy))
+        target = _Data(app, new, await open_engines(app.name, new, stack, clock=clock, entropy=entropy))
         await source.check_stopped()
         await target.check_stopped()
         topics = None if await _share_a_log(source, target) else await source.topics()
@@ -144,7 +148,7 @@ async def copy_data(
         amount = Copied()
         await _copy_entries(source, target.store, amount, progress)
         if topics is None:  # The events stay, and so does the record of how earlier moves have shifted them.
-            ends = move.ends if (move := await read_move(source.store, app)) else {}
+            ends = move.ends if (move := await read_move(source.store, app.name)) else {}
         else:
             ends = await _copy_topics(source, target, topics, amount, progress)
         target.log = target.log and MovedLog(target.log, ends)
@@ -155,7 +159,7 @@ async def copy_data(
             )
         await source.check_stopped()
         last_version = await source.store.commit(Commit())
-        await write_move(target.store, app, Move(last_version, done=True, ends=ends))
+        await write_move(target.store, app.name, Move(last_version, done=True, ends=ends))
         return amount
 
 

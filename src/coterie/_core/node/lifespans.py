@@ -43,7 +43,6 @@ class LifespanDeclarations(Declarations):
                 f"a lifespan must be a function that yields once, not {function!r}",
                 hint="open what you need, `yield`, and close it; without @contextmanager",
             )
-        self.features.add("lifespans")
         self.declare("lifespan", _Lifespan(f"{function.__module__}.{function.__qualname__}", opened))
         return function
 
@@ -62,6 +61,7 @@ class LifespanBlock(Block):
     """Holds what the lifespans of an app have opened."""
 
     name = "lifespans"
+    order = 5
     serves_without_a_node = True
 
     def __init__(self, runtime: Runtime) -> None:

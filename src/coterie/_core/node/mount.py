@@ -11,18 +11,16 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from coterie.services import ServiceDeclarations
-from ..kernel.outcomes import correct_outcome
 from ..errors import NotRunning
-from ..gateway import Gateway, GatewayConfig, create_asgi
+from ..gateway import Gateway, GatewayConfig
 from ..gateway.problems import PROBLEM_HEADERS, problem_of
 from ..gateway.request import ASGIApp, Receive, Scope, Send
-from ..gateway.sessions import resume_session
 from ..kernel import NodeConfig
-from coterie.replicated.merged.session import Sessions, check_claims
+from ..kernel.outcomes import correct_outcome
 from ..kernel.telemetry.log_output import configure
 from ..ports.context import CURRENT, Call
 from ..ports.threads import ProgramThreads
+from .extensions import Extensible
 from .node import Node
 from .settings import resolve
 
@@ -33,10 +31,10 @@ T = TypeVar("T")
 _LOOP_S = 30.0
 
 
-def asgi(app: ServiceDeclarations, *, config: NodeConfig | None = None, member: bool = True) -> MountedNode:
+def asgi(app: Extensible, *, config: NodeConfig | None = None, member: bool = True) -> MountedNode:
     """Return an ASGI app that runs a node of `app`, configured as `coterie run` would be."""
     if config is None:
-        config, _ = resolve({"http": "off"}, os.environ)
+        config, _ = resolve({"http": "off"}, os.environ, extensions=app.extensions)
     return MountedNode(app, config, member=member)
 
 
@@ -75,12 +73,12 @@ class MountedNode:
         node = app.asgi()
         api = FastAPI(lifespan=node.lifespan)
         api.add_middleware(node.middleware)
-        api.mount("/services", node)
+        api.mount("/coterie", node)
 
     In a test, within `async with Cluster(app)`, requests run on that cluster and no other node starts.
     """
 
-    def __init__(self, app: ServiceDeclarations, config: NodeConfig, *, member: bool = True) -> None:
+    def __init__(self, app: Extensible, config: NodeConfig, *, member: bool = True) -> None:
         self._app = app
         self._member = member
         self._config = config
@@ -139,10 +137,6 @@ class MountedNode:
             await send(message)
 
         try:
-            if (sessions := CURRENT.get().bindings.get(Sessions)) is not None:
-                session, send = resume_session(sessions, scope, send)
-                CURRENT.set(msgspec.structs.replace(CURRENT.get(), session=session))
-                await check_claims(CURRENT.get())
             await app(scope, receive, sending)
         except Exception as error:
             correct_outcome(error, self._app.errors, CURRENT.get())
@@ -178,8 +172,9 @@ class MountedNode:
             return self._gateway
 
     def _open_gateway(self, node: Node) -> Gateway:
-        config = GatewayConfig.from_table(self._config.gateway, token=self._config.http_token)
-        return create_asgi(node, config, clock=node.clock, runtime=node.runtime)
+        return node.open_gateway(
+            GatewayConfig.from_table(self._config.gateway, token=self._config.http_token)
+        )
 
     async def _begin(self) -> None:
         if self._surrounding() is not None:

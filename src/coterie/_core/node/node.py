@@ -3,29 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import replace
-from typing import Any, NoReturn
+from typing import NoReturn
 
-from coterie.services import Dispatcher, ErrorRegistry, MethodSpec, ServiceBlock, ServiceDeclarations, ServiceSpec
-from coterie.replicated.edge import Edge
-from coterie.replicated.edge.block import EdgeBlock
-from ..errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
+from ..errors import CoterieError, InvalidConfiguration
 from ..gateway import GatewayConfig, HttpServer
 from ..gateway.admin.facts import FACTS, NodeFacts
-from coterie.services.grpc import needs_extra
+from ..gateway.app import Gateway
+from ..gateway.extension import extensions_of
+from ..gateway.operators import ConsoleParts
 from ..gateway.server import Listener
 from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
-from coterie.replicated.merged.session import Session
 from ..kernel.settings.addresses import advertised_http
-from ..kernel.telemetry import Family
-from ..ports import Clock, Entropy, Scope
-from ..ports.context import CURRENT, Call, Metadata
+from ..ports import Clock, Scope
+from ..ports.context import CURRENT, Call
 from ..version import __version__
 from .contacts import leave_contacts, tell_members
+from .extensions import Extensible
 from .metrics import NodeMetrics
 from .opening import open_runtime
+from .settings import configured
 
 __all__ = ["Node"]
 
@@ -34,7 +32,7 @@ _SHUTDOWN_DELAY_S = 8.0
 
 
 class Node:
-    """One member: it hosts the app's services, and answers other nodes on the wire and people over HTTP.
+    """One member: it does the app's work, and answers other nodes on the wire and people over HTTP.
 
     Call `start`, then `drain` when it is to stop, then `close`. With `close` alone it leaves at once, and
     calls under way are cut off. `ports` are opened from `config` when they are not given; given ones
@@ -44,7 +42,7 @@ class Node:
 
     def __init__(
         self,
-        app: ServiceDeclarations,
+        app: Extensible,
         config: NodeConfig | None = None,
         *,
         ports: Ports | None = None,
@@ -54,13 +52,7 @@ class Node:
     ) -> None:
         self.app = app
         self._member = member
-        self.config: NodeConfig = config or NodeConfig()
-        if self.config.edge and self.config.listen == NodeConfig().listen:
-            # Only commands on the same machine call an edge, so a Unix socket will do, if its path fits.
-            path = f"{self.config.edge_directory(app.name)}/socket"
-            self.config = (
-                replace(self.config, listen=f"unix:{path}") if len(path.encode()) <= 100 else self.config
-            )
+        self.config: NodeConfig = configured(app, config or NodeConfig())
         self.runtime: Runtime
         """The blocks at work, from `start` on."""
         self.metrics: NodeMetrics
@@ -78,7 +70,7 @@ class Node:
         self._closing: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Open the engine, start the services, join the cluster and serve.
+        """Open the engine, start the blocks, join the cluster and serve.
 
         Raises `InvalidConfiguration`, `Unsupported`, `CorruptData` or `Unavailable`, each of which
         says what to do; whatever was opened is closed again.
@@ -122,22 +114,31 @@ class Node:
                 f"with member=False, each sandbox would have its own {guarantees.engine}, and lose its data",
                 hint="set COTERIE_ENGINE to an engine on a server",
             )
-        if self.config.edge_maps:
-            raise InvalidConfiguration("with member=False, edges cannot connect", hint="remove edge_maps")
+
+    def open_gateway(self, config: GatewayConfig, *, mounted: bool = True) -> Gateway:
+        """Return an ASGI app with the node's HTTP routes. A `mounted` one runs in somebody else's server."""
+        extensions = extensions_of(self.runtime)
+        pages = ConsoleParts(
+            tuple(module for each in extensions for module in each.commands),
+            tuple(each.console for each in extensions if each.console is not None),
+        )
+        gateway = Gateway(self.runtime, config, self.ready, self.metrics.collect, pages, mounted=mounted)
+        for extension in extensions:
+            gateway.add_routes(extension.routes(gateway))
+        return gateway
 
     async def _start_http(self) -> None:
         config = GatewayConfig.from_table(
             self.config.gateway, address=self.config.http, token=self.config.http_token
         )
-        self._http = HttpServer(self, config, clock=self.clock, runtime=self.runtime)
-        self.metrics.include(self._http.gateway, self._http)
+        gateway = self.open_gateway(config, mounted=False)
+        self._http = HttpServer(gateway, config)
+        self.metrics.include(gateway, self._http)
         address = await self._listen(self._http)
         self.runtime.http_address = f"{'https' if config.certificate else 'http'}://{address}"
-        if self.config.grpc != "off":
-            with needs_extra():
-                from coterie.services.grpc.server import GrpcServer
-            server = GrpcServer(self.app.name, self._http.gateway, config, self.config.grpc)
-            self.runtime.grpc_address = await self._listen(server)
+        for extension in extensions_of(self.runtime):
+            for protocol, listener in extension.listeners(gateway).items():
+                self.runtime.addresses[protocol] = await self._listen(listener)
 
     async def _listen(self, listener: Listener) -> str:
         await listener.start()
@@ -189,6 +190,8 @@ class Node:
 
     def _fail(self, error: CoterieError) -> None:
         self._failure = error
+        if self._started:
+            self.runtime.failure = error
         self._closing = asyncio.create_task(self.close())
         self._closing.add_done_callback(lambda _: self._failed.set())
 
@@ -239,11 +242,6 @@ class Node:
         """The root call of the node, under which the handles work: `CURRENT.set(node.call)`."""
         return self.runtime.call
 
-    @property
-    def edge(self) -> Edge:
-        """The link of an edge node to its centre. Raises `LookupError` on other nodes."""
-        return self.runtime.block(EdgeBlock).edge
-
     def facts(self) -> NodeFacts:
         """Return the node's account of itself."""
         reasons = tuple(self.ready())
@@ -252,6 +250,8 @@ class Node:
             name=self.name,
             app=self.app.name,
             version=__version__,
+            calls=sum(block.calls for block in self.runtime.blocks),
+            pending=self.pending,
             uptime_s=round(self.metrics.uptime_s, 3),
             ready=not reasons,
             reasons=reasons,
@@ -259,65 +259,13 @@ class Node:
             blocks={name: dict(status) for name, status in self.runtime.status().items()},
         )
 
-    # What the HTTP gateway asks for; see `coterie._core.gateway.Backend`.
-
     @property
     def name(self) -> str:
         return self.runtime.name if self._started else self.config.name
 
     @property
-    def app_name(self) -> str:
-        return self.app.name
-
-    @property
-    def services(self) -> Mapping[str, ServiceSpec]:
-        return self.app.services
-
-    @property
-    def errors(self) -> ErrorRegistry:
-        return self.app.errors
-
-    @property
-    def entropy(self) -> Entropy:
-        return self.runtime.ports.entropy
-
-    @property
     def clock(self) -> Clock:
         return self.runtime.ports.clock
-
-    async def invoke(
-        self,
-        method: MethodSpec,
-        arguments: Any,
-        *,
-        timeout_s: float,
-        metadata: Metadata | None,
-        session: Session | None = None,
-    ) -> Any:
-        return await self._dispatcher.invoke(
-            method, arguments, timeout_s=timeout_s, metadata=metadata, session=session
-        )
-
-    def stream(
-        self,
-        method: MethodSpec,
-        arguments: Any,
-        *,
-        timeout_s: float,
-        metadata: Metadata | None,
-        session: Session | None = None,
-    ) -> AsyncIterator[Any]:
-        return self._dispatcher.stream(
-            method, arguments, timeout_s=timeout_s, metadata=metadata, session=session
-        )
-
-    @property
-    def _dispatcher(self) -> Dispatcher:
-        if self._failure is not None:  # The server that a node is mounted in keeps running.
-            raise Unavailable(self._failure.message, outcome=Outcome.NOT_APPLIED)
-        dispatcher = self.runtime.block(ServiceBlock).dispatcher
-        assert dispatcher is not None  # noqa: S101 - the gateway starts after it
-        return dispatcher
 
     def ready(self) -> Sequence[str]:
         """Return why the node should get no traffic now: empty when it is ready."""
@@ -326,7 +274,3 @@ class Node:
         if self._draining or self._closed:
             return ["the node is draining"]
         return self.runtime.not_ready()
-
-    def collect(self, gateway: Iterable[Family] = ()) -> Iterable[Family]:
-        """Return the node's metrics, and with them those of the `gateway` that asks."""
-        return self.metrics.collect(gateway)

@@ -8,31 +8,23 @@ from functools import partial
 
 import msgspec
 
-from ..engines.tcp.links import TcpLinks
 from ..errors import CoterieError
-from ..kernel import Block, Declarations, NodeConfig, Observer, Ports, Runtime
+from ..gateway.extension import Opened, OpenEngines
+from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
 from ..kernel.synchronous import Presence
 from ..ports import Clock, Entropy
 from ..ports.system import SystemClock, SystemEntropy
 from .blocks import blocks_of_process
-from .engines import (
-    Opened,
-    check_guarantees,
-    open_credentials,
-    open_databases,
-    open_rows,
-    open_served,
-    open_topics,
-    open_wire,
-)
-from coterie.replicated.merged.offline import OfflineStart
+from .engines import check_guarantees, open_credentials, open_served, open_wire
+from .extensions import Extensible
+from .settings import configured
 
 __all__ = ["open_runtime"]
 
 
 @asynccontextmanager
 async def open_runtime(
-    app: Declarations,
+    app: Extensible,
     config: NodeConfig,
     ports: Ports | None,
     blocks: Iterable[type[Block]],
@@ -53,21 +45,11 @@ async def open_runtime(
         raise Presence.barred()
     if ports is None:
         app.presence.check_engine()
+    config = configured(app, config)
     async with AsyncExitStack() as stack:
         ports = await _open_ports(app, config, ports, stack, node=node)
         blocks = tuple(blocks_of_process(app, config, ports, blocks, node=node, serves=node or serves))
         check_guarantees(app, ports.store, blocks)
-        databases = open_databases(app, node=node or serves, entropy=ports.entropy)
-        for participant in databases.values():
-            stack.push_async_callback(participant.close)
-        external = open_topics(app, entropy=ports.entropy)
-        for topic in external.values():
-            stack.push_async_callback(topic.close)
-        rows, links = ports.rows, TcpLinks(ports.entropy) if config.edge or config.edge_maps else None
-        if config.rows and "large maps" in app.features:
-            rows = open_rows(config.rows)
-            stack.push_async_callback(rows.close)
-        ports = msgspec.structs.replace(ports, databases=databases, external=external, rows=rows, links=links)
         runtime = Runtime(
             app,
             config,
@@ -86,9 +68,8 @@ async def open_runtime(
 
 
 async def _open_ports(
-    app: Declarations, config: NodeConfig, given: Ports | None, stack: AsyncExitStack, *, node: bool
+    app: Extensible, config: NodeConfig, given: Ports | None, stack: AsyncExitStack, *, node: bool
 ) -> Ports:
-    has_replica = node and not config.edge and "replication" in app.features
     if given is None:
         clock: Clock = SystemClock()
         entropy: Entropy = SystemEntropy()
@@ -104,8 +85,7 @@ async def _open_ports(
             return Opened(given.store, given.log, given.engines)
         return await open_served(app.name, config, stack, clock=clock, entropy=entropy)
 
-    if not has_replica:
-        return build(**(await connect(stack))._asdict())
-    start = OfflineStart(app, config, entropy, connect)
-    stack.push_async_callback(start.close)
-    return build(**(await start.open())._asdict(), connected=None if start.opened else start.connected)
+    opening: OpenEngines = connect
+    for extension in app.extensions if node else ():
+        opening = extension.opening(app, config, entropy, opening)
+    return build(**(await opening(stack))._asdict())

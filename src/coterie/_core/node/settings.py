@@ -7,28 +7,30 @@ prints the outcome.
 from __future__ import annotations
 
 import codecs
+import dataclasses
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, get_type_hints
 
 import msgspec
 
 from ..errors import InvalidConfiguration
+from ..gateway.extension import Extension
 from ..kernel.secrets import read_secret
-from ..kernel.settings.config import CONFIG_FILE, OPTIONS, NodeConfig, Option, check_lines
+from ..kernel.settings.config import (
+    CONFIG_FILE,
+    OPTIONS,
+    NodeConfig,
+    Option,
+    Settings,
+    check_lines,
+    options_of,
+)
 from ..ports.ranges import check_known
+from .extensions import Extensible
 
-__all__ = ["KEYS", "Setting", "read_file", "resolve"]
-
-KEYS = {key: option.table for option in OPTIONS.values() for key in (option.name, option.file_key) if key}
-"""What may be set in the file, with its table, and in capitals after `COTERIE_` in the environment."""
-
-_PLACES = {**KEYS, "program": ""}
-"""The file may also name the program, which is no setting of a node."""
-
-_TABLES = ("gateway",)
-"""Of the file only; what stands in them is checked when a node starts."""
+__all__ = ["Setting", "all_options", "configured", "settings_of"]
 
 
 class Setting(msgspec.Struct, frozen=True):
@@ -39,37 +41,103 @@ class Setting(msgspec.Struct, frozen=True):
     source: str
 
 
+def settings_of(extensions: Iterable[type[Extension]]) -> list[type[Settings]]:
+    """Return the types of the settings that these extensions have, each once."""
+    return list(dict.fromkeys(each.settings for each in extensions if each.settings is not None))
+
+
+def all_options(extensions: Iterable[type[Extension]] = ()) -> dict[str, Option]:
+    """Return the node's own options, and then those of `extensions`, by name."""
+    options = dict(OPTIONS)
+    for kind in settings_of(extensions):
+        if taken := options.keys() & {each.name for each in dataclasses.fields(kind)}:
+            raise InvalidConfiguration(f"{kind.__name__} has the setting {min(taken)}, whose name is taken")
+        options |= options_of(kind)
+    return options
+
+
+def configured(app: Extensible, config: NodeConfig) -> NodeConfig:
+    """Return `config` with what follows from the settings of the app's extensions.
+
+    Raises `InvalidConfiguration` if it has settings of an extension that the app does not use.
+    """
+    for each in config.extensions:
+        if type(each) not in settings_of(app.extensions) and each != type(each)():
+            raise InvalidConfiguration(
+                f"the settings of [{each.table}] have no effect: the app {app.name!r} does not use their extension",
+                hint="remove them, or add the extension with app.use(...)",
+            )
+    for extension in app.extensions:
+        config = extension.configure(app, config)
+    return config
+
+
 def resolve(
-    command_line: Mapping[str, Any], environ: Mapping[str, str], directory: Path | None = None
+    command_line: Mapping[str, Any],
+    environ: Mapping[str, str],
+    directory: Path | None = None,
+    *,
+    extensions: Sequence[type[Extension]] = (),
+    strict: bool = True,
 ) -> tuple[NodeConfig, list[Setting]]:
-    """Return the configuration and each setting's source.
+    """Return the configuration, with the settings of `extensions`, and each setting's source.
 
     `command_line` has the options that were given, by name; None stands for not given. Raises
     `InvalidConfiguration` for unknown keys and for values that cannot be right, naming the source.
+    Unless `strict`, unknown tables are ignored, for a caller that does not know the extensions.
     """
-    path = (directory or Path()) / CONFIG_FILE
-    file = read_file(path)
-    settings: dict[str, Setting] = {}
-    for name, option in OPTIONS.items():
-        if command_line.get(name) is not None:
-            value, source = command_line[name], f"command line ({option.flag})"
-        elif secret_file := _secret_file(option, environ, file, path):
-            value, source = _read_setting(option, secret_file), f"the file {secret_file}"
-        elif option.environment in environ:
-            value, source = environ[option.environment], f"environment ({option.environment})"
-        elif name in file:
-            value, source = file[name], str(path)
-        else:
-            value, source = option.default, "default"
-        settings[name] = Setting(option, _parsed(option, value, source), source)
-    if settings["edge"].value and settings["http"].source == "default":  # An edge opens no port unasked.
-        settings["http"] = Setting(OPTIONS["http"], "off", "default")
-    values = {name: setting.value for name, setting in settings.items()}
-    values |= {name: _table(file, name, path) for name in _TABLES}
+    path, options = (directory or Path()) / CONFIG_FILE, all_options(extensions)
+    for name, value in command_line.items():
+        if value is not None and name not in options:
+            raise InvalidConfiguration(
+                f"--{name.replace('_', '-')} belongs to an extension that the app does not use"
+            )
+    file = read_file(path, extensions, strict=strict)
+    settings = {name: _find(option, command_line, environ, file, path) for name, option in options.items()}
     try:
-        return NodeConfig(**values), list(settings.values())
+        added = tuple(_build(kind, settings, file, path) for kind in settings_of(extensions))
+        for name, value in (pair for each in added for pair in each.node_defaults().items()):
+            if settings[name].source == "default":
+                settings[name] = Setting(OPTIONS[name], value, "default")
+        values = {name: settings[name].value for name in OPTIONS}
+        config = NodeConfig(**values, gateway=_table(file, "gateway", path), extensions=added)
     except InvalidConfiguration as error:
         raise _with_sources(error, settings) from error
+    return config, list(settings.values())
+
+
+def _find(
+    option: Option,
+    command_line: Mapping[str, Any],
+    environ: Mapping[str, str],
+    file: Mapping[str, Any],
+    path: Path,
+) -> Setting:
+    if command_line.get(option.name) is not None:
+        value, source = command_line[option.name], f"command line ({option.flag})"
+    elif secret_file := _secret_file(option, environ, file, path):
+        value, source = _read_setting(option, secret_file), f"the file {secret_file}"
+    elif option.environment in environ:
+        value, source = environ[option.environment], f"environment ({option.environment})"
+    elif option.name in file:
+        value, source = file[option.name], str(path)
+    else:
+        value, source = option.default, "default"
+    return Setting(option, _parsed(option, value, source), source)
+
+
+def _build(
+    kind: type[Settings], settings: Mapping[str, Setting], file: Mapping[str, Any], path: Path
+) -> Settings:
+    """Return the settings of an extension. Fields without an option come from the file alone."""
+    values = {name: settings[name].value for name in options_of(kind)}
+    for each in dataclasses.fields(kind):
+        if each.name not in values and each.name in file:
+            try:
+                values[each.name] = msgspec.convert(file[each.name], get_type_hints(kind)[each.name])
+            except msgspec.ValidationError as error:
+                raise InvalidConfiguration(f"{path}: [{kind.table}] {each.name}: {error}") from None
+    return kind(**values)
 
 
 def _with_sources(error: InvalidConfiguration, settings: Mapping[str, Setting]) -> InvalidConfiguration:
@@ -124,30 +192,47 @@ def _table(file: Mapping[str, Any], name: str, path: Path) -> Mapping[str, Any]:
     return table
 
 
-def read_file(path: Path) -> Mapping[str, Any]:
-    """Return the settings by their keys, taken out of their tables, beside what remains of `_TABLES`."""
+def read_file(
+    path: Path, extensions: Sequence[type[Extension]] = (), *, strict: bool = True
+) -> Mapping[str, Any]:
+    """Return the settings by their keys, taken out of their tables, beside what remains of `[gateway]`."""
     try:
         content: dict[str, Any] = msgspec.toml.decode(path.read_bytes().removeprefix(codecs.BOM_UTF8))
     except FileNotFoundError:
         return {}
     except (OSError, UnicodeDecodeError, msgspec.DecodeError) as error:
         raise InvalidConfiguration(f"{path} cannot be read: {error}") from error
-    tables = dict.fromkeys(filter(None, (*KEYS.values(), *_TABLES)))
-    for key in content:
-        _check_place(key, "", tuple(tables), path)
-    for name in filter(None, dict.fromkeys(KEYS.values())):
-        table = content[name] = dict(_table(content, name, path))
+    places = _places(extensions)
+    tables = tuple(dict.fromkeys(filter(None, places.values())))
+    for key, value in content.items():
+        if key not in tables and (strict or not isinstance(value, dict)):
+            _check_place(key, "", places, tables, path)
+    given = {name: dict(_table(content, name, path)) for name in tables}
+    found = {key: value for key, value in content.items() if key not in tables}
+    for name, table in given.items():
         for key in list(table):
-            if key in _PLACES or name not in _TABLES:
-                _check_place(key, name, (), path)
-                content[key] = table.pop(key)
-    return content
+            if key in places or name != "gateway":  # The gateway checks its other keys when it starts.
+                _check_place(key, name, places, (), path)
+                found[key] = table.pop(key)
+    return found | {"gateway": given["gateway"]}
 
 
-def _check_place(key: str, table: str, others: tuple[str, ...], path: Path) -> None:
-    """Raise `InvalidConfiguration` unless `key` is a setting of `table`, or one of the `others`."""
+def _places(extensions: Sequence[type[Extension]]) -> dict[str, str]:
+    """Return the table of each key that the file may have. It may also name the program."""
+    places = {"program": ""}
+    for option in all_options(extensions).values():
+        places |= dict.fromkeys(filter(None, (option.name, option.file_key)), option.table)
+    for kind in settings_of(extensions):
+        places |= {each.name: kind.table for each in dataclasses.fields(kind)}
+    return places
+
+
+def _check_place(
+    key: str, table: str, places: Mapping[str, str], others: tuple[str, ...], path: Path
+) -> None:
+    """Raise `InvalidConfiguration` unless `key` is a setting of `table`. The error may suggest `others`."""
     where = f"under [{table}]" if table else "above all tables"
-    check_known(key, (*others, *_PLACES), f"{path} has an unknown key {key!r} {where}")
-    if (home := _PLACES.get(key, table)) != table:
+    check_known(key, (*others, *places), f"{path} has an unknown key {key!r} {where}")
+    if (home := places.get(key, table)) != table:
         place = f"under [{home}]" if home else "above all tables"
         raise InvalidConfiguration(f"{path} has {key} {where}", hint=f"move it {place}")

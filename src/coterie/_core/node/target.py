@@ -44,7 +44,7 @@ def load_app(target: str) -> App:
             f"{where}:{attribute} is a {type(found).__name__}, not a coterie.App",
             hint=_apps_of(module, where),
         )
-    found.target = target
+    found.presence.target = target
     return found
 
 

@@ -16,6 +16,7 @@ class TlsBlock(Block):
     """Tells the wire which member to expect at an address. A node with a cluster key needs no more."""
 
     name = "tls"
+    order = 0
     serves_without_a_node = True
 
     def __init__(self, runtime: Runtime) -> None:

@@ -1,6 +1,6 @@
 """Where a handle finds the node it runs on: the context variable `CURRENT`.
 
-Module-level handles (`stock`, `payments`) are declarations without state. At each use they ask `bound` what
+Module-level handles, such as tasks and maps, are declarations without state. At each use they ask `bound` what
 the node of the running call has made of them. So several nodes can live in one process, in tests and in
 simulation.
 """
@@ -11,6 +11,7 @@ import asyncio
 import decimal
 from collections.abc import Awaitable, Coroutine, Generator
 from contextvars import Context, ContextVar, Token, copy_context
+from functools import lru_cache
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 import msgspec
@@ -31,18 +32,27 @@ __all__ = [
     "Scope",
     "acting",
     "bound",
+    "context_of",
     "current",
     "enter",
     "leave",
-    "load_session",
     "own_context",
-    "save_session",
+    "principal_in",
+    "request_id_in",
+    "trace_in",
 ]
 
 T = TypeVar("T")
 
 Carrier: TypeAlias = dict[str, str]
-"""A trace context, as the headers that an OpenTelemetry propagator writes. Coterie only passes it on."""
+"""The context that work inherits from its cause: the trace, the principal and the request id.
+
+Calls send it, and runs and outbox rows store it, without looking inside. The trace is in the headers that
+an OpenTelemetry propagator writes. `context_of` makes a carrier.
+"""
+
+_PRINCIPAL = "coterie-principal"
+_REQUEST_ID = "coterie-request-id"
 
 
 class Principal(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -52,7 +62,7 @@ class Principal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """`user`, `service` (an API key), `cert`, `app` (another app), `anonymous`, or `node`."""
     name: str
     groups: tuple[str, ...] = ()
-    """As the identity provider names them. `app.grant` gives them roles."""
+    """The groups that the identity provider names."""
     roles: tuple[str, ...] = ()
     """The roles that its credential carries, in addition to those that the app grants."""
 
@@ -63,6 +73,39 @@ class Principal(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def __str__(self) -> str:
         return f"{self.kind}:{self.name}" if self.name else self.kind
+
+
+def context_of(
+    trace: Carrier | None, principal: Principal | None = None, request_id: str | None = None
+) -> Carrier | None:
+    """Return a carrier with these parts, or None if all are empty. Only the trace of `trace` is kept."""
+    context = trace_in(trace) or {}
+    if principal is not None:
+        context[_PRINCIPAL] = msgspec.json.encode(principal).decode()
+    if request_id:
+        context[_REQUEST_ID] = request_id
+    return context or None
+
+
+def trace_in(context: Carrier | None) -> Carrier | None:
+    """Return only the trace headers of a carrier. Unlike the principal, these may leave the app."""
+    if not context:
+        return None
+    return {name: value for name, value in context.items() if name not in {_PRINCIPAL, _REQUEST_ID}} or None
+
+
+def principal_in(context: Carrier | None) -> Principal | None:
+    """Return who the work of a carrier is done for, or None for the app itself."""
+    encoded = context.get(_PRINCIPAL) if context else None
+    return None if encoded is None else _decode_principal(encoded)
+
+
+def request_id_in(context: Carrier | None) -> str | None:
+    """Return the `X-Request-Id` of the HTTP request that caused the work, if any."""
+    return context.get(_REQUEST_ID) if context else None
+
+
+_decode_principal = lru_cache(maxsize=1024)(msgspec.json.Decoder(Principal).decode)
 
 
 class Caller(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -84,30 +127,37 @@ class Caller(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """What travels with a call besides its arguments and its deadline."""
 
-    trace: Carrier | None = None
+    context: Carrier | None = None
+    """The trace, the principal and the request id."""
 
     idempotency_key: str | None = None
-
-    causal: bytes | None = None
-    """The session's causal context, opaque to the wire."""
 
     retry: int = 0
     """How many attempts were made before this one."""
 
-    principal: Principal | None = None
-    """Who the call is made for; None for the app itself."""
-
-    request_id: str | None = None
-    """The `X-Request-Id` of the HTTP request that led to the call, if any."""
-
     message: str | None = None
-    """Identifies a message to an actor, in all attempts to deliver it."""
+    """Identifies the call in all attempts to deliver it, for a receiver that deduplicates by itself."""
 
     callers: tuple[str, ...] = ()
-    """The turns of actors that wait for this call, outermost first."""
+    """The exclusive sections that wait for this call, outermost first. A receiver detects deadlocks by it."""
 
     caller: Caller | None = None
     """The execution that makes the call. It is not passed on."""
+
+    @property
+    def principal(self) -> Principal | None:
+        """Who the call is made for; None for the app itself."""
+        return principal_in(self.context)
+
+    def with_principal(self, principal: Principal | None) -> Metadata:
+        """Return a copy that acts for `principal`."""
+        context = context_of(self.context, principal, request_id_in(self.context))
+        return msgspec.structs.replace(self, context=context)
+
+    def with_trace(self, trace: Carrier | None) -> Metadata:
+        """Return a copy that continues another trace, for the same principal and request."""
+        context = context_of(trace, self.principal, request_id_in(self.context))
+        return msgspec.structs.replace(self, context=context)
 
 
 class RunInfo(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -150,10 +200,8 @@ class Call(msgspec.Struct, eq=False):
     lets through does not say that the whole call had no effect."""
     execution: Scope | None = None
     """The scope of the running code, if its effects are to happen once, or not at all."""
-    session: Any = None
-    """The causal `Session` that the running code belongs to; None in apps without causal maps."""
     work: object = None
-    """The step of a workflow, or the turn of an actor, that the running code belongs to."""
+    """The unit of work that the running code belongs to, such as the step of a workflow."""
     changing: int = 0
     """How many of its changes are under way. They continue if another task of the running code fails."""
 
@@ -177,9 +225,8 @@ def enter(deadline: float | None = None, key: str | None = None) -> tuple[Call, 
     here = CURRENT.get(_NOWHERE)
     until = here.deadline if deadline is None else deadline
     inner = Call(
-        here.node, here.bindings, until, here.metadata, key or here.key, False, here.execution,
-        here.session, here.work,
-    )  # fmt: skip
+        here.node, here.bindings, until, here.metadata, key or here.key, False, here.execution, here.work
+    )
     return inner, CURRENT.set(inner)
 
 
@@ -198,7 +245,7 @@ def current() -> Call:
     except LookupError:
         raise NotRunning(
             "this handle was used outside of a running node",
-            hint="call it from a service, or inside `async with app.connect():`. "
+            hint="call it from a task, or inside `async with app.connect():`. "
             "In code that is not async, use .sync, or `with app.sync:`",
         ) from None
 
@@ -232,18 +279,6 @@ class Isolated(Generator[Any, Any, T]):
     def throw(self, *error: Any) -> object:
         """Raise an error in `work`, where it waits."""
         return self._context.run(self.work.throw, *error)
-
-
-def save_session() -> str:
-    """Return the causal context of the running code, to store with what it causes. Empty if it has none."""
-    session = CURRENT.get(_NOWHERE).session
-    return "" if session is None else str(session.save())
-
-
-def load_session(saved: str) -> None:
-    """Let the running code depend on a context that `save_session` has returned."""
-    if saved and (session := CURRENT.get(_NOWHERE).session) is not None:
-        session.load(saved)
 
 
 async def acting(change: Awaitable[T]) -> T:

@@ -116,6 +116,8 @@ class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
     """Reference to the function that opens it: an `OpenEngine`. Empty if it has no Store or Log."""
     describe: str = ""
     """Reference to a `DescribeEngine`, if `open` creates something on the server. `coterie check` uses it."""
+    purpose: str = ""
+    """If it has no Store or Log: what to use it for instead, as a hint for whoever names it as the engine."""
     open_participant: str = ""
     """Reference to the function that opens a database of this kind which is not the engine of the app, but
     commits together with it: an `OpenParticipant`. Empty if there is none."""

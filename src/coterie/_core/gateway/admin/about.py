@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
-from coterie.services import ServiceBlock
 from ...kernel import Runtime
-from ...state.coordination.declarations import CoordinationDeclarations
+from ...kernel.declarations import Inventory
+from ...state.coordination.declarations import NamedLocks
 from ...version import __version__
 from .registry import query
-from coterie.services.admin import methods_of
 
 __all__ = ["About", "about"]
 
@@ -24,7 +23,9 @@ class About(msgspec.Struct, frozen=True):
     node: str
     time: float
     declares: list[str]
-    """The kinds of things that the program has, such as `topic`. The console has no menu for others."""
+    """The kinds of things that the program has, such as `task`. The console has no menu for others."""
+    pages: list[str] = []
+    """The scripts with the pages that extensions add."""
     principal: str = ""
     may_act: bool = True
 
@@ -33,14 +34,5 @@ class About(msgspec.Struct, frozen=True):
 async def about(runtime: Runtime) -> About:
     """Describe the app without asking any other node, or the engine."""
     app, now = runtime.app, runtime.ports.clock.time()
-    return About(app.name, app.target, __version__, runtime.name, now, _kinds(runtime))
-
-
-def _kinds(runtime: Runtime) -> list[str]:
-    app = runtime.app
-    others = {
-        "service": methods_of(runtime.block(ServiceBlock).app),  # It may only call them.
-        "merged map": "replication" in app.features,
-        "lock": isinstance(app, CoordinationDeclarations) and app.locks,
-    }
-    return sorted({kind for kind, _ in app.everything} | {kind for kind, found in others.items() if found})
+    kinds = {kind for kind, _ in app.state(Inventory)} | ({"lock"} if app.state(NamedLocks) else set())
+    return About(app.name, app.presence.target, __version__, runtime.name, now, sorted(kinds))

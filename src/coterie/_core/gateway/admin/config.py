@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from ...kernel import Runtime
-from ...kernel.settings.config import OPTIONS, Option
+from ...kernel.settings.config import NodeConfig, Option, Settings, options_of
 from ...ports import mask_url
 from .registry import query
 
@@ -25,16 +25,18 @@ def masked(option: Option, value: Any) -> Any:
     """Return the value of a setting without its secrets."""
     if option.secret and value:
         return "(secret)"
-    is_url = isinstance(value, str) and (":" in value or option.name in {"engine", "store", "events", "rows"})
+    is_url = isinstance(value, str) and (":" in value or option.url)
     return mask_url(value) if is_url else value
 
 
 @query("config list")
 async def settings(runtime: Runtime) -> list[NodeSetting]:
     """Return the settings of this node, without secrets."""
-    values = {name: getattr(runtime.config, name) for name in OPTIONS}
+    parts: list[NodeConfig | Settings] = [runtime.config, *runtime.config.extensions]
+    options = {name: option for part in parts for name, option in options_of(type(part)).items()}
+    values = {name: getattr(part, name) for part in parts for name in options_of(type(part))}
     values["engine"] = runtime.config.engine_url(runtime.app.name)
     return [
-        NodeSetting(name, "" if value is None else str(masked(OPTIONS[name], value)))
+        NodeSetting(name, "" if value is None else str(masked(options[name], value)))
         for name, value in values.items()
     ]

@@ -6,50 +6,36 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from shlex import quote
 from statistics import median_high
 from typing import get_args
 
 import msgspec
 
-from ...kernel.outcomes import OUTAGE_LOGGER
-from coterie.replicated.edge.registry import EdgeRecord
-from coterie.events.facts import GroupFacts
-from ...kernel import PolicyEventKind
 from ...kernel.detection.health import DEATHS_S, Health
-from ...kernel.executions import MANY_OUTAGES
 from ...kernel.members import MemberState
 from ...kernel.membership import Member
 from ...kernel.telemetry.failures import RECENT_S, Failing
-from ...kernel.telemetry.logs import ErrorGroup, redact
+from ...kernel.telemetry.logs import ErrorGroup
 from ...ports import Durability, StoreGuarantees
-from coterie.ledger import LedgerStatus
 from ...state.coordination.inspection import Queue, deadlocks
-from coterie.two_phase.coordinator import GlobalTransaction
-from coterie.actors.records import UNFINISHED
 from ...work.schedules.inspection import ScheduleState
 from ...work.schedules.machine import MAX_PARKED
 from ...work.tables.binding import StuckRow
 from ...work.workflows.queues import DEFAULT
 from ...work.workflows.records import Head
-from coterie.actors.admin import ReminderSummary
 from .backlogs import Backlog
-from .checks import CHECKS, EXPLAINS, Area, Urgency
+from .checks import CAUSES, CHECKS, Checks, Finding, Urgency
 from .facts import NodeFacts
-from coterie.replicated.admin import Replication
 from .text import counted, listed, span
 
-__all__ = ["LAG_S", "MAX_COUNTED", "Facts", "Finding", "diagnose", "finding"]
+__all__ = ["LAG_S", "MAX_COUNTED", "Facts", "at_least", "diagnose"]
 
 LAG_S = 60.0
 MAX_COUNTED = 100
-"""Parked runs and dead letters have to be read to be counted."""
+"""Parked runs and the like have to be read to be counted."""
 _CLOCKS_S = 1.0
 _MIXED_S = 86400.0
 _HELD_S = 3600.0
-_IN_DOUBT_S = 60.0
-_EDGE_EXPIRY_S = 35 * 86400.0
-"""The doctor warns this long before a credential expires, so that an edge can go offline for a month."""
 _OFTEN = 3
 """A node that dies so many times is in a crash loop. One that is away so many times flaps."""
 _MAX_ALIKE = 5
@@ -58,11 +44,6 @@ _FEWEST_CALLS = 3
 """Fewer failed calls are not a pattern. An undeclared error among them is a finding by itself."""
 _AFTERMATH_S = 10.0
 """For how long after the end of a fault work may still fail because of it."""
-_FAILING = {
-    "method": ("calls_failing", "calls to"),
-    "workflow": ("runs_failing", "runs of"),
-    "topic": ("publishes_failing", "attempts to publish to"),
-}
 _FULL = {
     "has no disk space left": "disk of .* is full|no space left|space exceeded|insufficient.* resources|"
     "maximum bytes exceeded|resource limits exceeded",
@@ -73,20 +54,7 @@ _FULL = {
 """How the servers of the engines say that they are full."""
 
 
-class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """One thing that is wrong."""
-
-    check: str
-    urgency: Urgency
-    area: Area
-    summary: str
-    consequence: str
-    command: str
-    """The first `TARGET` in it stands for the program."""
-    subjects: tuple[str, ...]
-    """The nodes, runs, methods, topic, lock, schedule or error groups that it is about."""
-    symptoms: tuple[Finding, ...] = ()
-    """The findings that this one explains."""
+finding = CHECKS.finding
 
 
 @dataclass
@@ -106,7 +74,7 @@ class Facts:
     silent: dict[Member, str] = field(default_factory=dict)
     health: dict[Member, Health] = field(default_factory=dict)
     alive: set[str] = field(default_factory=set)
-    """The ids of nodes that have lost their lease, and still answer."""
+    """The ids or names of nodes that have lost their lease, and still answer."""
     clocks: dict[str, tuple[float, float]] = field(default_factory=dict)
     """By how many seconds each node's clock is ahead, at least and at most; the bounds of NTP (RFC 5905)."""
     errors: list[ErrorGroup] = field(default_factory=list)
@@ -118,16 +86,10 @@ class Facts:
     backlogs: list[Backlog] = field(default_factory=list)
     outboxes: dict[str, tuple[list[StuckRow], str | None]] = field(default_factory=dict)
     """By database, the rows that cannot be applied, and the subject of one that nobody takes."""
-    reminders: list[ReminderSummary] = field(default_factory=list)
-    """Those that fail or are parked."""
-    transactions: dict[str, GlobalTransaction] = field(default_factory=dict)
-    dead_letters: dict[str, list[tuple[str, str]]] = field(default_factory=dict)
-    """The group and the error of each, by topic."""
-    groups: list[tuple[str, GroupFacts, int]] = field(default_factory=list)
-    """Each group with its topic, and by how many events its lag grew between two looks."""
-    ledgers: list[LedgerStatus] = field(default_factory=list)
-    replication: Replication | None = None
-    edges: list[EdgeRecord] = field(default_factory=list)
+    checks: Checks = field(default_factory=lambda: Checks(CHECKS))
+    """Those of the core, and then those of the app's extensions."""
+    found: list[Finding] = field(default_factory=list)
+    """What the extensions have found."""
     unread: dict[str, str] = field(default_factory=dict)
     """What could not be read, and why."""
 
@@ -139,34 +101,21 @@ class Facts:
         return sorted(found, key=lambda row: row[1].ago_s)
 
 
-def finding(check: str, summary: str, *subjects: str, **words: object) -> Finding:
-    """Return a finding of `check`. `subjects` and `words` fill in its command, quoted for a shell."""
-    known = CHECKS[check]
-    return Finding(
-        check=check,
-        urgency=known.urgency,
-        area=known.area,
-        summary=redact(summary, 600).rstrip(".") + ".",
-        consequence=known.consequence,
-        command=known.command.format(*_arguments(subjects), **{k: quote(str(v)) for k, v in words.items()}),
-        subjects=subjects,
-    )
-
-
 def diagnose(facts: Facts) -> list[Finding]:
     """Return what is wrong, most urgent first, with symptoms under their causes.
 
     Each check gives at most five findings.
     """
     found = defaultdict[str, list[Finding]](list)
-    for rule in _RULES:
-        for each in rule(facts):
-            found[each.check].append(each)
-    for check in EXPLAINS:
+    for each in (*(each for rule in _RULES for each in rule(facts)), *facts.found):
+        found[each.check].append(each)
+    for check in dict.fromkeys(
+        (*CAUSES, *(cause for each in facts.checks.values() for cause in each.causes))
+    ):
         found[check] = [_with_symptoms(cause, found, facts) for cause in found[check]]
     for check in ("engine_slow", "node_slow"):  # What is slow is no problem unless something fails.
         found[check] = [each for each in found[check] if each.symptoms]
-    return sorted((each for check in CHECKS for each in _few(found[check])), key=_rank)
+    return sorted((each for check in facts.checks for each in _few(found[check])), key=_rank)
 
 
 def _rank(each: Finding) -> int:
@@ -186,7 +135,7 @@ def _few(alike: list[Finding]) -> list[Finding]:
 def _with_symptoms(cause: Finding, found: defaultdict[str, list[Finding]], facts: Facts) -> Finding:
     """Move what `cause` explains from `found` under it. While it lasts, it is as urgent as any of that."""
     symptoms: list[Finding] = []
-    for check in filter(EXPLAINS[cause.check].__contains__, CHECKS):
+    for check in (name for name, each in facts.checks.items() if cause.check in each.causes):
         explained = [each for each in found[check] if _explains(cause, each, facts)]
         found[check] = [each for each in found[check] if each not in explained]
         symptoms += _few(explained)
@@ -195,18 +144,21 @@ def _with_symptoms(cause: Finding, found: defaultdict[str, list[Finding]], facts
 
 
 def _explains(cause: Finding, symptom: Finding, facts: Facts) -> bool:
-    if cause.check == "calls_failing":  # A policy is that of a method, or of its whole service.
+    if (
+        cause.check not in CAUSES
+    ):  # An extension's finding explains only those about its subject or its owner.
         return f"{cause.subjects[0]}.".startswith(f"{symptom.subjects[0]}.")
     if cause.check == "engine_unreachable" and facts.unreachable and not cause.subjects:
         return False  # The nodes reach it.
     if symptom.check == "node_flapping":  # It must be the same node, at the same time.
         is_same = not cause.subjects or symptom.subjects[0] in cause.subjects
         return is_same and _over_for_s(symptom, facts) >= _over_for_s(cause, facts) - _AFTERMATH_S
+    failures = facts.checks[symptom.check].failures
     # No outage explains a `KeyError`, or a failure long after its end.
     return all(
         each.outage and each.ago_s >= _over_for_s(cause, facts) - _AFTERMATH_S
         for _, each in facts.failing
-        if (_FAILING[each.kind][0], each.name) == (symptom.check, *symptom.subjects)
+        if failures is not None and (each.kind, each.name) == (failures[0], *symptom.subjects)
     )
 
 
@@ -229,14 +181,17 @@ def _outcomes(facts: Facts) -> Iterator[Finding]:
     by_work = defaultdict[tuple[str, str], dict[str, Failing]](dict)
     for node, each in facts.failing:
         by_work[each.kind, each.name][node] = each
-    for (kind, name), by_node in sorted(by_work.items()):
-        (check, what), parts = _FAILING[kind], list(by_node.values())
+    reported = {
+        each.failures[0]: (name, each.failures[1]) for name, each in facts.checks.items() if each.failures
+    }
+    for (kind, name), by_node in sorted(each for each in by_work.items() if each[0][0] in reported):
+        (check, what), parts = reported[kind], list(by_node.values())
         failed, count = sum(each.failed for each in parts), sum(each.count for each in parts)
         # Among many nodes, there are always some on which a rare failure has just occurred.
-        if kind != "method" or failed >= max(_FEWEST_CALLS, len(facts.health) / 4):
+        if not facts.checks[check].is_noisy or failed >= max(_FEWEST_CALLS, len(facts.health) / 4):
             summary = f"{failed:,} of the last {count:,} {what} {name} failed on {listed(by_node)}"
             last = f"The latest, {span(parts[0].ago_s)} ago: {parts[0].error}"
-            found = finding(check, f"{summary}. {last}", name, name=name)
+            found = facts.checks.finding(check, f"{summary}. {last}", name, name=name)
             is_down = failed >= _FEWEST_CALLS and 2 * failed > count
             yield msgspec.structs.replace(found, urgency="critical") if is_down else found
 
@@ -296,17 +251,6 @@ def _engine(facts: Facts) -> Iterator[Finding]:
             yield finding("engine_without_sync", summary, engine)
 
 
-def _ledgers(facts: Facts) -> Iterator[Finding]:
-    for each in facts.ledgers:
-        if each.alarm:
-            yield finding(
-                "ledger_alarm", f"The ledger {each.name} is no longer sealed: {each.alarm}", each.name
-            )
-        elif each.waits_since is not None and (waited_s := facts.now - each.waits_since) >= LAG_S:
-            summary = f"The ledger {each.name} has waited for its witnesses for {span(waited_s)}"
-            yield finding("ledger_unsealed", summary, each.name)
-
-
 def _nodes(facts: Facts) -> Iterator[Finding]:
     silent = {m.name: why for m, why in facts.silent.items() if m.state is not MemberState.DRAINING}
     if not facts.members and not facts.unreachable:
@@ -331,10 +275,7 @@ def _nodes(facts: Facts) -> Iterator[Finding]:
 def _deaths(facts: Facts) -> Iterator[Finding]:
     deaths = {death.id: death for health in facts.health.values() for death in health.deaths}.values()
     running = {member.name for member in facts.members}
-    alive = {death.name for death in deaths if death.id in facts.alive}
-    alive |= {
-        each.name for each in (facts.replication.nodes if facts.replication else ()) if each.state == "up"
-    }
+    alive = {death.name for death in deaths if facts.alive & {death.id, death.name}}
     flapping = {each.subjects[0]: each for each in _flapping(facts)}
     yield from flapping.values() or _flapping_links(facts)
     for name, count in sorted(Counter(death.name for death in deaths).items()):
@@ -401,7 +342,7 @@ def _versions(facts: Facts) -> Iterator[Finding]:
     parts = defaultdict[str, dict[object, list[Member]]](dict)
     for member in sorted(facts.members, key=lambda each: each.started):
         versions: dict[str, object] = {"Coterie": member.version}
-        versions |= {f"the topic {topic}": fingerprint for topic, fingerprint in member.schemas}
+        versions |= dict(member.versions)
         versions |= {each.partition("@")[0]: each for each in sorted(member.workflows)}
         for part, version in versions.items():
             parts[part].setdefault(version, []).append(member)
@@ -419,22 +360,6 @@ def _security(facts: Facts) -> Iterator[Finding]:
         if warning := (tls := node.blocks.get("tls", {})).get("warning"):
             summary = f"The certificate of {member.name} expires at {tls.get('expires')}: {warning}"
             yield finding("certificate", summary, member.name)
-
-
-def _policies(facts: Facts) -> Iterator[Finding]:
-    addresses = {"", *(member.address for member in facts.members)}  # Breakers of dead nodes never close.
-    for kind, check, summary in (
-        (PolicyEventKind.BUDGET_SPENT, "retry_budget", "Calls to {} used up their retry budget on {}"),
-        (PolicyEventKind.SHED, "overload", "Calls to {} were refused because of overload on {}"),
-        (PolicyEventKind.OPEN, "breaker_open", "The circuit breaker for {} is open on {}"),
-    ):
-        nodes = defaultdict[str, set[str]](set)
-        for member, health in facts.health.items():
-            for event in health.policies:
-                if event.kind is kind and event.target in addresses:
-                    nodes[event.name].add(member.name)
-        for name in sorted(nodes):
-            yield finding(check, summary.format(name, listed(nodes[name])), name)
 
 
 def _locks(facts: Facts) -> Iterator[Finding]:
@@ -474,12 +399,12 @@ def _schedules(facts: Facts) -> Iterator[Finding]:
 def _workflows(facts: Facts) -> Iterator[Finding]:
     if facts.parked:
         first, count = facts.parked[0], len(facts.parked)
-        many = f"{_at_least(count, 'run')} are parked, among them {first.path}"
+        many = f"{at_least(count, 'run')} are parked, among them {first.path}"
         summary = f"{many if count > 1 else f'The run {first.path} is parked'}: {first.error}"
         yield finding("parked_workflows", summary, *(head.path for head in facts.parked))
     for queue in sorted({head.queue or DEFAULT for head in facts.unserved}):
         paths = [head.path for head in facts.unserved if (head.queue or DEFAULT) == queue]
-        summary = f"No node serves the queue {queue}, with {_at_least(len(paths), 'run')} such as {paths[0]}"
+        summary = f"No node serves the queue {queue}, with {at_least(len(paths), 'run')} such as {paths[0]}"
         yield finding("queue_unserved", summary, *paths, queue=queue)
 
 
@@ -487,7 +412,7 @@ def _backlogs(facts: Facts) -> Iterator[Finding]:
     stalled = set[str]()
     for queue, head, count, waited_s, still_s in sorted(facts.backlogs, key=lambda each: -each.waited_s):
         serving = [m for m in facts.members if not m.queues or (head.queue or DEFAULT) in m.queues]
-        waiting = f"{head.path} has waited for {span(waited_s)}, as the first of {_at_least(count, 'run')}"
+        waiting = f"{head.path} has waited for {span(waited_s)}, as the first of {at_least(count, 'run')}"
         if facts.members and not serving:
             continue  # That is `queue_unserved`.
         if serving and all(head.workflow not in each.workflows for each in serving):
@@ -515,81 +440,9 @@ def _outboxes(facts: Facts) -> Iterator[Finding]:
             yield finding("outbox_stuck", summary, str(row.id))
 
 
-def _topics(facts: Facts) -> Iterator[Finding]:
-    for topic, letters in sorted(facts.dead_letters.items()):
-        if letters:
-            group, error = letters[-1]
-            summary = f"The topic {topic} has {_at_least(len(letters), 'dead letter')}"
-            yield finding("dead_letters", f"{summary}. The group {group} failed with {error}", topic, group)
-    for topic, each, growth in sorted(facts.groups, key=lambda row: (row[0], row[1].group)):
-        if (age_s := each.oldest_s or 0) >= LAG_S:
-            trend = f", and its lag is {'growing' if growth > 0 else 'shrinking'}" if growth else ""
-            behind = f"{counted(each.lag, 'event')} and {span(age_s)} behind"
-            yield finding("lag", f"The group {each.group} is {behind} on {topic}{trend}", topic, each.group)
-        if waiting := sum(partition.waiting for partition in each.partitions):
-            summary = (
-                f"The group {each.group} has {counted(waiting, 'event')} of {topic} half handled, and waits"
-            )
-            yield finding("handler_waiting", f"{summary} for an outage to end", topic, each.group)
-
-
-def _actors(facts: Facts) -> Iterator[Finding]:
-    for each in facts.reminders:
-        what = "A message" if each.name == UNFINISHED else f"The reminder {each.name}"
-        what, subjects = f"{what} of {each.type}[{each.key}]", (each.type, each.key, each.name)
-        if each.parked:
-            yield finding("actor_parked", f"{what} is parked: {each.error}", *subjects)
-        elif each.name == UNFINISHED and each.outages >= MANY_OUTAGES:
-            yield finding("actor_waiting", f"{what} is half done, and waits for an outage to end", *subjects)
-    all_parked = facts.reminders and all(each.parked for each in facts.reminders)
-    for member, node in facts.nodes.items():
-        name, status = member.name, node.blocks.get("actors", {})
-        if (failing := status.get("failing_reminders")) and not all_parked:
-            yield finding("reminders_failing", f"{name} has {counted(failing, 'failing reminder')}", name)
-        if hot := status.get("hot"):
-            yield finding("hot_actor", f"{name} has {counted(hot, 'hot actor')}", name)
-
-
-def _transactions(facts: Facts) -> Iterator[Finding]:
-    for id_, each in facts.transactions.items():
-        if each.error or facts.now - each.began >= _IN_DOUBT_S:
-            summary = f"A transaction of {each.name} has been in doubt for {span(facts.now - each.began)}"
-            yield finding(
-                "in_doubt", f"{summary}: {each.error or f'it involves {listed(each.branches)}'}", id_
-            )
-
-
-def _edges(facts: Facts) -> Iterator[Finding]:
-    for edge in facts.edges:
-        if edge.problem:
-            yield finding("edge_refused", f"The edge {edge.name} cannot sync: {edge.problem}", edge.name)
-        if edge.expires is not None and abs(left_s := edge.expires - facts.now) < _EDGE_EXPIRY_S:
-            when = f"expires in {span(left_s)}" if left_s > 0 else f"expired {span(-left_s)} ago"
-            yield finding("edge_credential", f"The credential of the edge {edge.name} {when}", edge.name)
-
-
-def _replicas(facts: Facts) -> Iterator[Finding]:
-    if facts.replication is None:
-        return
-    for node in facts.replication.nodes:
-        if node.refusal:
-            yield finding(
-                "replica_failing", f"{node.name} does not accept changes: {node.refusal}", node.name
-            )
-    for each in facts.replication.maps:
-        slowest = max(each.copies, key=lambda copy: copy.waiting_s, default=None)
-        if slowest is not None and slowest.waiting_s >= LAG_S:
-            held = f"{counted(slowest.undelivered, 'change')} of the map {each.name}"
-            yield finding(
-                "replica_lag",
-                f"{slowest.node} has not delivered {held} for {span(slowest.waiting_s)}",
-                each.name,
-            )
-
-
 def _logs(facts: Facts) -> Iterator[Finding]:
-    # Steps, handlers and ticks are retried, and have findings of their own if that does not help.
-    covered = {"coterie.workflows", "coterie.topics", "coterie.schedules", OUTAGE_LOGGER}
+    # Work that is retried has findings of its own if that does not help.
+    covered = {check.logger for check in facts.checks.values() if check.logger}
     named = {each.subjects[0] for each in _outcomes(facts)}
     told = tuple(f"{f.name} failed: {f.error.partition(':')[0]}" for _, f in facts.failing if f.name in named)
     groups = [each for each in facts.errors if each.logger not in covered or not each.type]
@@ -606,16 +459,11 @@ def _logs(facts: Facts) -> Iterator[Finding]:
 
 _RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
     *(_outcomes, _backlogs, _obstacles, _slowness),
-    *(_engine, _nodes, _deaths, _clocks, _versions, _security, _ledgers, _policies, _replicas, _edges),
-    *(_locks, _schedules, _workflows, _outboxes, _topics, _actors, _transactions, _logs),
+    *(_engine, _nodes, _deaths, _clocks, _versions, _security),
+    *(_locks, _schedules, _workflows, _outboxes, _logs),
 )
 
 
-def _at_least(count: int, noun: str) -> str:
+def at_least(count: int, noun: str) -> str:
+    """Do as `counted`, for something that is counted only up to `MAX_COUNTED`."""
     return f"{count} or more {noun}s" if count == MAX_COUNTED else counted(count, noun)
-
-
-def _arguments(names: tuple[str, ...]) -> list[str]:
-    """Quote the last arguments of a command. A name that a stranger chose must not turn into an option."""
-    first = next((place for place, name in enumerate(names) if name.startswith("-")), None)
-    return [f"-- {quote(name)}" if place == first else quote(name) for place, name in enumerate(names)]

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from contextlib import aclosing, suppress
-from typing import Any
+from contextlib import suppress
 
 import msgspec
 
 from ...errors import CoterieError
-from coterie.events import Subscription, Topic
-from coterie.events.dead_letters import DeadLetters
-from coterie.events.facts import facts_of
 from ...kernel import Runtime
 from ...kernel.detection.health import HEALTH
 from ...kernel.executions import OUTAGES
@@ -20,10 +16,8 @@ from ...kernel.members import members_of
 from ...kernel.membership import Member
 from ...kernel.questions import PING, TIMEOUT_S
 from ...kernel.telemetry.failures import RECENT_S
-from coterie.ledger import Ledger
 from ...state.coordination import Coordination
 from ...state.coordination.inspection import scan_queues
-from coterie.two_phase.coordinator import Coordinator
 from ...work.schedules import Schedule, Schedules
 from ...work.schedules.inspection import schedule_states
 from ...work.tables import BaseTables
@@ -31,14 +25,13 @@ from ...work.tables.binding import TablesBinding
 from ...work.workflows import Runs, Status
 from ...work.workflows.history import Filter, find_runs
 from ...work.workflows.queues import DEFAULT
-from coterie.actors.admin import reminders
+from ..extension import Extension, extensions_of
 from .backlogs import backlogs
-from .diagnosis import LAG_S, MAX_COUNTED, Facts, Finding, diagnose
-from coterie.replicated.edge.admin import edges
+from .checks import Finding
+from .diagnosis import MAX_COUNTED, Facts, diagnose
 from .facts import FACTS
 from .logs import errors
 from .registry import query
-from coterie.replicated.admin import replication
 
 __all__ = ["Diagnosis", "doctor", "gather", "gather_from_nodes"]
 
@@ -81,23 +74,24 @@ async def gather(runtime: Runtime) -> Facts:
         except (CoterieError, TimeoutError) as error:
             facts.unread[what] = getattr(error, "message", "the engine did not answer in time")
 
-    async def nodes_and_reminders() -> None:
-        await gather_from_nodes(runtime, facts)
-        await read("reminders", _reminders(runtime, facts))
+    async def ask(extension: Extension) -> None:
+        facts.found.extend(await extension.findings(facts))
 
-    topics = {each.topic.name: each.topic for each in runtime.app.declared(Subscription).values()}
+    async def nodes_and_extensions() -> None:
+        await gather_from_nodes(runtime, facts)
+        await asyncio.gather(*(read(each.name, ask(each)) for each in extensions))
+
+    extensions = extensions_of(runtime)
+    for extension in extensions:
+        facts.checks |= extension.checks
     databases = runtime.app.declared(BaseTables).values()
     await asyncio.gather(
-        nodes_and_reminders(),
+        nodes_and_extensions(),
         _try_to_write(runtime, facts),
-        _replicas(runtime, facts),
         read("the size of the Store", _size(runtime, facts)),
         read("locks and schedules", _coordination(runtime, facts)),
         read("workflows", _workflows(runtime, facts)),
         *(read(f"the outbox of {each.source}", _outbox(runtime, facts, each)) for each in databases),
-        read("ledgers", _ledgers(runtime, facts)),
-        read("transactions", _transactions(runtime, facts)),
-        *(read(f"the topic {name}", _topic(runtime, facts, topic)) for name, topic in topics.items()),
     )
     return facts
 
@@ -147,16 +141,6 @@ async def _nodes(runtime: Runtime, facts: Facts) -> None:
     facts.nodes, facts.silent, facts.errors = answers.answered, answers.failed, recent.groups
 
 
-async def _reminders(runtime: Runtime, facts: Facts) -> None:
-    """Read the failing reminders. That takes a scan of all, so it is only done if a node knows of some."""
-    if any(node.blocks.get("actors", {}).get("failing_reminders") for node in facts.nodes.values()):
-        facts.reminders = await reminders(runtime, failing=True, limit=MAX_COUNTED)
-
-
-async def _replicas(runtime: Runtime, facts: Facts) -> None:
-    facts.replication, facts.edges = await asyncio.gather(replication(runtime, count=False), edges(runtime))
-
-
 async def _health(runtime: Runtime, facts: Facts, member: Member) -> None:
     asked = runtime.ports.clock.time()
     answers = await HEALTH.ask_all(runtime, TIMEOUT_S.get() / 2, members=[member])
@@ -191,29 +175,3 @@ async def _workflows(runtime: Runtime, facts: Facts) -> None:
 async def _outbox(runtime: Runtime, facts: Facts, tables: BaseTables) -> None:
     binding: TablesBinding = runtime.bindings[TablesBinding, tables.connector]
     facts.outboxes[tables.source] = await binding.stuck(MAX_COUNTED), await binding.stalled(TIMEOUT_S.get())
-
-
-async def _transactions(runtime: Runtime, facts: Facts) -> None:
-    if (coordinator := runtime.bindings.get(Coordinator)) is not None:
-        facts.transactions = await coordinator.records()
-
-
-async def _ledgers(runtime: Runtime, facts: Facts) -> None:
-    facts.ledgers = [await each.status() for each in runtime.app.declared(Ledger).values()]
-
-
-async def _topic(runtime: Runtime, facts: Facts, topic: Topic[Any]) -> None:
-    letters = facts.dead_letters[topic.name] = []
-    async with aclosing(DeadLetters(runtime, topic).open()) as found:
-        while len(letters) < MAX_COUNTED and (letter := await anext(found, None)) is not None:
-            letters.append((letter.group, dict(letter.stored.record.headers)["error"]))
-    # A group that was removed from the program leaves its offsets behind, and falls behind for ever.
-    wanted = {*runtime.app.declared(Subscription), *(s for each in facts.members for s in each.subscriptions)}
-    before = {
-        g.group: g for g in (await facts_of(runtime, topic)).groups if f"{g.group}/{topic.name}" in wanted
-    }
-    after = before
-    if any((group.oldest_s or 0) >= LAG_S for group in before.values()):
-        await asyncio.sleep(TIMEOUT_S.get() / 3)
-        after = before | {group.group: group for group in (await facts_of(runtime, topic)).groups}
-    facts.groups += [(topic.name, after[name], after[name].lag - old.lag) for name, old in before.items()]

@@ -28,6 +28,10 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     app: str
     version: str
+    calls: int = 0
+    """How many calls it has answered."""
+    pending: int = 0
+    """How many calls it is answering now."""
     uptime_s: float
     ready: bool
     reasons: tuple[str, ...]
@@ -35,16 +39,6 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     engines: dict[str, dict[str, int | float | str]]
     blocks: dict[str, dict[str, Any]]
     """What each block says about itself; see their `status`."""
-
-    @property
-    def calls(self) -> int:
-        """How many calls it has answered."""
-        return int(self.blocks["services"]["calls"])
-
-    @property
-    def pending(self) -> int:
-        """How many calls it is answering now."""
-        return int(self.blocks["services"]["pending"])
 
     @property
     def members(self) -> int:
@@ -74,7 +68,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
 def status_of(member: Member, facts: NodeFacts) -> NodeStatus:
     """Return the status of a node that has answered. It has no facts if this version cannot read them."""
     try:
-        _ = facts.calls, facts.pending, facts.members, facts.detection
+        _ = facts.members, facts.detection
     except (LookupError, TypeError, ValueError, msgspec.DecodeError):
         why = f"its answer cannot be read; it runs Coterie {facts.version}"
         return NodeStatus(member=member, facts=None, error=why)

@@ -9,11 +9,9 @@ import msgspec
 from ...errors import InvalidArgument
 from ...kernel import Runtime
 from ...ports.codec import codec_for, type_name
-from coterie.replicated.large.maps import LargeMap
-from coterie.replicated.merged.maps import MergedMap
+from ...state.maps import Map, maps_of
 from ...state.strong import StrongMap
 from ...state.strong.binding import binding_of
-from coterie.actors.facts import EDITED
 from .registry import Cli, Table, action, find, query
 from .values import Json, Limit, json_of, shown
 
@@ -43,30 +41,19 @@ class Entries(msgspec.Struct, frozen=True):
     more: bool
 
 
-def find_any_map(runtime: Runtime, name: str) -> StrongMap[Any] | MergedMap[Any]:
+def find_any_map(runtime: Runtime, name: str) -> Map:
     """Return the map called `name`, or raise `InvalidArgument`."""
-    return find("map", name, _declared(runtime))
+    return find("map", name, maps_of(runtime.app))
 
 
 def find_map(runtime: Runtime, name: str) -> StrongMap[Any]:
     """Return the strong map called `name`, or raise `InvalidArgument`."""
-    if isinstance(found := find_any_map(runtime, name), MergedMap):
+    if not isinstance(found := find_any_map(runtime, name), StrongMap):
         raise InvalidArgument(
-            f"this needs a strong map, but {name} is {found.consistency}",
+            f"this needs a strong map, but {name} is {found.description}",
             hint="only strong maps have versions and expiry",
         )
     return found
-
-
-def _declared(runtime: Runtime) -> dict[str, StrongMap[Any] | MergedMap[Any]]:
-    app = runtime.app
-    return {**app.declared(StrongMap), **app.declared(MergedMap), **app.declared(LargeMap)}
-
-
-def _consistency(mapping: StrongMap[Any] | MergedMap[Any]) -> str:
-    if isinstance(mapping, LargeMap):
-        return "large"
-    return mapping.consistency if isinstance(mapping, MergedMap) else "strong"
 
 
 @query(
@@ -75,14 +62,14 @@ def _consistency(mapping: StrongMap[Any] | MergedMap[Any]) -> str:
     json="maps",
 )
 async def maps(runtime: Runtime) -> list[MapSummary]:
-    """List the maps that TARGET declares. `coterie maps copies` shows how their copies are doing.
+    """List the maps that TARGET declares.
 
     Examples:
         coterie maps list examples/shop.py
     """
     return [
-        MapSummary(name, type_name(each.type), _consistency(each))
-        for name, each in sorted(_declared(runtime).items())
+        MapSummary(name, type_name(each.type), each.description)
+        for name, each in sorted(maps_of(runtime.app).items())
     ]
 
 
@@ -142,11 +129,11 @@ async def put_entry(
         new = codec_for(found.type).decode_json(value)
     except InvalidArgument as error:
         raise InvalidArgument(f"{name}: {error.message}") from error
-    if isinstance(found, MergedMap):
+    if not isinstance(found, StrongMap):
         await found.put(key, new)
         return 0
     version = await found.put(key, new, expect=expect, ttl_s=ttl_s)
-    await _tell_actors(runtime, name, key)
+    await _edited(runtime, name, key)
     return version
 
 
@@ -177,11 +164,9 @@ async def delete_entry(
         await found.delete(key)
         return
     await find_map(runtime, name).delete(key, expect=expect)
-    await _tell_actors(runtime, name, key)
+    await _edited(runtime, name, key)
 
 
-async def _tell_actors(runtime: Runtime, name: str, key: str) -> None:
-    """If the entry is the state of an active actor, let it read the entry again."""
-    if "actors" in runtime.app.features:
-        stored = binding_of(find_map(runtime, name)).locate(key)
-        await EDITED.ask_all(runtime, stored)
+async def _edited(runtime: Runtime, name: str, key: str) -> None:
+    if (found := find_map(runtime, name)).after_edit is not None:
+        await found.after_edit(runtime, binding_of(found).locate(key))

@@ -9,8 +9,7 @@ from contextlib import suppress
 import msgspec
 
 from ...errors import CoterieError
-from coterie.events.keys import Keys
-from ...kernel import Runtime, read_all
+from ...kernel import Runtime
 from ...kernel.members import members_of
 from ...kernel.questions import TIMEOUT_S
 from ...state.coordination.inspection import scan_queues
@@ -21,7 +20,7 @@ __all__ = ["Held", "NodeSummary", "node_statuses", "nodes"]
 
 
 class Held(msgspec.Struct, frozen=True):
-    """What a node holds under its lease: a kind of lock, or a `partition` such as `shipping/orders/3`."""
+    """A lock, a semaphore or an election that a node holds under its lease."""
 
     kind: str
     name: str
@@ -70,23 +69,20 @@ async def nodes(runtime: Runtime) -> list[NodeSummary]:
             calls=each.facts.calls if each.facts else 0,
             pending=each.facts.pending if each.facts else 0,
             suspected_by=suspecting[each.member.id],
-            leases=(held[each.member.id] + held[each.member.name])[:100],
+            leases=held[each.member.name][:100],
         )
         for each in statuses
     ]
 
 
 async def _held(runtime: Runtime) -> defaultdict[str, list[Held]]:
-    """Return partitions by the id of their node, and locks by its name."""
-    held, store, owners = defaultdict(list), runtime.ports.store, Keys(runtime.app.name).owners
+    """Return the locks by the name of their holder."""
+    held, store = defaultdict(list), runtime.ports.store
     with suppress(CoterieError, TimeoutError):
         async with asyncio.timeout(TIMEOUT_S.get()):
             for queue in await scan_queues(store, runtime.app.name):
                 for holder in queue.holders:
                     held[holder.request.node].append(Held(queue.kind, queue.name))
-            for entry in await read_all(store, owners):
-                if not (name := entry.key.removeprefix(owners)).startswith("-"):  # Coterie's own groups.
-                    held[entry.value.decode()].append(Held("partition", name))
     return held
 
 

@@ -5,11 +5,10 @@ Positional parameters are the arguments of its command, and keyword-only ones ar
 is the command's help, and ends like this:
 
     Options:
-        --failing: Only those whose last attempt failed.
-        --node NAME: Only those of this node.
+        --kind KIND: Only locks of this kind.
 
     Examples:
-        coterie actors reminders shop:app --failing
+        coterie locks list shop:app --kind lock
 
 `cli/generator.py` makes the commands. Nothing here knows what a terminal is.
 """
@@ -21,7 +20,7 @@ import importlib
 import inspect
 import pkgutil
 import shlex
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
@@ -41,7 +40,9 @@ __all__ = [
     "Preview",
     "Table",
     "action",
+    "endpoint_of",
     "endpoints",
+    "endpoints_in",
     "find",
     "parameters_of",
     "query",
@@ -132,7 +133,7 @@ class Endpoint:
     command: str
     """Its words, such as `locks list`, and any option that it needs to do the same as the console."""
     data: bool = False
-    """Whether the result holds stored values, events, or arguments of the app. Only operators see those."""
+    """Whether the result holds stored values or arguments of the app. Only operators see those."""
     data_if: str = ""
     """The parameter that asks for such data, if the result has none without it."""
     title: str = ""
@@ -218,17 +219,39 @@ def _fill(template: str, values: Mapping[str, Any]) -> str:
     return template.format_map(shown)
 
 
-_ENDPOINTS: dict[str, Endpoint] = {}
+_ENDPOINT = "__coterie_endpoint__"
 
 
 def _register(**fields: Any) -> Callable[[F], F]:
     def register(function: F) -> F:
-        if function.__name__ in _ENDPOINTS:
-            raise TypeError(f"two queries or actions are called {function.__name__}")
-        _ENDPOINTS[function.__name__] = Endpoint(function, **fields)
+        setattr(function, _ENDPOINT, Endpoint(function, **fields))
         return function
 
     return register
+
+
+def endpoint_of(function: object) -> Endpoint:
+    """Return the query or action that `function` was declared as."""
+    endpoint: Endpoint = getattr(function, _ENDPOINT)
+    return endpoint
+
+
+def endpoints_in(modules: Iterable[str]) -> dict[str, Endpoint]:
+    """Import `modules`, and return their queries and actions by the name of the function."""
+    found: dict[str, Endpoint] = {}
+    for module in map(importlib.import_module, modules):
+        for each in vars(module).values():
+            if inspect.isfunction(each) and hasattr(each, _ENDPOINT) and each.__module__ == module.__name__:
+                if found.setdefault(each.__name__, endpoint_of(each)).function is not each:
+                    raise TypeError(f"two queries or actions are called {each.__name__}")
+    return dict(sorted(found.items()))
+
+
+@functools.cache
+def endpoints(modules: tuple[str, ...] = ()) -> Mapping[str, Endpoint]:
+    """Return the queries and actions of the core, with those in the `modules` of extensions."""
+    own = (f"{__package__}.{each.name}" for each in pkgutil.iter_modules([str(Path(__file__).parent)]))
+    return endpoints_in((*own, *modules))
 
 
 class _Printing(TypedDict, total=False):
@@ -257,14 +280,6 @@ def action(
     """Declare a function that changes something. `Endpoint` explains the parameters."""
     texts = {"title": title, "consequence": consequence, "done": done, "danger": danger}
     return _register(command=command, question=question, **texts, **printing)
-
-
-@functools.cache
-def endpoints() -> Mapping[str, Endpoint]:
-    """Import all areas, and return their queries and actions by the name of the function."""
-    for module in pkgutil.iter_modules([str(Path(__file__).parent)]):
-        importlib.import_module(f".{module.name}", __package__)
-    return dict(sorted(_ENDPOINTS.items()))
 
 
 def find(kind: str, name: str, known: Mapping[str, T]) -> T:

@@ -8,7 +8,6 @@ from typing import Annotated, Any
 
 import msgspec
 
-from coterie.services import ServiceBlock
 from ...errors import CoterieError, NotFound
 from ...kernel import Runtime, read_all, read_record
 from ...kernel.executions import TRIES, read_tries
@@ -289,7 +288,7 @@ async def _backlog(runs: Runs, name: str, *indexes: str) -> QueueSummary:
 @query("workflows show")
 async def show_run(runtime: Runtime, run: str) -> RunDetail:
     """Return a run with its steps. To find the next ones, this replays its body, but executes no step."""
-    runs, app = runs_of(runtime), runtime.block(ServiceBlock).app
+    runs, app = runs_of(runtime), runtime.app
     head, records = await read_run(runs, run)
     now = runs.clock.time()
     replayed = replay(app.declared(Workflow), app.errors, head, records)

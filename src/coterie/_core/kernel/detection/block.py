@@ -46,6 +46,7 @@ class DetectionBlock(Block):
     """Finds out which members have died or hang, so that clients call them last and their work moves."""
 
     name = "detection"
+    order = 10
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
@@ -65,14 +66,14 @@ class DetectionBlock(Block):
             return
         assert membership.membership.me is not None  # noqa: S101 - it joins before this block runs
         failover = Failover(runtime, membership.membership, self._background)
-        membership.directory.on_suspicion.append(failover.check)
+        membership.on_suspicion.append(failover.check)
         detector = self.detector = Detector(
             _known(membership.membership.me),
             runtime.ports.wire,
             entropy=runtime.ports.entropy,
             connect=_ping,
             load=runtime.pending,
-            on_change=lambda: membership.directory.suspect(detector.suspected),
+            on_change=lambda: membership.suspect(detector.suspected),
             on_lost=failover.check_at,
             config=DetectionConfig.every(runtime.config.gossip_s),
         )
@@ -133,7 +134,7 @@ class DetectionBlock(Block):
             await asyncio.sleep(period_s)
             serving = [m for m in self._membership.members if m.address and m.state is MemberState.SERVING]
             if len(serving) < 2:
-                self._membership.directory.suspect(frozenset())
+                self._membership.suspect(frozenset())
                 continue
             others = [member for member in serving if member.id != silent]
             asked = others[self.runtime.ports.entropy.randbelow(len(others))]
@@ -141,7 +142,7 @@ class DetectionBlock(Block):
             with suppress(CoterieError):
                 channel = self.runtime.channels[asked.address]
                 suspects = await _SUSPECTS.ask(channel, None, timeout_s=period_s / 2)
-                self._membership.directory.suspect(frozenset(suspects))
+                self._membership.suspect(frozenset(suspects))
                 silent = ""
 
 

@@ -12,7 +12,7 @@ import msgspec
 from ...errors import CoterieError
 from ...ports.background import Background, wait_at_most
 from ...ports.store import RemembersFailure
-from .. import Block, Kind, Observer, PolicyEvent, PolicyEventKind, Runtime
+from .. import Block, Runtime
 from ..members import Event, EventKind, MemberState
 from ..membership import Member, MembershipBlock
 from ..membership.absence import Absence
@@ -36,7 +36,6 @@ _FEW_PEERS = 8
 _SPREAD_S = 5.0
 """Pings that nobody waits for are spread over this time: among 50 nodes, they open 2,450 connections."""
 _MAX_REMEMBERED = 200
-_TROUBLE = {PolicyEventKind.OPEN, PolicyEventKind.BUDGET_SPENT, PolicyEventKind.SHED}
 
 
 class Death(msgspec.Struct, frozen=True):
@@ -73,29 +72,11 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     deaths: list[Death]
     silences: list[tuple[str, float]] = []
     """Each time that it has recently suspected a node for long: the id, and how many seconds ago."""
-    policies: list[PolicyEvent]
-    """Breakers that are open, and recent spent budgets and shed calls."""
     dropped_lines: int
     """All log lines that it has dropped, if it did so recently."""
 
 
 HEALTH = Question[float, Health]("health")
-
-
-class _Trouble(Observer):
-    kinds: frozenset[Kind] = frozenset()
-
-    def __init__(self, runtime: Runtime) -> None:
-        self._time = runtime.ports.clock.monotonic
-        self.latest: dict[tuple[PolicyEventKind, str, str], float] = {}
-
-    def event(self, event: PolicyEvent) -> None:
-        if event.kind is PolicyEventKind.CLOSED:
-            self.latest.pop((PolicyEventKind.OPEN, event.name, event.target), None)
-        elif event.kind in _TROUBLE:
-            self.latest[event.kind, event.name, event.target] = self._time()
-            if len(self.latest) > _MAX_REMEMBERED:
-                del self.latest[next(iter(self.latest))]
 
 
 class HealthBlock(Block):
@@ -111,11 +92,10 @@ class HealthBlock(Block):
         self._clock = runtime.ports.clock
         self._membership = runtime.block(MembershipBlock)
         self._membership.followers.append(self._follow)
-        self._trouble = runtime.operations.observe(_Trouble(runtime))
         self._deaths: deque[tuple[Member, float]] = deque(maxlen=_MAX_REMEMBERED)
         self._silences: deque[tuple[str, float]] = deque(maxlen=_MAX_REMEMBERED)
         self._looks: dict[str, asyncio.TimerHandle] = {}
-        self._membership.directory.on_suspicion.append(self._suspect)
+        self._membership.on_suspicion.append(self._suspect)
         self._background = Background(runtime.ports.entropy.random)
         self._probing: asyncio.Task[None] | None = None
         self._awaited = asyncio.Event()
@@ -131,7 +111,7 @@ class HealthBlock(Block):
 
         def look_again() -> None:
             del self._looks[id_]
-            if id_ in self._membership.directory.suspected:
+            if id_ in self._membership.suspected:
                 self._silences.append((id_, self._clock.monotonic()))
 
         if id_ in self._looks:  # It has answered in between.
@@ -167,7 +147,6 @@ class HealthBlock(Block):
                 Death(m.id, m.name, now - at, m.address) for m, at in self._deaths if now - at < DEATHS_S
             ],
             silences=[(id_, now - at) for id_, at in self._silences if now - at < RECENT_S],
-            policies=[PolicyEvent(*key) for key, at in self._trouble.latest.items() if now - at < RECENT_S],
             dropped_lines=LogHandler.dropped if received - LogHandler.dropped_at < RECENT_S else 0,
         )
 

@@ -23,7 +23,7 @@ from .branches import follow_branches
 from .captures import Captured
 from .execution import Execution, Section, ownership_lost
 from .items import ItemMarks, variable_at
-from .journal import RAW, GlobalTransactions, Journal, Owner, SelfRecording, StepRecord, read_record
+from .journal import RAW, Journal, Owner, PendingCommits, SelfRecording, StepRecord, read_record
 from .lasting import Held, Variables
 from .once import once
 from .outages import MANY_OUTAGES, OUTAGES, is_cancelled, is_outage, is_panic, outage_pause_s, patiently
@@ -68,13 +68,13 @@ __all__ = [
     "Failed",
     "FinalStep",
     "Fingerprints",
-    "GlobalTransactions",
     "Held",
     "Intent",
     "ItemMarks",
     "Journal",
     "NoEffects",
     "Owner",
+    "PendingCommits",
     "RecordKind",
     "RecordedStep",
     "RetryPolicy",

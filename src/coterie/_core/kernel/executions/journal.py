@@ -16,7 +16,7 @@ from ...ports.codec import PayloadHook, record_decoder
 from ...ports.store import ABSENT, Check, Commit, Fence, Put, Store
 from ..reading import read_all
 
-__all__ = ["RAW", "GlobalTransactions", "Journal", "Owner", "SelfRecording", "StepRecord", "read_record"]
+__all__ = ["RAW", "Journal", "Owner", "PendingCommits", "SelfRecording", "StepRecord", "read_record"]
 
 RAW = b"\0"
 """Begins a result that is a slice of a larger value, which could otherwise look like an encoded payload."""
@@ -49,17 +49,17 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     result: bytes = b""
     detail: bytes = b""
     """What the block that runs the execution adds."""
-    global_id: str = ""
-    """The transaction over several databases that the step has decided; see `GlobalTransactions`."""
+    pending: str = ""
+    """The id of a commit that a `Resource` may have yet to finish. The result is not used before it has."""
 
 
-class GlobalTransactions(Protocol):
-    """The transactions over several databases. A node has this in its `bindings`, by this type."""
+class PendingCommits(Protocol):
+    """Finishes the commits that `StepRecord.pending` names. A block that sets that field binds this type."""
 
-    async def conclude(self, global_id: str) -> bool | None:
-        """Return once the databases have ended a transaction: whether it has committed, None if it is over.
+    async def conclude(self, pending: str) -> bool | None:
+        """Return once a commit is finished: whether it has succeeded, or None if it was finished before.
 
-        Nobody can commit it afterwards if it was not decided. Raises `Unavailable` if a database does not
+        Nobody can commit it afterwards if it was not decided. Raises `Unavailable` if the resource does not
         answer, and `HeuristicOutcome` if somebody has to fix one.
         """
         ...

@@ -18,7 +18,7 @@ from typing import TypeAlias
 import msgspec
 
 from ...ports.codec import record_decoder
-from ...ports.context import Caller, load_session, save_session
+from ...ports.context import Caller
 from ...ports.store import ABSENT, Check, Commit, Entry, Put, version_of
 from ..commits import erase, joined, piece_bytes
 from ..reading import read_all
@@ -52,7 +52,7 @@ class Tries(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc
 
 _encode = msgspec.msgpack.Encoder().encode
 _read_tries = record_decoder(Tries, "the attempts at an execution")
-_read_page = record_decoder(tuple[list[Record], str], "a page of an execution")
+_read_page = record_decoder(list[Record], "a page of an execution")
 
 
 def read_tries(value: bytes) -> Tries:
@@ -125,10 +125,9 @@ class Pages:
             elif name.isdigit():
                 last = (await self.journal.open(entry.value)).result[1:]
                 parts = [await self.journal.open(entries[f"{key}.{part}"].value) for part in range(last[0])]
-                records, seen = _read_page(b"".join([*(part.result[1:] for part in parts), last[1:]]))
+                records = _read_page(b"".join([*(part.result[1:] for part in parts), last[1:]]))
                 self.records += records
                 self._note_stored(int(name), entry.version)
-                load_session(seen)
                 self._lease = entry.lease  # Pages expire together, or a replay would find only some.
 
     async def is_older(self, version: int) -> bool:
@@ -151,7 +150,7 @@ class Pages:
     async def append(self, added: Sequence[Record], commit: Commit, send: Send) -> int:
         """Send `commit` with a page of all records that are not stored yet, and of `added`."""
         records = [*self.records[self._stored :], *added]
-        key, body = self._key(self._number + 1), _encode((records, save_session()))
+        key, body = self._key(self._number + 1), _encode(records)
         conditions = self.next_conditions()
         size = piece_bytes(self.journal.store)
         *parts, last = (body[at : at + size] for at in range(0, len(body), size))

@@ -56,8 +56,6 @@ class Record(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     branch: str = ""
     failed: bool = False
     """Whether the answer is an error."""
-    global_id: str = ""
-    """As in `StepRecord`."""
     in_handler: bool = False
     """Whether the code was in an `except`, or in a `finally` after an error."""
     page: int = 0

@@ -85,10 +85,10 @@ class Step:
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
     ) -> None: ...
 
-    def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> Awaitable[int]:
+    def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> Awaitable[int]:
         """Make the effect with `send`, and return its revision. After a `Conflict`, it may be tried again.
 
-        `global_id` names the transaction over several databases that the commit decides.
+        `pending` is for `StepRecord.pending`.
         """
         return send(commit)
 
@@ -200,10 +200,8 @@ class RecordedStep(Step):
             record.items, record.telling = items.marked(), items.telling
         return record
 
-    def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> Awaitable[int]:
-        record = self.new_record(RecordKind.EFFECT, answer)
-        record.global_id = global_id
-        return self.commit_as((record,), commit, send)
+    def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> Awaitable[int]:
+        return self.commit_as((self.new_record(RecordKind.EFFECT, answer),), commit, send)
 
     async def commit_as(self, records: tuple[Record, ...], commit: Commit, send: Send) -> int:
         """Do as `commit`, for a step that has several records."""
@@ -226,7 +224,7 @@ class _FencedStep(Step):
     def __init__(self, execution: Execution) -> None:
         self._execution = execution
 
-    async def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> int:
+    async def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> int:
         conditions = self._execution.pages.conditions()
         self._execution.has_written = True
         try:
@@ -253,16 +251,16 @@ class FinalStep(Step):
     def forked(self, task: asyncio.Future[Any]) -> None:
         """Do nothing."""
 
-    async def add_to(self, commit: Commit, answer: bytes = b"", global_id: str = "") -> Commit:
+    async def add_to(self, commit: Commit, answer: bytes = b"", pending: str = "") -> Commit:
         """Return `commit` with the record, and without its conditions."""
-        record = StepRecord(self._record.name, answer, self._record.detail, global_id)
+        record = StepRecord(self._record.name, answer, self._record.detail, pending)
         return msgspec.structs.replace(
             commit, puts=(*commit.puts, await self._journal.put(self._key, record))
         )
 
-    async def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> int:
+    async def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> int:
         conditions = self._journal.conditions(self._key)
-        commit = joined(await self.add_to(commit, answer, global_id), conditions)
+        commit = joined(await self.add_to(commit, answer, pending), conditions)
         try:
             return await send(commit)
         except Conflict as error:
@@ -297,14 +295,14 @@ class NoEffects(Step):
         """Return the error for an effect."""
         return InvalidArgument(self._why, hint=self._hint)
 
-    def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> Awaitable[int]:
+    def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> Awaitable[int]:
         raise self.refusal()
 
 
 OUTLIVED = NoEffects(
     "a task may only read once the code that created it has returned: after a crash, its effect could be "
     "lost or happen twice",
-    "await the task, or leave the work to a workflow or an event. If that does not matter, create the task "
+    "await the task, or leave the work to a task. If that does not matter, create the task "
     "inside of once(function)",
 )
 

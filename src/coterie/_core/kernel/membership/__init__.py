@@ -2,15 +2,12 @@
 
 from ..members import Event, EventKind, Member, MemberState
 from .block import MembershipBlock
-from .directory import Endpoint, MemberDirectory
 from .membership import Membership
 
 __all__ = [
-    "Endpoint",
     "Event",
     "EventKind",
     "Member",
-    "MemberDirectory",
     "MemberState",
     "Membership",
     "MembershipBlock",

@@ -21,7 +21,6 @@ from ..members import Event, EventKind, Member, MemberState, View
 from ..questions import PING
 from ..telemetry import Family, counter, gauge
 from ..versions import format_key
-from .directory import MemberDirectory
 from .membership import Membership, name_taken
 from .reachability import Reachability
 
@@ -33,15 +32,20 @@ _ANNOUNCE_S = 2.0
 
 
 class MembershipBlock(Block):
-    """Offers the `View`, a `MemberDirectory` and the `ClusterClock`, and tells `followers` of changes."""
+    """Offers the `View` and the `ClusterClock`, and tells `followers` of changes."""
 
     name = "membership"
+    order = 10
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self.followers: list[Callable[[Event], None]] = []
-        self.methods: int = 0
-        """What this node tells the others as `Member.methods`."""
+        self.suspected: frozenset[str] = frozenset()
+        """The ids of the members that other nodes take for dead. That is only a hint."""
+        self.on_suspicion: list[Callable[[str], None]] = [self._alarm]
+        """Each is called with the id of a node that has just become suspected."""
+        self.on_change: list[Callable[[], None]] = []
+        """Each is called first whenever the members or the suspicions change, to invalidate a cache."""
         self.membership: Membership = Membership(
             runtime.ports.store,
             f"{runtime.app.name}/member/",
@@ -56,9 +60,6 @@ class MembershipBlock(Block):
         )
         self._reachability = Reachability(runtime, self.membership)
         self._background = Background(runtime.ports.entropy.random)
-        self.directory: MemberDirectory = MemberDirectory(self.membership)
-        self.directory.on_suspicion.append(self._alarm)
-        runtime.bindings[MemberDirectory] = self.directory
         runtime.bindings[View] = self.membership.view
         self._clock = runtime.bindings[ClusterClock] = ClusterClock(runtime)
         PING.answer(runtime, lambda _: runtime.id)
@@ -100,14 +101,12 @@ class MembershipBlock(Block):
             name=runtime.name,
             address=runtime.address,
             http=runtime.http_address,
-            grpc=runtime.grpc_address,
-            services=runtime.services,
-            methods=self.methods,
+            addresses=runtime.addresses,
+            announced=runtime.announced,
             workflows=runtime.workflows,
             queues=runtime.config.queue_names,
-            subscriptions=runtime.subscriptions,
-            copies=runtime.copies,
-            schemas=tuple(runtime.schemas.items()),
+            units=runtime.units,
+            versions=tuple(runtime.versions.items()),
             state=MemberState.SERVING,
             started=runtime.ports.clock.time(),
             version=__version__,
@@ -115,8 +114,6 @@ class MembershipBlock(Block):
             host=socket.gethostname(),
             machine=_machine(),
             zone=runtime.config.zone,
-            release=runtime.config.release,
-            weight=runtime.config.weight,
             identity="" if runtime.ports.credentials is None else runtime.ports.credentials.identity,
         )
         await runtime.with_engine(lambda: self.membership.join(me))
@@ -146,8 +143,8 @@ class MembershipBlock(Block):
         await self._clock.close()
 
     def not_ready(self) -> Iterable[str]:
-        # Eventual and causal maps work without the Store, so their nodes must keep getting traffic.
-        return () if "replication" in self.runtime.app.features and self.membership.me else self._problems()
+        # A node that can work without the Store must keep getting traffic.
+        return () if self.runtime.works_offline and self.membership.me else self._problems()
 
     def _problems(self) -> Iterable[str]:
         if not self.membership.joined:
@@ -168,13 +165,26 @@ class MembershipBlock(Block):
 
     def _on_event(self, event: Event) -> None:
         _log.info("%s %s (%s)", event.member.name, event.kind, event.member.address or "a caller")
-        self.directory.refresh()
+        self._changed()
         self._clock.invalidate()
         for follower in self.followers:
             follower(event)
         if event.kind is EventKind.LEFT:
             self.runtime.channels.alarm(event.member.address)
             self.runtime.channels.retain(member.address for member in self.members)
+
+    def suspect(self, ids: frozenset[str]) -> None:
+        """Mark the nodes with these ids, and no others, as suspected."""
+        if ids != self.suspected:
+            new, self.suspected = ids - self.suspected, ids
+            self._changed()
+            for id_ in sorted(new):
+                for notify in self.on_suspicion:
+                    notify(id_)
+
+    def _changed(self) -> None:
+        for invalidate in self.on_change:
+            invalidate()
 
     def _alarm(self, id_: str) -> None:
         if (member := self.membership.view.members.get(id_)) is not None:

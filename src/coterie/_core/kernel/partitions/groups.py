@@ -173,7 +173,7 @@ class Groups:
 
     def _able(self, unit: str) -> Iterator[Member]:
         members = self._membership.membership.view.members.values()
-        return (each for each in members if each.state is MemberState.SERVING and unit in each.subscriptions)
+        return (each for each in members if each.state is MemberState.SERVING and unit in each.units)
 
     # What the Store says.
 

@@ -67,10 +67,18 @@ class Presence:
         """The files of the modules that a worker process imports before those of its tasks, by name."""
         self.check_engine: Callable[[], None] = lambda: None
         """Raises while this app must not reach a configured engine, as in the tests of a Django project."""
+        self.target: str = "TARGET"
+        """How the command line has named the app, for the commands that the console shows."""
         self._lock = threading.Lock()
         self._connection = ExitStack()
         self._users = 0
         _ALL.add(self)
+
+    def adopt(self, handle: T) -> T:
+        """Return `handle`. If it has a `.sync`, that now leads to this app."""
+        if isinstance(getattr(type(handle), "presence", None), Presence):
+            vars(handle)["presence"] = self
+        return handle
 
     @contextmanager
     def use(self) -> Generator[Call, None, None]:

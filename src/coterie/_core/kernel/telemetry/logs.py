@@ -15,7 +15,7 @@ import msgspec
 
 from ...errors import CoterieError, InvalidConfiguration, RemoteError
 from ...ports import mask_url
-from ...ports.context import CURRENT
+from ...ports.context import CURRENT, request_id_in
 from .tracing import trace_ids
 
 __all__ = [
@@ -97,7 +97,7 @@ def describe(error: BaseException) -> str:
 def request_id() -> str:
     """Return the id of the HTTP request that the running code serves, or an empty string."""
     call = CURRENT.get(None)
-    return (call.metadata.request_id or "")[:128] if call and call.metadata else ""
+    return (request_id_in(call.metadata.context) or "")[:128] if call and call.metadata else ""
 
 
 def unexpected(error: BaseException) -> BaseException | None:

@@ -3,7 +3,7 @@
 Coterie records and exports nothing itself. If the program has set a `TracerProvider`, Coterie's spans go to
 it, and nest with those of the program's own instrumentation. Otherwise OpenTelemetry is not even imported.
 
-Between processes, and in stored runs, outbox rows and events, the context is a `Carrier`: the headers that
+Between processes, and in whatever is stored, the context is a `Carrier`: the headers that
 the program's propagator writes. A process without a provider passes on the carrier that it has received.
 """
 
@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Generator, Iterable, Mapping
 from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING, Literal, NamedTuple, Self, TypeAlias, TypeVar
 
-from ...ports.context import CURRENT, Carrier, Metadata
+from ...ports.context import CURRENT, Carrier, Metadata, trace_in
 from ...version import __version__
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ def forwarded_metadata() -> Metadata:
     """Return what work that continues elsewhere inherits: the trace, the principal and the request id."""
     here = CURRENT.get(None)
     given = (here and here.metadata) or Metadata()
-    return Metadata(current_carrier(), principal=given.principal, request_id=given.request_id)
+    return Metadata(given.context).with_trace(current_carrier())
 
 
 def current_carrier() -> Carrier | None:
@@ -89,7 +89,7 @@ def current_carrier() -> Carrier | None:
     if is_tracing():
         return _injected(None)
     call = CURRENT.get(None)
-    return call.metadata.trace if call and call.metadata else None
+    return trace_in(call.metadata.context) if call and call.metadata else None
 
 
 def _injected(context: Context | None) -> Carrier | None:
@@ -118,7 +118,7 @@ def trace_ids() -> TraceIds:
         if (span := trace.get_current_span().get_span_context()).is_valid:
             return TraceIds(f"{span.trace_id:032x}", f"{span.span_id:016x}")
     call = CURRENT.get(None)
-    carrier = call.metadata.trace if call and call.metadata else None
+    carrier = call.metadata.context if call and call.metadata else None
     found = _TRACEPARENT.fullmatch(carrier.get("traceparent", "")) if carrier else None
     return TraceIds(*found.groups()) if found else TraceIds()
 
@@ -222,7 +222,7 @@ def _extracted(carrier: Carrier | None) -> Context:
     """Return the context that a carrier describes, without anything of the current one."""
     from opentelemetry import context, propagate
 
-    return propagate.extract(carrier or {}, context.Context())
+    return propagate.extract(trace_in(carrier) or {}, context.Context())
 
 
 @contextmanager
@@ -262,7 +262,7 @@ def resumed_span(
     The `expected` exceptions only direct the flow of control, and do not mark the span as failed.
     """
     if not is_tracing():
-        return Span(parent)
+        return Span(trace_in(parent))
     return _RecordedSpan(name, kind, attributes, parent=_extracted(parent), links=links, expected=expected)
 
 

@@ -44,15 +44,13 @@ def utc(seconds: float) -> str:
 class NodeCredentials:
     """Implements the port `Credentials`.
 
-    `members` and `peers` are shell-style patterns of identities to accept: of this app, and of others.
+    `members` are shell-style patterns of further identities that belong to this app.
     """
 
     from_key: bool = False
     verify_flags: ClassVar[int] = ssl.VERIFY_X509_PARTIAL_CHAIN | ssl.VERIFY_X509_STRICT
 
-    def __init__(
-        self, identity: str, peers: Sequence[str], clock: Clock, members: Sequence[str] = ()
-    ) -> None:
+    def __init__(self, identity: str, clock: Clock, members: Sequence[str] = ()) -> None:
         self.identity = identity
         self.watchers: dict[Callable[[], None], None] = {}
         self._directories: dict[str, Directory] = {}
@@ -62,7 +60,8 @@ class NodeCredentials:
         same_app = _NODE.fullmatch(identity)
         own = f"{glob.escape(same_app[1])}*" if same_app else glob.escape(identity)
         self.members: Sequence[str] = (own, *members)
-        self._accepted = (*self.members, *peers)
+        self.peers: Sequence[str] = ()
+        """Patterns of identities outside the app. Only a block that guards the wire may add any."""
 
     def contexts(self) -> Contexts:
         if self.current is None:
@@ -84,8 +83,8 @@ class NodeCredentials:
         name = certificate.identity
         if dates and (why := self.out_of_date(certificate)):
             raise PermissionDenied(why)
-        if not name or not any(fnmatchcase(name, pattern) for pattern in self._accepted):
-            raise PermissionDenied(f"{name} is not among the tls_peers or tls_members of {self.identity}")
+        if not name or not any(fnmatchcase(name, pattern) for pattern in (*self.members, *self.peers)):
+            raise PermissionDenied(f"{name} is not among the members or peers of {self.identity}")
         expected = self.registered_at(address) if address else ()
         if expected and not any(name == each or fnmatchcase(name, each) for each in expected):
             raise PermissionDenied(f"{name} answers at the address of {' or '.join(expected)}")
@@ -140,7 +139,8 @@ class KeyCredentials(NodeCredentials):
     from_key: bool = True
 
     def __init__(self, cluster_key: str, app: str, name: str, *, clock: Clock, entropy: Entropy) -> None:
-        super().__init__(_node_identity(app, name), ("*",), clock)
+        super().__init__(_node_identity(app, name), clock)
+        self.peers = ("*",)
         self.keys: Sequence[str] = cluster_key.splitlines()
         """The first signs this node's certificate. Peers may use any of them."""
         self._entropy = entropy
@@ -161,15 +161,13 @@ class FileCredentials(NodeCredentials):
     roots: bytes
     current: Contexts | None
 
-    def __init__(
-        self, directory: Path, peers: Sequence[str] = (), *, members: Sequence[str] = (), clock: Clock
-    ) -> None:
+    def __init__(self, directory: Path, *, members: Sequence[str] = (), clock: Clock) -> None:
         from .certificates import parse_pem
 
         self.directory = directory
         with self._explained():
             self.chain, self._key, self.roots = self._read()
-            super().__init__(parse_pem(self.chain).identity, peers, clock, members)
+            super().__init__(parse_pem(self.chain).identity, clock, members)
             if not self.out_of_date(self.contexts().certificate):  # The node decides about an expired one.
                 _self_test(self.contexts())
 

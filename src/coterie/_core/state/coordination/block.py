@@ -33,6 +33,7 @@ class CoordinationBlock(Block):
     """Runs the functions of leaders."""
 
     name = "coordination"
+    order = 20
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)

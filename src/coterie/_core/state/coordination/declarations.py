@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from ...kernel.declarations import Declarations, checked_function, checked_name
@@ -11,7 +11,7 @@ from .leaders import LeaderFunction
 from .lease import Lease
 from .locks import Lock, Lockable, ReadWriteLock, Semaphore
 
-__all__ = ["CoordinationDeclarations"]
+__all__ = ["CoordinationDeclarations", "NamedLocks"]
 
 D = TypeVar("D", bound="Callable[[Lease], Awaitable[object]]")
 L = TypeVar("L", bound="Lockable | ReadWriteLock")
@@ -20,18 +20,12 @@ _MAX_LOCKS = 1000
 """A program may make up names of locks while it runs."""
 
 
+class NamedLocks(dict[str, Lockable | ReadWriteLock]):
+    """The first locks that the program has named, by kind and name."""
+
+
 class CoordinationDeclarations(Declarations):
     """The methods of an app for work that nodes must not do at the same time."""
-
-    def __init__(self, name: str) -> None:
-        super().__init__(name)
-        self.locks: dict[str, Lockable | ReadWriteLock] = {}
-        """The first locks that the program has named, by kind and name, to compare versions of it."""
-
-    @property
-    def leaders(self) -> Mapping[str, LeaderFunction]:
-        """The functions of leaders, by the name of the election."""
-        return self.declared(LeaderFunction)
 
     def lock(self, name: str, *, wait_s: float | None = 30.0) -> Lock:
         """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`."""
@@ -52,9 +46,9 @@ class CoordinationDeclarations(Declarations):
         return self._named("election", Election(name, wait_s=wait_s))
 
     def _named(self, kind: str, lock: L) -> L:
-        if len(self.locks) < _MAX_LOCKS:
-            self.locks[f"{kind} {lock.name!r}"] = lock
-        return self.adopt(lock)
+        if len(named := self.state(NamedLocks)) < _MAX_LOCKS:
+            named[f"{kind} {lock.name!r}"] = lock
+        return self.presence.adopt(lock)
 
     def leader(self, name: str) -> Callable[[D], D]:
         """Declare an `async def f(lease)` that runs on one node only: the one that leads the election `name`.

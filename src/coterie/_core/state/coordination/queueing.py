@@ -13,7 +13,6 @@ from functools import partial
 
 import msgspec
 
-from ...ports.stepping import within
 from ...errors import Conflict, DeadlineExceeded, InvalidArgument, LeaseLost, Outcome, Overloaded, Unavailable
 from ...kernel.commits import erase
 from ...kernel.executions import Execution, current_scope, digest_of
@@ -24,6 +23,7 @@ from ...kernel.reading import read_all
 from ...ports.background import backoff_s
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
+from ...ports.stepping import within
 from ...ports.store import ABSENT, Check, Commit, Put, Store, version_of
 from .lease import Lease
 from .lock_machine import Granted, Mode, Queued, Removed, Request, Waiting, apply_batch, decide, read_request

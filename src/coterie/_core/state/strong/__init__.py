@@ -13,11 +13,9 @@ from .binding import MapBinding
 from .block import StateBlock
 from .maps import MapChange, StrongMap
 from .transactions import Transaction, Transactional, TransactionBinding
-from coterie.two_phase.coordinator import Database
 from .values import Item
 
 __all__ = [
-    "Database",
     "Item",
     "MapBinding",
     "MapChange",

@@ -58,7 +58,7 @@ class MapBinding(Generic[V]):
                 f"a key of the map {self.values.name!r} must be a non-empty str, not {key!r}"
             )
         stored = self.prefix + key
-        if self.operations.has_rules:
+        if self.operations.is_restricted:
             self.operations.authorize(action, self.values.name, key)
         return stored
 

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ...kernel import Block, Declarations, GlobalTransactions, Requirement, Runtime
+from ...kernel import Block, Declarations, Requirement, Runtime
 from ...kernel.reading import read_all
-from ...kernel.telemetry import Family, counters, gauge
-from ...ports import Durability
-from ...ports.usage import Usage, queues_of
+from ...kernel.telemetry import Family, counters
 from .catalog import Catalog
 from .expiry import Expiry
 from .maps import StrongMap
 from .prefixes import declarations_prefix, other_consistency
 from .transactions import TransactionBinding
-from coterie.two_phase.coordinator import Coordinator, Database
 
 __all__ = ["StateBlock"]
 
@@ -23,6 +20,7 @@ class StateBlock(Block):
     """Keeps each map under a prefix of its own in the Store."""
 
     name = "state"
+    order = 20
     serves_without_a_node = True
 
     @classmethod
@@ -33,30 +31,20 @@ class StateBlock(Block):
                 consistency=declared.consistency,
                 durability=declared.durability,
             )
-        for name in app.declared(Database):
-            yield Requirement(
-                what=f"the database {name!r}, which commits together with the state of the app {app.name!r},",
-                durability=Durability.PROCESS_CRASH,
-                several_keys=True,
-            )
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
-        self._coordinator: Coordinator | None = None
         self._catalog: Catalog | None = None
         self._expiries: list[Expiry] = []
 
     async def open(self) -> None:
         runtime = self.runtime
-        self._coordinator = Coordinator(runtime, runtime.ports.databases)
-        runtime.bindings[GlobalTransactions] = runtime.bindings[Coordinator] = self._coordinator
         self._catalog = runtime.bindings[Catalog] = Catalog(runtime)
         self._expiries = [self._catalog.bind(each) for each in runtime.app.declared(StrongMap).values()]
         runtime.bindings[TransactionBinding] = TransactionBinding(
             store=self._catalog.observed,
             entropy=runtime.ports.entropy,
             operations=runtime.operations,
-            coordinator=self._coordinator,
             lines=self._catalog.lines,
         )
 
@@ -68,18 +56,13 @@ class StateBlock(Block):
         prefix = declarations_prefix(self.runtime.app.name)
         for entry in await read_all(self.runtime.ports.store, prefix):
             if (name := entry.key.removeprefix(prefix)) in self.runtime.app.declared(StrongMap):
-                raise other_consistency(name, "strong", "eventual or causal")
+                raise other_consistency(name, "strong", "that of another kind of map")
 
     async def run(self) -> None:
         if not self.runtime.node:
             return
         if self._catalog is not None and self._expiries:
             self._catalog.start_probing(self._expiries)
-        if self._coordinator is not None and self.runtime.app.declared(Database):
-            self._coordinator.run()
-
-    def queues(self) -> Iterable[Usage]:
-        return queues_of(*self.runtime.ports.databases.values())
 
     def collect(self) -> Iterable[Family]:
         if expiries := [each for each in self._expiries if each.expired]:
@@ -89,15 +72,7 @@ class StateBlock(Block):
                 ("map",),
                 {(each.name,): each.expired for each in expiries},
             )
-        if self._coordinator is not None and self.runtime.app.declared(Database):
-            yield gauge(
-                "coterie_transactions_in_doubt",
-                "Transactions that not all databases have ended yet.",
-                self._coordinator.in_doubt,
-            )
 
     async def close(self) -> None:
         if self._catalog is not None:
             await self._catalog.close()
-        if self._coordinator is not None:
-            await self._coordinator.close()

@@ -27,7 +27,6 @@ from .draft import Draft
 from .fencing import unapplied
 from .groups import MemberDraft
 from .lines import Lines, Standing, Turn, changed
-from coterie.two_phase.coordinator import Decision
 
 __all__ = ["Contender"]
 
@@ -97,7 +96,7 @@ class _Attempt(MemberDraft):
     @property
     def is_slow_reader(self) -> bool:
         """Whether it has taken long for a single read. Outside of the line, that cannot lose a race."""
-        writes = self.puts or self.deletes or self.events
+        writes = self.puts or self.deletes or self.outgoing
         return self.standing.is_slow and len(self.reads) == 1 and not (writes or self.standing.alone)
 
     async def wait_for_turn(self, keys: Collection[str]) -> None:
@@ -180,14 +179,14 @@ class _Attempt(MemberDraft):
         self,
         step: Step,
         result: bytes | None = None,
-        decision: Decision | None = None,
+        pending: str = "",
         *,
         always: bool = False,
     ) -> int:
         self._stop_clock()
         if (turn := self._share) is None:
-            return await super().commit(step, result, decision, always=always)
-        if (self.puts or self.deletes or self.events or step.is_final) and not self.refused:
+            return await super().commit(step, result, pending, always=always)
+        if (self.puts or self.deletes or self.outgoing or step.is_final) and not self.refused:
             return await self.commit_as(step, result, Commit(), lambda part: acting(turn.commit(self, part)))
         if not await self.saw_one_state():
             raise Overtaken("the transaction has read something that was not committed")

@@ -21,7 +21,6 @@ from ...ports.store import Check, Commit, Entry, Page, Put, Range, Store, versio
 from .batches import read_many
 from .deadlines import Ttl, without_deadline
 from .fencing import Fencing, all_of, commit_fenced, unapplied
-from coterie.two_phase.coordinator import Decision
 
 __all__ = ["Chore", "Draft", "Rehearsal", "rehearse"]
 
@@ -52,8 +51,8 @@ class Draft:
         """For the puts that expire: their lease, and where it came from."""
         self.callbacks: list[Callable[[], None]] = []
         """What to call when it is committed."""
-        self.events: list[tuple[Put, Callable[[], None]]] = []
-        """The write that publishes each event, and what to call when it is committed."""
+        self.outgoing: list[tuple[Put, Callable[[], None]]] = []
+        """The writes that send what was added with `Transaction.add`, each with what to call when it is committed."""
         self.asked: list[object] = []
         """What the program has asked it to write, without ids and times. A replay knows it by this."""
         self.ended = False
@@ -152,45 +151,43 @@ class Draft:
             return False
         return True
 
-    def as_commit(self, decision: Decision | None = None) -> Commit:
-        """Return its writes and checks, with the `decision` about other databases if there is one."""
+    def as_commit(self) -> Commit:
+        """Return its writes and checks."""
         leases, checks = self.leases, self.checks()
         puts = [Put(key, value, leases[key][0] if key in leases else 0) for key, value in self.puts.items()]
-        if decision is not None:
-            puts.append(decision.put)
-            checks += (decision.check,)
-        puts += [put for put, _ in self.events]
+        puts += [put for put, _ in self.outgoing]
         return Commit(tuple(puts), tuple(sorted(self.deletes)), checks, ranges=tuple(self.ranges))
 
     async def commit(
         self,
         step: Step,
         result: bytes | None = None,
-        decision: Decision | None = None,
+        pending: str = "",
         *,
         always: bool = False,
     ) -> int:
         """Commit as `step`, and return the revision. Unless `always`, a draft without writes is only checked.
 
         A replay gets `result`. Without one, it drafts again on what this draft has read: see `rehearse`.
+        `pending` is for `StepRecord.pending`.
         """
-        commit, send = self.as_commit(decision), self._send
+        commit, send = self.as_commit(), self._send
         if not (commit.puts or commit.deletes or always or step.is_final):
             # A single linearizable read needs no check: it was true when it was made.
             version = await unapplied(send(commit)) if self.fences or len(self.reads) > 1 else 0
             await self.end_unchanged(step)
             return version
-        return await self.commit_as(step, result, commit, send, "" if decision is None else decision.id)
+        return await self.commit_as(step, result, commit, send, pending)
 
     def commit_as(
-        self, step: Step, result: bytes | None, commit: Commit, send: Send, global_id: str = ""
+        self, step: Step, result: bytes | None, commit: Commit, send: Send, pending: str = ""
     ) -> Awaitable[int]:
         """Let `step` add its record to `commit`, and pass that to `send`."""
         if result is None and isinstance(step, RecordedStep):
             reads = step.new_record(RecordKind.READ, self._encoded_reads())
             writes = step.new_record(RecordKind.EFFECT, ask=_writes(step, self))
             return step.commit_as((reads, writes), commit, send)
-        return step.commit(commit, send, result or b"", global_id)
+        return step.commit(commit, send, result or b"", pending)
 
     async def commit_within(self, step: Step, result: bytes | None, branch: Branch) -> int:
         """Commit as `step`, within the transaction of a branch that the Store hosts."""
@@ -219,10 +216,10 @@ class Draft:
         )
 
     def notify(self) -> None:
-        """Tell the topics, and whoever else has asked, that it is committed."""
+        """Tell whoever has asked that it is committed."""
         for callback in self.callbacks:
             callback()
-        for _, committed in self.events:
+        for _, committed in self.outgoing:
             committed()
 
 

@@ -70,9 +70,9 @@ class TransactionGroup:
         if self._bytes + more_bytes > _MAX_BYTES:
             return False
         free = (
-            self._room - more_keys - len(all_.reads) - len(all_.puts) - len(all_.deletes) - len(all_.events)
+            self._room - more_keys - len(all_.reads) - len(all_.puts) - len(all_.deletes) - len(all_.outgoing)
         )
-        added = len(draft.deletes) + len(draft.events)
+        added = len(draft.deletes) + len(draft.outgoing)
         if added + len(draft.reads) + len(draft.puts) <= free:
             return True
         added += sum(key not in all_.reads for key in draft.reads)
@@ -105,9 +105,9 @@ class TransactionGroup:
             entries[key] = None
         all_.leases |= draft.leases
         all_.callbacks += draft.callbacks
-        for event in draft.events:
-            all_.events.append(event)
-            self._bytes += len(event[0].value)
+        for write in draft.outgoing:
+            all_.outgoing.append(write)
+            self._bytes += len(write[0].value)
         return True
 
     async def commit(self, step: Step) -> int:

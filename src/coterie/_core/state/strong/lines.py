@@ -138,7 +138,7 @@ class _Round(Step):
             self._parts.append(part)
         return True
 
-    def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> Awaitable[int]:
+    def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> Awaitable[int]:
         return send(joined(commit, *self._parts))
 
 

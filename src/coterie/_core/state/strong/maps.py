@@ -48,6 +48,9 @@ class StrongMap(MapValues[V], Synchronous):
     state of each key, not each state in between, when the watcher falls behind.
     """
 
+    description: str = "strong"
+    """What `coterie maps list` calls its consistency."""
+
     def __init__(
         self,
         name: str,

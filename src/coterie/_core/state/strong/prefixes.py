@@ -8,7 +8,7 @@ __all__ = ["declarations_prefix", "entries_prefix", "maps_prefix", "other_consis
 
 
 def declarations_prefix(app: str) -> str:
-    """Return what the keys begin with that say how each eventual or causal map is declared."""
+    """Return what the keys begin with that say which maps are kept in another way than strong ones."""
     return f"{app}/copied/"
 
 
@@ -16,7 +16,7 @@ def other_consistency(name: str, ours: str, theirs: str) -> InvalidConfiguration
     """Return the error for a map that would look empty, since its data is kept in another way."""
     return InvalidConfiguration(
         f"the map {name!r} is {ours} here, but its data is {theirs}",
-        hint="restore the declaration and --rows, or use a new name and copy the values",
+        hint="restore the declaration and its settings, or use a new name and copy the values",
     )
 
 

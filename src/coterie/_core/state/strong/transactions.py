@@ -8,18 +8,14 @@ Those that want the same key take turns: see `lines`.
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Set
-from contextlib import contextmanager, nullcontext
-from functools import partial
+from collections.abc import Awaitable, Callable, Mapping, Set
 from types import ModuleType
 from typing import (
     Any,
     Concatenate,
     Generic,
-    NamedTuple,
     ParamSpec,
     Protocol,
     TypeVar,
@@ -29,24 +25,19 @@ from typing import (
 
 import msgspec
 
-from ...errors import Conflict, CoterieError, InvalidArgument
-from ...kernel import Attempts, GlobalTransactions, Operation, Operations, SelfRecording
+from ...errors import Conflict, InvalidArgument
+from ...kernel import Attempts, Operation, Operations, SelfRecording
 from ...kernel.executions import (
     PLAIN,
     Ask,
-    Captured,
     NoEffects,
     RecordedStep,
     Step,
-    Variables,
     begin_step,
     classes_in,
     digest_of,
-    diverged,
     is_outage,
-    preserve,
     recording,
-    revive,
     within_scope,
 )
 from ...kernel.synchronous import Synchronous
@@ -54,9 +45,7 @@ from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, result_codec
 from ...ports.context import Scope, current
 from ...ports.entropy import Entropy
-from ...ports.external import GivenHeaders
-from ...ports.participant import Branch, SqlConnection
-from ...ports.store import Entry, Page, Put, Range, Store
+from ...ports.store import Entry, Page, Range, Store
 from .binding import MapBinding, binding_of
 from .contenders import Contender
 from .deadlines import Ttl, expires_at
@@ -64,10 +53,10 @@ from .draft import Draft, rehearse
 from .fencing import Fencing
 from .lines import Lines
 from .maps import StrongMap
-from coterie.two_phase.coordinator import Coordinator, Database, Decision
+from .staged import Destination, Staged
 from .values import Item, MapValues
 
-__all__ = ["Transaction", "TransactionBinding", "Transactional", "no_effects"]
+__all__ = ["Resource", "Transaction", "TransactionBinding", "Transactional", "no_effects"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -82,7 +71,7 @@ H_co = TypeVar("H_co", covariant=True)
 _encode = msgspec.msgpack.Encoder().encode
 
 _MAX_SCANNED = 10_000
-_CONSTANT = (Database, MapValues, ModuleType, SelfRecording, type)
+_CONSTANT = (Destination, MapValues, ModuleType, SelfRecording, type)
 
 
 class TransactionBinding(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,8 +80,6 @@ class TransactionBinding(msgspec.Struct, frozen=True, kw_only=True):
     store: Store
     entropy: Entropy
     operations: Operations = msgspec.field(default_factory=Operations)
-    coordinator: Coordinator | None = None
-    """What commits other databases together with the Store, if the app declares any."""
     lines: Lines | None = None
 
 
@@ -100,35 +87,11 @@ class _Ended(msgspec.Struct, omit_defaults=True):
     """What is recorded of a transaction that a replay does not run again."""
 
     value: bytes
-    """Its result or its error."""
-    raised: bool = False
-    captured: bytes = b""
-    """If it has used another database, its writes do not say what it did. So this does: see `Captures`."""
-    variables: Variables | None = None
+    """Its result."""
 
 
 _read_record = msgspec.msgpack.Decoder(_Ended | list[msgspec.Raw]).decode
 """The list has the reads of a transaction that is rehearsed."""
-
-
-class Staged(NamedTuple):
-    """An event of about `size` bytes that is to be published by a commit."""
-
-    size: int
-    write: Callable[[], Awaitable[tuple[Put, Callable[[], None]]]]
-    """Returns the write that publishes it, and what to call when that is committed."""
-
-
-class Publishable(Protocol[E_contra]):
-    """Where a transaction can publish events: a topic."""
-
-    name: str
-
-    def staged(
-        self, event: E_contra, after_s: float, key: str | bytes | None, headers: GivenHeaders
-    ) -> Staged:
-        """Check an event, and return what makes its write."""
-        ...
 
 
 class Startable(Protocol[P, H_co]):
@@ -155,6 +118,28 @@ class Recipient(Protocol[E_contra]):
         ...
 
 
+class Resource(Protocol):
+    """Another system, whose changes commit together with one attempt of a transaction."""
+
+    async def commit(self, name: str, draft: Draft, step: Step, result: bytes | None) -> None:
+        """Commit its own changes and `draft.commit(step, result)` atomically. `name` is the transaction's.
+
+        After a `Conflict`, the transaction runs again.
+        """
+        ...
+
+    def meaning(self, error: Exception) -> Exception:
+        """Return the error of Coterie that an error of the system stands for, or else `error` itself."""
+        ...
+
+    async def close(self) -> None:
+        """Roll back what has not committed."""
+        ...
+
+
+ResourceT = TypeVar("ResourceT", bound=Resource)
+
+
 class Transaction:
     """What a transactional function reads and writes through.
 
@@ -162,10 +147,12 @@ class Transaction:
     after the commit. It ends when the function does: a task that outlives the function cannot use it.
     """
 
-    def __init__(self, draft: Draft, branches: _Branches | None = None) -> None:
+    def __init__(self, draft: Draft, step: Step = PLAIN) -> None:
         self.draft = draft
         """For Coterie's own use: what it has read and written, as the Store sees it."""
-        self._branches = branches or _Branches(None)
+        self.resource: Resource | None = None
+        """What `enlist` has added."""
+        self._step = step
 
     @overload
     async def get(self, mapping: StrongMap[V], key: str) -> V | None: ...
@@ -236,28 +223,10 @@ class Transaction:
         self.draft.delete(stored := self._binding(mapping).locate(key, "write"))
         self.draft.ask("delete", stored)
 
-    def publish(
-        self,
-        topic: Publishable[E],
-        event: E,
-        *,
-        after_s: float = 0.0,
-        key: str | bytes | None = None,
-        headers: GivenHeaders = (),
-    ) -> None:
-        """Publish `event` if the transaction commits, and only then: once, and `after_s` seconds later.
-
-        Events of one transaction, or of one after the other, come in their order if they have the same key.
-        `key` and `headers` are as for `Topic.publish`.
-        """
+    def add(self, message: Staged) -> None:
+        """Send `message` if the transaction commits, and only then. Extensions make such messages."""
         self.draft.check_open()
-        staged = topic.staged(event, after_s, key, headers)
-
-        async def add(draft: Draft) -> None:
-            draft.events.append(await staged.write())
-
-        self.draft.defer(object(), add)
-        self.draft.ask("publish", topic.name, event, after_s, key, dict(headers))
+        message.stage(self.draft)
 
     def start(self, workflow: Startable[P, H], /, *args: P.args, **kwargs: P.kwargs) -> H:
         """Start a run if the transaction commits, and only then. Return its handle, for after the commit.
@@ -280,13 +249,22 @@ class Transaction:
         """Commit only if the lease is still held and no later holder has committed; otherwise `Fenced`."""
         self._own_draft().fences.append(fence)
 
-    async def connection(self, database: Database) -> SqlConnection:
-        """Return a connection to another database, in a transaction that commits together with this one.
+    def enlist(self, kind: type[ResourceT]) -> ResourceT:
+        """Return the `Resource` of this attempt, which is made without arguments at the first call.
 
-        Either both commit, or neither. So leave the end of that transaction to Coterie. If this one has to
-        run again, the other one is rolled back before.
+        Raises `InvalidArgument` within a task, a step or a handler that does more than this transaction. A
+        retry of such code has to rehearse the transaction, which is not possible in another system.
         """
-        return await self._branches.connection(database, self._own_draft())
+        if isinstance(self._step, RecordedStep):
+            raise InvalidArgument(
+                "a transaction that changes another system cannot be a part of a larger task, step or handler",
+                hint="make it a whole step, as in `await step(transfer, ...)`, or a task of its own",
+            )
+        self._own_draft()
+        self.resource = self.resource or kind()
+        if not isinstance(self.resource, kind):
+            raise InvalidArgument("a transaction can enlist only one kind of resource")
+        return self.resource
 
     @property
     def reads(self) -> Mapping[str, int]:
@@ -312,79 +290,11 @@ class Transaction:
         return binding
 
 
-class _Branches:
-    """What one attempt of a transaction does in other databases."""
-
-    def __init__(self, coordinator: Coordinator | None) -> None:
-        self._begun: dict[str, Branch] = {}
-        """By the names of the databases."""
-        self._coordinator = coordinator
-
-    async def connection(self, database: Database, draft: Draft) -> SqlConnection:
-        """Implement `Transaction.connection`."""
-        if self._coordinator is None:
-            raise InvalidArgument(f"{database!r} is not declared by the app that runs here")
-        if database.name not in self._begun:
-            branch = await self._coordinator.begin(database)
-            if draft.ended or self._begun.setdefault(database.name, branch) is not branch:
-                await branch.close()
-                draft.check_open()
-        return self._begun[database.name].connection
-
-    @property
-    def are_used(self) -> bool:
-        """Whether the transaction has used another database."""
-        return bool(self._begun)
-
-    async def commit(self, name: str, draft: Draft, step: Step, result: bytes | None) -> None:
-        """Commit together with `draft`, whose commit decides what becomes of the other databases."""
-
-        async def decide(decision: Decision | None) -> int:
-            if (
-                decision is None
-                and isinstance(step, RecordedStep)
-                and not draft.as_commit().puts
-                and not draft.deletes
-            ):
-                version = await draft.commit(PLAIN)
-                await step.saw(result or b"")  # A mere read, which code that polls makes anew.
-                return version
-            return await draft.commit(step, result, decision)
-
-        if self._coordinator is None or not self._begun:
-            await draft.commit(step, result)
-            return
-        with _to_the_end(step):
-            within = partial(draft.commit_within, step, result)
-            await self._coordinator.commit(name, self._begun, draft.unchanged(), decide, within)
-
-    def meaning(self, error: Exception) -> Exception:
-        """Return the error of Coterie that an error of a database stands for, or else `error` itself."""
-        meanings = (branch.meaning(error) for branch in self._begun.values())
-        return next((each for each in meanings if each is not error), error)
-
-    async def close(self) -> None:
-        """Roll back what has not committed."""
-        for branch in self._begun.values():
-            await branch.close()
-
-
-@contextmanager
-def _to_the_end(step: Step) -> Iterator[None]:
-    """End the attempt if the code stops waiting for a transaction that may be decided."""
-    try:
-        yield
-    except asyncio.CancelledError:
-        if isinstance(step, RecordedStep):
-            step.execution.abandon(step.ask)
-        raise
-
-
 def no_effects(after: Scope | None = None) -> NoEffects:
     """Return the scope for the function of a transaction."""
     return NoEffects(
         "a transaction has no effects but its commit, since it may run again or fail",
-        "use txn.put, txn.publish, txn.start or txn.signal; or do this after the transaction",
+        "use txn.put, txn.add, txn.start or txn.signal; or do this after the transaction",
         after,
     )
 
@@ -420,11 +330,6 @@ async def _drafted(step: Step, txn: Transaction, run: Callable[[Transaction], Aw
             return await run(txn)
     finally:
         txn.draft.ended = scope.is_over = True
-
-
-def _ended(value: bytes, captured: Captured | None, *, raised: bool = False) -> bytes:
-    known_by = (b"", None) if captured is None else (captured.digest, captured.held.variables)
-    return _encode(_Ended(value, raised, *known_by))
 
 
 class Transactional(SelfRecording, Synchronous, Generic[P, R]):
@@ -464,17 +369,14 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
             codec, is_unchanged = self._results(), Ask("", digest).digest == step.ask.digest
             return is_unchanged and (codec.type is not Any or codec.decode(self._encode(result)) == result)
 
-        execution = bound.coordinator and recording()
-        call = partial(cast("Callable[..., object]", self.function), *args, **kwargs)
-        with execution.running(call) if execution else nullcontext() as captured:
-            async with step:
-                if step.record is not None and (replayed := await self._replay(bound, step, run, captured)):
-                    return replayed[0]
-                with (
-                    bound.operations.begin("transaction", self.name, self) as operation,
-                    Contender(bound.store, bound.entropy, bound.lines, step) as contender,
-                ):
-                    return await self._run(bound, operation, contender, run, is_replayable, captured=captured)
+        async with step:
+            if step.record is not None and (replayed := await self._replay(bound, step, run)):
+                return replayed[0]
+            with (
+                bound.operations.begin("transaction", self.name, self) as operation,
+                Contender(bound.store, bound.entropy, bound.lines, step) as contender,
+            ):
+                return await self._run(operation, contender, run, is_replayable)
 
     def _identity(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[object, ...]:
         """Return what tells this call from others.
@@ -497,34 +399,12 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
         return given, [*map(classes_in, given.values())], _captured(self.function)
 
     async def _replay(
-        self,
-        bound: TransactionBinding,
-        step: Step,
-        run: Callable[[Transaction], Awaitable[R]],
-        captured: Captured | None,
+        self, bound: TransactionBinding, step: Step, run: Callable[[Transaction], Awaitable[R]]
     ) -> tuple[R] | None:
-        """Return the result of an earlier attempt in a tuple, or raise its error.
-
-        None if there is neither.
-        """
+        """Return the result of an earlier attempt in a tuple, or raise its error. None if there is neither."""
         if isinstance(step, RecordedStep) and isinstance(ended := _read_record(step.answer), _Ended):
-            if step.record is not None and step.record.global_id:
-                with _to_the_end(step):
-                    await current().bindings[GlobalTransactions].conclude(step.record.global_id)
-            if captured and (
-                ended.captured not in {b"", captured.digest} or captured.held.difference(ended.variables)
-            ):
-                raise diverged(f"the code repeats {self!r} of an earlier attempt, but with other values")
-            if ended.raised:
-                raise revive(ended.value, step.execution)
             return (self._results().decode(ended.value),)
-        branches = _Branches(bound.coordinator)
-        try:
-            return await rehearse(
-                step, bound.store, lambda draft: _drafted(step, Transaction(draft, branches), run)
-            )
-        finally:
-            await branches.close()
+        return await rehearse(step, bound.store, lambda draft: _drafted(step, Transaction(draft, step), run))
 
     def _results(self) -> Codec[Any]:
         """Return how results are recorded in the journal of an execution: by the annotation."""
@@ -542,45 +422,29 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
 
     async def _run(
         self,
-        bound: TransactionBinding,
         operation: Operation,
         contender: Contender,
         run: Callable[[Transaction], Awaitable[R]],
         is_replayable: Callable[[R], bool],
-        *,
-        captured: Captured | None,
     ) -> R:
         step = contender.step
         while draft := await contender.next_draft():
-            branches = _Branches(bound.coordinator)
-            txn = Transaction(draft, branches)
+            txn = Transaction(draft, step)
             try:
-                if returned := await self._draft(step, txn, run, branches):
+                if returned := await self._draft(step, txn, run):
                     operation.progress(txn)
-                    # What it did in another database cannot be rehearsed.
-                    by_writes = isinstance(step, RecordedStep) and not (
-                        branches.are_used or is_replayable(returned[0])
-                    )
-                    recorded = None if by_writes else self._recorded(step, branches, returned[0], captured)
-                    if await self._commit(draft, branches, step, recorded):
+                    if await self._commit(txn, step, self._recorded(step, returned[0], is_replayable)):
                         return returned[0]
-            except Exception as error:
-                if (
-                    branches.are_used
-                    and isinstance(step, RecordedStep)
-                    and not isinstance(error, CoterieError)
-                ):
-                    await step.saw(_ended(preserve(error), captured, raised=True))
-                raise
             finally:
-                await branches.close()
+                if txn.resource is not None:
+                    await txn.resource.close()
         raise Conflict(
             f"{self!r} lost each of {Attempts.MAX} races for what it reads",
             hint="read fewer shared keys, or spread the writes over several keys",
         )
 
     async def _draft(
-        self, step: Step, txn: Transaction, run: Callable[[Transaction], Awaitable[R]], branches: _Branches
+        self, step: Step, txn: Transaction, run: Callable[[Transaction], Awaitable[R]]
     ) -> tuple[R] | None:
         """Run the function, and return its result in a tuple. None if it has to run again."""
         returned = None
@@ -592,36 +456,31 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
             # (Guerraoui and Kapałka, "On the Correctness of Transactional Memory", 2008).
             if not await txn.draft.saw_one_state():
                 return None
-            if (meaning := branches.meaning(error)) is not error:
+            if txn.resource is not None and (meaning := txn.resource.meaning(error)) is not error:
                 if isinstance(meaning, Conflict):
                     return None
                 raise meaning from error
-            if not (returned or branches.are_used or is_outage(error)):
+            if not (returned or is_outage(error)):
                 await txn.draft.end_unchanged(step)
             raise
         return returned
 
-    def _recorded(
-        self, step: Step, branches: _Branches, result: R, captured: Captured | None
-    ) -> bytes | None:
-        """Return what a step keeps of a result."""
-        if not isinstance(step, RecordedStep):
-            return self._encode(result) if step.keeps_answers else None
-        encoded, codec = self._encode(result), self._results()
-        if branches.are_used and codec.type is Any and codec.decode(encoded) != result:
-            raise InvalidArgument(
-                f"the {type(result).__name__} of {self!r} would come back changed in another attempt",
-                hint="annotate the function's result",
-            )
-        return _ended(encoded, captured if branches.are_used else None)
+    def _recorded(self, step: Step, result: R, is_replayable: Callable[[R], bool]) -> bytes | None:
+        """Return what a step keeps of a result. Without that, a replay rehearses the function."""
+        if isinstance(step, RecordedStep):
+            return _encode(_Ended(self._encode(result))) if is_replayable(result) else None
+        return self._encode(result) if step.keeps_answers else None
 
-    async def _commit(self, draft: Draft, branches: _Branches, step: Step, recorded: bytes | None) -> bool:
+    async def _commit(self, txn: Transaction, step: Step, recorded: bytes | None) -> bool:
         """Commit with what the step keeps. Return false if the function has to run again."""
         try:
-            await branches.commit(self.name, draft, step, recorded)
+            if txn.resource is None:
+                await txn.draft.commit(step, recorded)
+            else:
+                await txn.resource.commit(self.name, txn.draft, step, recorded)
         except Conflict as error:
             if error.code != Conflict.code:
                 raise  # Such as `Fenced`: no later attempt can succeed.
             return False
-        draft.notify()
+        txn.draft.notify()
         return True

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Generic, TypeVar
 
 import msgspec
 
 from ...errors import CorruptData, InvalidArgument
+from ...kernel.runtime import Runtime
 from ...ports.codec import (
     UNENCODABLE,
     UNREADABLE,
@@ -47,6 +48,8 @@ class MapValues(Generic[V]):
         self.type = tp
         self.payload_hook: PayloadHook = payload_hook
         self.codec: Codec[V] = codec_for(tp)
+        self.after_edit: Callable[[Runtime, str], Awaitable[object]] | None = None
+        """Is called with the stored key after an operator has changed an entry, for whoever caches entries."""
         self._unknown = UnknownFields(self.codec)
 
     def encode(self, value: V, former: Entry | None = None) -> bytes:

@@ -10,8 +10,8 @@ from typing import Any, Protocol
 
 import msgspec
 
-from coterie.services import ErrorRegistry
 from ...errors import InvalidConfiguration, Outcome
+from ...kernel.error_registry import ErrorRegistry
 from ...kernel.synchronous import Presence, is_plain
 from ...ports.codec import Codec
 from ...ports.context import Metadata, RunInfo

@@ -135,7 +135,7 @@ def reply_to(
     bindings = Bindings({Presence: job.declared.presence} if is_simulated else {})
     CURRENT.set(Call(request.node, bindings, metadata=request.metadata, work=request.step))
     try:
-        with resumed(request.metadata.trace), _limited(0 if is_simulated else job.memory_mb):
+        with resumed(request.metadata.context), _limited(0 if is_simulated else job.memory_mb):
             if request.first is not None:
                 return Reply(_call_each(job, request, request.first))
             given = msgspec.structs.asdict(job.declared.arguments.decode(request.arguments))

@@ -19,6 +19,7 @@ class ScheduleBlock(Block):
     """Runs the ticks of all schedules, under the lease that the node holds for its locks."""
 
     name = "schedules"
+    order = 20
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)

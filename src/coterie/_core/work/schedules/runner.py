@@ -16,7 +16,6 @@ from ...kernel.clock import ClusterClock
 from ...kernel.commits import erase, fitting
 from ...kernel.executions import Again, Done, Execution, Failed, Journal, RetryPolicy, Supervisor
 from ...kernel.names import quoted
-from coterie.replicated.merged.session import Sessions
 from ...kernel.telemetry.logs import redact, unexpected
 from ...kernel.telemetry.tracing import resumed_span
 from ...ports.background import Background, cancel_and_wait, wait_at_most
@@ -215,8 +214,6 @@ class ScheduleRunner:
     async def _run(self, run: Run, tick: Tick, claim: LeasedClaim) -> None:
         """Run the function until it succeeds or gives up, and write down how it ended."""
         here = self._here
-        if (sessions := CURRENT.get().bindings.get(Sessions)) is not None:
-            CURRENT.set(msgspec.structs.replace(CURRENT.get(), session=sessions.start()))
         journal = Journal(here.store, self._journal_of(run), owner=tick, payload_hook=here.payload_hook)
         try:
             ended, keys = await self._attempts(run, tick, journal)

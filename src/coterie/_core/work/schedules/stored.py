@@ -27,12 +27,12 @@ from ...errors import (
     TooLarge,
 )
 from ...kernel import Attempts, follow
+from ...kernel.authorization import acting_as
 from ...kernel.clock import ClusterClock
 from ...kernel.commits import joined
 from ...kernel.executions import Step, begin_step, recorded
 from ...kernel.names import quoted, unquoted
 from ...kernel.reading import pages
-from coterie.access.rules import acting_as
 from ...kernel.synchronous import Presence, Synchronous
 from ...kernel.table import Table
 from ...ports.background import Background

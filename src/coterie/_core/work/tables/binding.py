@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Literal, NamedTuple, TypeVar
 
-from coterie.services import ErrorRegistry, ServiceBlock
 from ...errors import Unavailable
 from ...kernel import Runtime
+from ...kernel.error_registry import ErrorRegistry
 from ...kernel.executions import PLAIN
 from ...ports.threads import Threads
 from ...state.strong.draft import Draft
@@ -45,7 +45,7 @@ class TablesBinding:
         self.runtime = runtime
         self.connector = connector
         self.source = source
-        self.errors: ErrorRegistry = runtime.block(ServiceBlock).app.errors
+        self.errors: ErrorRegistry = runtime.app.errors
         self._threads = Threads(4, "coterie-tables")
 
     async def call(self, work: Callable[[], T]) -> T:

@@ -18,6 +18,7 @@ class TablesBlock(Block):
     """Checks the tables, and lets steps and relays reach them. A relay is a leader's function."""
 
     name = "tables"
+    order = 60
     serves_without_a_node = True
 
     def __init__(self, runtime: Runtime) -> None:
@@ -39,6 +40,9 @@ class TablesBlock(Block):
     async def prepare(self) -> None:
         for binding in self.databases:
             await binding.call(partial(check_tables, binding.connector))
+
+    async def unfinished(self) -> Iterable[str]:
+        return [f"the outbox of {each.source}" for each in self.databases if await each.has_pending()]
 
     async def close(self) -> None:
         for binding in self.databases:

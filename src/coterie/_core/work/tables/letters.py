@@ -11,23 +11,23 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import asdict
 
-from ...errors import InvalidArgument, NotFound
-from coterie.events.topic import Topic
+from ...errors import NotFound
 from ...kernel import Runtime
-from ...kernel.operations import Authorize
+from ...kernel.authorization import Authorize
 from ...kernel.telemetry.tracing import forwarded_metadata, resumed
 from ...ports import Entropy
-from ...ports.codec import UNENCODABLE, PayloadHook
-from ...ports.context import CURRENT, Call, Metadata, save_session
+from ...ports.codec import PayloadHook
+from ...ports.context import CURRENT, Call, Carrier, Metadata
 from ...ports.system import SystemClock, SystemEntropy
 from ...state.strong.draft import Draft
+from ...state.strong.staged import Destinations, Serialized
 from ..workflows import Handle, Queue, Starter, Workflow
 from ..workflows.options import Options
 from ..workflows.payloads import check_size
 from ..workflows.signals import Message
 from ..workflows.workflow import defer_as_caller
 
-__all__ = ["Row", "arguments_in", "is_plain_start", "lane_of", "of_event", "of_signal", "of_start", "stage"]
+__all__ = ["Row", "arguments_in", "is_plain_start", "lane_of", "of_message", "of_signal", "of_start"]
 
 D = TypeVar("D")
 
@@ -61,30 +61,27 @@ class _Signal(msgspec.Struct, frozen=True, tag="signal"):
     message: Message
 
 
-class _Event(msgspec.Struct, frozen=True, tag="event"):
-    value: bytes
-    key: str | None
+class _Message(msgspec.Struct, frozen=True, tag="message"):
+    payload: bytes
 
 
 class _Letter(msgspec.Struct, frozen=True):
     """The body of a row."""
 
-    topic: bool
     name: str
-    """Of the topic or the workflow."""
+    """The name of the workflow, or the address of the `Destination`."""
     content: bytes
     """As the payload codec has encoded it."""
-    metadata: Metadata
-    seen: str
-    """The causal context of the sender."""
+    context: Carrier | None
+    """The trace and the principal of the sender."""
 
 
 _read_letter = msgspec.msgpack.Decoder(_Letter).decode
-_read_content = msgspec.msgpack.Decoder(_Start | _Signal | _Event).decode
+_read_content = msgspec.msgpack.Decoder(_Start | _Signal | _Message).decode
 
 
 def lane_of(name: str) -> str:
-    """Return the lane of a run with this path, or of a key of a topic."""
+    """Return the lane of a run with this path, or of a key of a destination."""
     return hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
 
 
@@ -107,48 +104,36 @@ def of_start(
         arguments, starter.message, handle.id, at, "" if queue is None else queue.name,
         options.key, options.priority, options.attributes, options.timeout_s, expires,
     )  # fmt: skip
-    return _row(workflow.payload_hook, workflow, start, handle.path, f"start {handle.path}"), handle
+    return _row(workflow.payload_hook, workflow.name, start, handle.path, f"start {handle.path}"), handle
 
 
 def of_signal(run: Handle[Any], message: Message) -> Row:
     """Return the row that sends a signal."""
     return _row(
         run.workflow.payload_hook,
-        run.workflow,
+        run.workflow.name,
         _Signal(run.id, message),
         run.path,
         f"signal {message.name} to {run.path}",
     )
 
 
-def of_event(authorize: Authorize, hook: PayloadHook, topic: Topic[Any], event: Any, key: str | None) -> Row:
-    """Return the row that publishes an event. Raises as `Topic.publish` would."""
-    try:
-        value = topic.codec.encode_valid(event)
-    except UNENCODABLE as error:
-        raise InvalidArgument(f"an event of the topic {topic.name!r}: {error}") from error
-    ordered_by = topic.key_for(event, key, len(topic.payload_hook.encode(value)))
-    authorize("publish", topic.ruled_as, ordered_by)
-    return _row(
-        hook,
-        topic,
-        _Event(value, key),
-        ordered_by and f"{topic.name} {ordered_by}",
-        f"publish to {topic.name}",
-    )
+def of_message(hook: PayloadHook, message: Serialized) -> Row:
+    """Return the row that sends a `Staged` message."""
+    address = message.destination.address
+    lane = message.key and f"{address} {message.key}"
+    return _row(hook, address, _Message(message.payload), lane, f"send to {address}")
+
+
+def _row(hook: PayloadHook, name: str, content: object, ordered_by: str, subject: str) -> Row:
+    token = _entropy().secret(16).hex()
+    letter = _Letter(name, hook.encode(_encode(content)), forwarded_metadata().context)
+    return Row(token, lane_of(ordered_by or token), subject, _encode(letter))
 
 
 def _entropy() -> Entropy:
     here = CURRENT.get(None)
     return (here and here.bindings.get(Entropy)) or SystemEntropy()
-
-
-def _row(
-    hook: PayloadHook, target: Workflow[..., Any] | Topic[Any], content: object, ordered_by: str, subject: str
-) -> Row:
-    token, encoded = _entropy().secret(16).hex(), hook.encode(_encode(content))
-    letter = _Letter(isinstance(target, Topic), target.name, encoded, forwarded_metadata(), save_session())
-    return Row(token, lane_of(ordered_by or token), subject, _encode(letter))
 
 
 def arguments_in(hook: PayloadHook, body: bytes) -> bytes:
@@ -165,29 +150,20 @@ def is_plain_start(hook: PayloadHook, body: bytes) -> bool:
 def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:
     """Let `draft` do what a row asks for, on behalf of its sender. Return the path of its run, if any."""
     letter = _read_letter(body)
-    target = (
-        _declared(runtime, Topic, letter.name) if letter.topic else _declared(runtime, Workflow, letter.name)
-    )
-    encoded = runtime.app.payload_hook.decode(letter.content)
-    session = runtime.sessions and runtime.sessions.start(letter.seen)
-    before = CURRENT.set(Call(runtime.name, runtime.bindings, None, letter.metadata, session=session))
+    content = _read_content(runtime.app.payload_hook.decode(letter.content))
+    before = CURRENT.set(Call(runtime.name, runtime.bindings, None, Metadata(letter.context)))
     try:
-        with resumed(letter.metadata.trace):
-            match target, _read_content(encoded):
-                case Topic(), _Event(value, key):
-                    write = target.staged(target.codec.decode(value), 0.0, key, ()).write
-
-                    async def publish(draft: Draft) -> None:
-                        draft.events.append(await write())
-
-                    draft.defer(object(), publish)
-                    return ""
-                case Workflow(), _Signal(id_, message):
-                    (run := Handle(target, id_)).staged(draft, message)
-                    return run.path
-                case Workflow(), _Start() as start:
-                    return _stage_start(runtime, draft, target, start).path
-        raise InvalidArgument(f"{target!r} cannot do what the row asks for")
+        with resumed(letter.context):
+            if isinstance(content, _Message):
+                if (destination := runtime.app.state(Destinations).get(letter.name)) is None:
+                    raise NotFound(f"this version of the program declares no {letter.name}")
+                destination.restore(content.payload).stage(draft)
+                return ""
+            workflow = _declared(runtime, Workflow, letter.name)
+            if isinstance(content, _Start):
+                return _stage_start(runtime, draft, workflow, content).path
+            (run := Handle(workflow, content.id)).staged(draft, content.message)
+            return run.path
     finally:
         CURRENT.reset(before)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import (
@@ -21,23 +21,22 @@ from typing import (
 )
 
 from ...errors import InvalidArgument, InvalidConfiguration
-from coterie.events.topic import Topic
-from ...kernel import Declarations, Operations, checked_name
-from coterie.access.rules import Action
-from ...kernel.synchronous import Presence, forms, unwrapped
-from ...ports.context import CURRENT, Call, bound
+from ...kernel import Declarations, checked_name
+from ...kernel.synchronous import forms, unwrapped
+from ...ports.context import bound
 from ...ports.ranges import Range
 from ...ports.system import SystemClock
 from ...state.coordination.leaders import LeaderFunction
+from ...state.strong.staged import Destinations, Staged
 from ..workflows import Handle, Signal, Starter, Workflow
 from ..workflows.updates import message_of
 from .binding import TablesBinding
 from .connector import Connector, Dialect, Isolation
-from .letters import Row, of_event, of_signal, of_start
+from .letters import Row, of_message, of_signal, of_start
 from .relay import CHANNEL, Relay
 from .steps import SqlStep
 
-__all__ = ["AnyHandle", "AnyTopic", "AsyncTables", "BaseTables", "Startable", "Tables"]
+__all__ = ["AnyHandle", "AsyncTables", "BaseTables", "Startable", "Tables"]
 
 A = TypeVar("A")
 P = ParamSpec("P")
@@ -48,7 +47,6 @@ S_co = TypeVar("S_co", covariant=True)
 Startable: TypeAlias = (
     "Workflow[P, R] | Starter[P, R] | forms.BlockingWorkflow[P, R] | forms.BlockingStarter[P, R]"
 )
-AnyTopic: TypeAlias = "Topic[A] | forms.BlockingTopic[A]"
 AnyHandle: TypeAlias = "Handle[Any] | forms.BlockingHandle[Any]"
 
 _log = logging.getLogger("coterie.tables")
@@ -75,7 +73,6 @@ class BaseTables:
         self._notified = -math.inf
         app.declare("own tables", self, BaseTables)
         app.declare("leader", LeaderFunction(checked_name("its relay", f"outbox-{name}"), self._relay))
-        app.features.add("tables")
 
     def __repr__(self) -> str:
         return f"<tables {self.name}>"
@@ -89,7 +86,7 @@ class BaseTables:
         Range(1, 86_400).number("idle_s of a transaction", idle_s)
 
         def declare(function: Callable[..., Any]) -> SqlStep[..., Any]:
-            return self._app.adopt(SqlStep(self.connector, function, isolation, idle_s))
+            return self._app.presence.adopt(SqlStep(self.connector, function, isolation, idle_s))
 
         return declare if function is None else declare(function)
 
@@ -99,36 +96,23 @@ class BaseTables:
             raise InvalidArgument(
                 f"start takes a task or a workflow, and then its arguments; not {run!r:.60}"
             )
-        row, handle = of_start(self._authorize, starter, args, kwargs)
-        self._add(session, row, starter.workflow)
+        row, handle = of_start(self._app.authorizer.enforce, starter, args, kwargs)
+        self._insert(session, row, starter.workflow)
         return handle
-
-    def _authorize(
-        self,
-        action: Action,
-        target: str,
-        key: str = "",
-        arguments: Callable[[], Mapping[str, object]] = dict,
-        call: Call | None = None,
-    ) -> None:
-        """Check a rule before the row is written. The relay's check would come too late for a rollback."""
-        if (call := call or CURRENT.get(None)) is None or call.principal is None:
-            return
-        is_on_a_node = call.bindings.get(Presence) is self._app.presence  # It is not in a worker process.
-        authorize = call.bindings[Operations].authorize if is_on_a_node else self._app.authorizer()
-        authorize(action, target, key, arguments, call)
-
-    def _publish(self, session: Any, topic: AnyTopic[A], event: A, key: str | None) -> None:
-        target: Topic[A] = unwrapped(topic)
-        self._add(session, of_event(self._authorize, self._app.payload_hook, target, event, key), target)
 
     def _signal(self, session: Any, run: AnyHandle, signal: Signal[A], value: A, id_: str) -> None:
         handle: Handle[Any] = unwrapped(run)
-        self._add(session, of_signal(handle, message_of(signal, value, id_)), handle.workflow)
+        self._insert(session, of_signal(handle, message_of(signal, value, id_)), handle.workflow)
 
-    def _add(self, session: Any, row: Row, target: Workflow[..., Any] | Topic[Any]) -> None:
-        if target.presence is not self._app.presence:
-            raise InvalidArgument(f"{target!r} is not declared by the app {self._app.name!r}")
+    def _add(self, session: Any, message: Staged) -> None:
+        serialized = message.serialize(self._app.authorizer.enforce)
+        if self._app.state(Destinations).get(serialized.destination.address) is not serialized.destination:
+            raise InvalidArgument(f"{serialized.destination!r} is not declared by the app {self._app.name!r}")
+        self._insert(session, of_message(self._app.payload_hook, serialized))
+
+    def _insert(self, session: Any, row: Row, workflow: Workflow[..., Any] | None = None) -> None:
+        if workflow is not None and workflow.presence is not self._app.presence:
+            raise InvalidArgument(f"{workflow!r} is not declared by the app {self._app.name!r}")
         with self.connector.needing_tables():
             self.connector.joined(session, self._tell_relay).execute(
                 _INSERT, source=self.source, **row._asdict()
@@ -189,12 +173,12 @@ class Tables(BaseTables, Generic[S]):
         """
         return self._start(session, run, args, kwargs)
 
-    def publish(self, session: S, topic: AnyTopic[A], event: A, *, key: str | None = None) -> None:
-        """Publish an event once if the session's transaction commits, and only then.
+    def add(self, session: S, message: Staged) -> None:
+        """Send `message` once if the session's transaction commits, and only then. Extensions make messages.
 
-        Events with the same key keep their order, within a transaction and from one to the next.
+        Those with the same key keep their order, within a transaction and from one to the next.
         """
-        self._publish(session, topic, event, key)
+        self._add(session, message)
 
     def signal(self, session: S, run: AnyHandle, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
         """Send a run a signal once if the session's transaction commits, and only then.
@@ -225,9 +209,9 @@ class AsyncTables(BaseTables, Generic[S]):
         """Start a task or a workflow if the session's transaction commits, and only then."""
         return await self.connector.bridged(partial(self._start, session, run, args, kwargs))
 
-    async def publish(self, session: S, topic: AnyTopic[A], event: A, *, key: str | None = None) -> None:
-        """Publish an event once if the session's transaction commits, and only then."""
-        await self.connector.bridged(partial(self._publish, session, topic, event, key))
+    async def add(self, session: S, message: Staged) -> None:
+        """Send `message` once if the session's transaction commits, and only then."""
+        await self.connector.bridged(partial(self._add, session, message))
 
     async def signal(
         self,

@@ -203,10 +203,9 @@ class Batch(Synchronous, Generic[R]):
     ) -> None:
         """Implement `Task.map`. `codec` is that of one input. A replay only compares the inputs."""
         task, runs = self._task, self._task.runs()
-        rule = runs.runtime.app.rules.get(("start", task.name))
-        authorize = functools.partial(runs.operations.authorize, "start", task.name, self.id, dict)
-        if not (asks_of_each := rule is not None and rule.when is not None):
-            authorize()
+        authorize = functools.partial(runs.operations.authorize, "start", task.name, self.id)
+        authorize(None)  # The arguments of each input are checked below.
+        asks_of_each = runs.operations.is_restricted and current().principal is not None
         if is_replay:
             await self._record()  # One that has expired must not run again.
         if size is None:

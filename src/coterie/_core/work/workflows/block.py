@@ -13,12 +13,13 @@ from typing import Any, NoReturn
 from ...errors import CoterieError
 from ...kernel import Block, Declarations, NodeConfig, Requirement, Runtime, read_all
 from ...kernel.telemetry import Family, Key, Reading, gauge, gauges
+from ...kernel.timers import Timers
 from ...ports.background import Background
 from ...ports.store import Entry
 from ...ports.usage import Usage
 from ..processes import Program, Workers
 from .history import waiting_since
-from .keys import Keys
+from .keys import Keys, path_in_index
 from .queues import DEFAULT
 from .runner import Runner
 from .runs import Runs
@@ -37,6 +38,7 @@ class WorkflowBlock(Block):
     """Runs the workflows of an app."""
 
     name = "workflows"
+    order = 40
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
@@ -92,6 +94,13 @@ class WorkflowBlock(Block):
         if self._runner is not None:
             await self._runner.leave()
         await self.close()
+
+    async def unfinished(self) -> Iterable[str]:
+        runs = self.runtime.bindings[Runs]
+        found = [*(await Timers(runs.store, runs.clock, runs.keys.due).due(1)).entries]
+        for prefix in (runs.keys.queues, runs.keys.owned):
+            found += (await runs.store.scan(prefix, limit=1)).entries
+        return [f"the run {path_in_index(entry.key)}" for entry in found]
 
     async def close(self) -> None:
         if self._runs is not None:

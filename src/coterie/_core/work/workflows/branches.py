@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from coterie.services import ErrorRegistry
+from ...kernel.error_registry import ErrorRegistry
 from .body import Ended, PlayedBody, Stuck, Unclosed
 from .steps import Asked, ContinueCall, GatherCall, Race, Recorded, StepCall, UndoCall, WaitCall
 

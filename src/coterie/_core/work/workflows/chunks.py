@@ -14,9 +14,9 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
-from coterie.services.resilience import Retry
-from coterie.services import ErrorRegistry
 from ...errors import InvalidArgument, TooLarge
+from ...kernel.error_registry import ErrorRegistry
+from ...kernel.retry import Retry
 from ...ports.codec import UNENCODABLE, Codec, codec_for
 from ...ports.context import current
 from ..processes import SLICE_S, Job, Workers

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import update_wrapper
 from typing import Any, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 
-from coterie.services.resilience import Retry
-from coterie.services.declarations import ServiceDeclarations
 from ...errors import InvalidConfiguration
-from coterie.access.rules import Who
+from ...kernel.declarations import Declarations
+from ...kernel.retry import Retry
 from ...kernel.synchronous import as_async
 from ...ports.context import RunInfo
+from .failures import FailureHooks
 from .queries import Query
 from .queues import Queue
 from .signals import Signal
@@ -55,18 +55,8 @@ class TaskDecorator(Protocol):
     def __call__(self, function: Callable[P, R], /) -> Task[P, R]: ...
 
 
-class WorkflowDeclarations(ServiceDeclarations):
+class WorkflowDeclarations(Declarations):
     """The methods of an app that declare workflows."""
-
-    @property
-    def workflows(self) -> Mapping[str, Workflow[..., Any]]:
-        """The workflows, by name."""
-        return self.declared(Workflow)
-
-    @property
-    def signals(self) -> Mapping[str, Signal[Any]]:
-        """The signals to workflows, by name."""
-        return self.declared(Signal)
 
     @overload
     def workflow(self, function: Callable[P, Coro[R]], /) -> Workflow[P, R]: ...
@@ -78,8 +68,6 @@ class WorkflowDeclarations(ServiceDeclarations):
         version: int = 1,
         patches: tuple[str, ...] = (),
         queue: Queue | None = None,
-        allow: Who | None = None,
-        manage: Who | None = None,
     ) -> Callable[[Callable[P, Coro[R]]], Workflow[P, R]]: ...
     def workflow(
         self,
@@ -89,8 +77,6 @@ class WorkflowDeclarations(ServiceDeclarations):
         version: int = 1,
         patches: tuple[str, ...] = (),
         queue: Queue | None = None,
-        allow: Who | None = None,
-        manage: Who | None = None,
     ) -> Any:
         """Declare an `async def` function as a workflow: its runs continue even if their node dies.
 
@@ -101,9 +87,6 @@ class WorkflowDeclarations(ServiceDeclarations):
         So declare a new version next to the old one. For small changes, use `patches`: see `patched`.
 
         `queue` is the default queue of its runs.
-
-        `allow` says who may start a run. The run belongs to that principal, and its steps act for it.
-        `manage` says who else may see, signal or cancel it.
         """
 
         def declare(function: Any) -> Workflow[..., Any]:
@@ -111,7 +94,7 @@ class WorkflowDeclarations(ServiceDeclarations):
             workflow = Workflow(
                 called, function, version, patches, payload_hook=self.payload_hook, queue=queue
             )
-            return self._declare_workflow(workflow, function, allow, manage)
+            return self._declare_workflow(workflow, function)
 
         return declare if function is None else declare(function)
 
@@ -125,8 +108,6 @@ class WorkflowDeclarations(ServiceDeclarations):
         *,
         name: str = "",
         version: int = 1,
-        allow: Who | None = None,
-        manage: Who | None = None,
         **options: Unpack[TaskOptions],
     ) -> TaskDecorator: ...
     def task(
@@ -135,8 +116,6 @@ class WorkflowDeclarations(ServiceDeclarations):
         *,
         name: str = "",
         version: int = 1,
-        allow: Who | None = None,
-        manage: Who | None = None,
         **options: Unpack[TaskOptions],
     ) -> Any:
         """Declare a durable job: once it is started, some node runs it, even if nodes die.
@@ -164,7 +143,7 @@ class WorkflowDeclarations(ServiceDeclarations):
             task.errors = self.errors
             if task.job is not None:
                 task.job.register(self.name)
-            return self._declare_workflow(task, function, allow, manage)
+            return self._declare_workflow(task, function)
 
         return declare if function is None else declare(function)
 
@@ -181,22 +160,17 @@ class WorkflowDeclarations(ServiceDeclarations):
         A plain `def` runs on a thread, and an `async def` or a lambda on the event loop. The run waits up to
         ten seconds for it. What it raises is logged. If the node dies, it may be called again.
         """
-        self.failure_hooks.append(as_async(hook))
+        self.state(FailureHooks).append(as_async(hook))
         return hook
 
-    def _declare_workflow(
-        self, workflow: Workflow[..., Any], function: Any, allow: Who | None, manage: Who | None
-    ) -> Workflow[..., Any]:
+    def _declare_workflow(self, workflow: Workflow[..., Any], function: Any) -> Workflow[..., Any]:
         update_wrapper(workflow, function, updated=() if isinstance(workflow, Task) else ("__dict__",))
-        if (first := self.workflows.get(workflow.name)) is not None:
+        if (first := self.declared(Workflow).get(workflow.name)) is not None:
             raise InvalidConfiguration(
                 f"the app {self.name!r} declares the {workflow.kind} {workflow.name!r} twice: "
                 f"in {first.__module__} and in {workflow.__module__}",
                 hint="give one of them another name, with name=... in its decorator",
             )
-        self.restrict("start", workflow.name, getattr(function, "__coterie_allow__", allow))
-        self.restrict("manage", workflow.name, manage)
-        self.features.add("workflows")
         return self.declare(workflow.kind, workflow, Workflow)
 
     def signal(self, name: str, tp: type[R], *, validate: Callable[[R], object] | None = None) -> Signal[R]:

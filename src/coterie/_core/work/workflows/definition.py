@@ -99,7 +99,7 @@ class WorkflowDefinition(Generic[P, R]):
         return f"<{self.kind} {self.name}>"
 
     def _check_function(self) -> None:
-        checked_function("a workflow", self._function, allows=True)
+        checked_function("a workflow", self._function)
 
     def _played(self, arguments: dict[str, Any]) -> Coro[R]:
         """Return the coroutine that is the body of a run."""

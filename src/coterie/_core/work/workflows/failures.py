@@ -5,27 +5,31 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+from collections.abc import Callable
 
 from ...kernel import Runtime
 from ...kernel.telemetry.logs import logged_as
-from ...ports.context import CURRENT, Call, Isolated, Metadata
+from ...ports.context import CURRENT, Call, Isolated, Metadata, RunInfo
 from .records import Head
 
-__all__ = ["report_failure"]
+__all__ = ["FailureHooks", "report_failure"]
 
 _log = logging.getLogger("coterie.workflows")
 
 _HOOK_TIMEOUT_S = 10.0
 
 
+class FailureHooks(list[Callable[[BaseException, RunInfo], object]]):
+    """The functions that `App.on_failure` has added."""
+
+
 async def report_failure(runtime: Runtime, head: Head, attempt: int, text: str, error: BaseException) -> None:
     """Log `text` as an error with the traceback of `error`, and call the hooks. This never raises."""
 
     async def report() -> None:
-        metadata = Metadata(head.trace, principal=head.principal, request_id=head.request_id)
-        CURRENT.set(Call(runtime.name, runtime.bindings, metadata=metadata))
+        CURRENT.set(Call(runtime.name, runtime.bindings, metadata=Metadata(head.context)))
         _log.error("%s", text, exc_info=error if logged_as(error) is None else None)
-        for hook in runtime.app.failure_hooks:
+        for hook in runtime.app.state(FailureHooks):
             try:
                 async with asyncio.timeout(_HOOK_TIMEOUT_S):
                     if inspect.isawaitable(result := hook(error, head.info(attempt))):

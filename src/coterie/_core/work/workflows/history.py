@@ -10,12 +10,13 @@ from contextlib import aclosing, suppress
 
 import msgspec
 
-from ...ports.stepping import within
 from ...errors import Cancelled, Conflict, DeadlineExceeded, InvalidArgument
 from ...kernel import Attempts, StepRecord, read_all, read_record
 from ...kernel.claims import Lost
 from ...kernel.commits import erase, in_parts
 from ...kernel.reading import pages
+from ...ports.context import context_of, principal_in
+from ...ports.stepping import within
 from ...ports.store import ABSENT, Check, Commit, Entry, Put
 from ...ports.wire import to_failure
 from .keys import path_in_index, waits_since
@@ -243,7 +244,7 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
         key=head.key,
         priority=head.priority,
         attributes=head.attributes,
-        principal=head.principal,
+        context=context_of(None, principal_in(head.context)),
         error=f"the steps of {path} were not copied to the end: cancel this run, and fork again",
     )
     try:

@@ -76,11 +76,11 @@ class NumberedStep(FinalStep):
         """The detail of the record in its last commit."""
         return self._record.detail
 
-    async def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> int:
+    async def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> int:
         may_have_committed = self._position in self._order
         self._record = StepRecord(self._record.name, b"", self._detail())
         try:
-            return await super().commit(commit, send, answer, global_id)
+            return await super().commit(commit, send, answer, pending)
         except Conflict:
             if not may_have_committed:  # No other record is to wait while its function runs again.
                 self._order.drop(self._position)

@@ -20,12 +20,11 @@ from ...kernel.claims import Claim, Lost
 from ...kernel.commits import erase, joined, size_of
 from ...kernel.executions import patiently
 from ...kernel.reading import pages
-from coterie.replicated.merged.session import Session
 from ...ports.store import ABSENT, Check, Commit, Put, Store, version_of
 from .body import Stuck
 from .keys import Keys
 from .payloads import MAX_BYTES, Payloads, RunJournal, pieces_of
-from .records import SEEN, Head, Parent, encode, past_records, read_answers, read_signals
+from .records import Head, Parent, encode, past_records, read_answers, read_signals
 from .runs import Runs
 from .steps import Recorded
 
@@ -59,14 +58,6 @@ class OwnedRun:
         self._storing_answers = asyncio.Lock()
         self._wrote(head)
         self.journal: Journal = self._open_journal(new=not adopted)
-        sessions = runs.runtime.sessions
-        self.session: Session | None = sessions.start(head.seen) if sessions else None
-        """The causal session that all its steps share."""
-
-    @property
-    def seen(self) -> str:
-        """The causal context to store with the run."""
-        return self.head.seen if self.session is None else self.session.save()
 
     def key_of(self, call: Recorded) -> str:
         """Return the key of a call's record."""
@@ -203,7 +194,7 @@ class OwnedRun:
         while not await self._end(ended, past, unchanged):
             await self.check_owned()
             mail, unchanged = await self.mailbox()
-            unread = Counter(name for name, _ in mail if name != SEEN)
+            unread = Counter(name for name, _ in mail)
             ended = msgspec.structs.replace(ended, unread=dict(unread))
         if ended.unread:
             _log.warning("the run %s %s", self.path, ended.left_unread)

@@ -22,10 +22,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from ...kernel.rate import grant
 from ...kernel import read_all
 from ...kernel.commits import joined
 from ...kernel.names import quoted
+from ...kernel.rate import grant
 from ...ports.codec import record_decoder
 from ...ports.store import Check, Commit, Put, Store, version_of
 from .keys import Keys

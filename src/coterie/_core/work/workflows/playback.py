@@ -14,9 +14,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from coterie.services import ErrorRegistry
 from ...errors import InvalidArgument
 from ...kernel import StepRecord
+from ...kernel.error_registry import ErrorRegistry
 from ...kernel.executions import Entry, variable_at
 from .body import PlayedBody, Stuck
 from .branches import Branches, last_first

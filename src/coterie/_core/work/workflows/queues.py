@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from coterie.services.resilience import Rate
 from ...kernel import checked_name
+from ...kernel.rate import Rate
 from ...ports.ranges import Range
 
 __all__ = ["DEFAULT", "HIGHEST", "Queue"]

@@ -17,14 +17,13 @@ from ...kernel import StepRecord
 from ...kernel.executions import Entry, ItemMarks, Variables
 from ...kernel.names import quoted
 from ...ports.codec import record_decoder
-from ...ports.context import Carrier, Principal, RunInfo
+from ...ports.context import Carrier, RunInfo
 from ...ports.wire import Failure
 
 __all__ = [
     "CHILD",
     "FOREVER_S",
     "LATEST",
-    "SEEN",
     "UNDO",
     "UNTIL",
     "Cause",
@@ -52,8 +51,6 @@ FOREVER_S = 100 * 366 * 86400.0
 """The longest sleep, and the timeout of a wait that has none."""
 LATEST = 10**10
 """A time in seconds that no run reaches: so all have ten digits, and `LATEST` less a time sorts backwards."""
-SEEN = "~seen"
-"""The entry of a mailbox that holds the causal context of its signals. No signal has this name."""
 UNTIL = "-until"
 """The suffix of the key of a record that only says that a call has begun, and until when it may last."""
 CHILD = "-child/"
@@ -145,8 +142,6 @@ class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     """How long it took there, with all attempts."""
     copied: bool = False
     """Whether another run has done the step: this one never undoes it."""
-    seen: str = ""
-    """The causal context of the run after the step."""
     number: int = 0
     """The body gets the records of a run in the order of their numbers."""
     needs_undo: bool = False
@@ -222,14 +217,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The patches that the workflow declared when the run began."""
     attributes: Mapping[str, str] = {}
     """What it can be found by."""
-    principal: Principal | None = None
-    """Who started it, unless that was the app itself."""
-    trace: Carrier | None = None
-    """The trace context of whatever started it."""
-    request_id: str | None = None
-    """The id of the HTTP request that started it, for log lines."""
-    seen: str = ""
-    """The causal context when it started, began its last turn, or ended."""
+    context: Carrier | None = None
+    """What it inherits from the code that started it, such as the trace and the principal."""
     due: float = 0.0
     """When it continues, while it is due."""
     timeout_s: float = 0.0

@@ -8,9 +8,9 @@ from typing import Any
 
 import msgspec
 
-from coterie.services import ErrorRegistry
 from ...errors import InvalidArgument
 from ...kernel import StepRecord
+from ...kernel.error_registry import ErrorRegistry
 from .body import Stuck
 from .branches import last_first
 from .definition import WorkflowDefinition

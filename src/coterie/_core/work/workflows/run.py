@@ -12,8 +12,6 @@ from typing import Any, cast
 
 import msgspec
 
-from ...ports.stepping import within
-from ...kernel.outcomes import came_through_a_handle
 from ...errors import (
     Cancelled,
     CoterieError,
@@ -25,13 +23,16 @@ from ...errors import (
     RemoteError,
     outcome_of,
 )
-from ...kernel import GlobalTransactions, SelfRecording, StepRecord, read_all
+from ...kernel import SelfRecording, StepRecord, read_all
 from ...kernel.claims import Lost
 from ...kernel.executions import Again, Done, Execution, Failed, RetryPolicy, is_outage
+from ...kernel.executions.journal import PendingCommits
+from ...kernel.outcomes import came_through_a_handle
 from ...kernel.synchronous import in_thread, is_plain
 from ...kernel.telemetry.logs import redact, unexpected
 from ...ports.codec import UNENCODABLE
 from ...ports.context import CURRENT, Call, Carrier, Isolated, Metadata, own_context
+from ...ports.stepping import within
 from ...ports.store import Commit
 from .body import Stuck, Unclosed
 from .children import Child
@@ -42,7 +43,7 @@ from .ownership import OwnedRun
 from .payloads import INLINE_BYTES
 from .playback import Playback, played, shortened
 from .player import Left, Player
-from .records import FOREVER_S, UNDO, UNTIL, Cause, Detail, Head, Status, clipped, encode, read_detail
+from .records import FOREVER_S, UNDO, UNTIL, Cause, Detail, Head, Status, clipped, encode
 from .runs import Runs
 from .steps import (
     Arguments,
@@ -191,7 +192,7 @@ class Run(OwnedRun, Player):
             cause = Cause.of(self.runs.errors.to_failure_with_traceback(ended.error))
             await self._compensate(cause, playback.to_undo(), ended.error)
         else:
-            await self.end(status=Status.DONE, seen=self.seen, **self._workflow.ending(head, ended.value))
+            await self.end(status=Status.DONE, **self._workflow.ending(head, ended.value))
         return False
 
     async def _go_back(self, cause: Cause, playback: Playback) -> None:
@@ -242,7 +243,7 @@ class Run(OwnedRun, Player):
             await self._report(
                 f"the {self._workflow.kind} {self.path}", error or self.runs.error_of(cause), 1
             )
-        await self.end(status=status, cause=cause, seen=self.seen)
+        await self.end(status=status, cause=cause)
 
     async def _report(self, subject: str, error: BaseException, attempt: int) -> None:
         """Report a final error. One that the app declares is an expected outcome, and only noted."""
@@ -263,19 +264,16 @@ class Run(OwnedRun, Player):
         await self.next_turn(
             workflow=workflow.name,
             patches=workflow.patches,
-            seen=self.seen,
-            trace=None,  # Each turn has its own trace, or that of an endless loop would never end.
+            # Each turn has its own trace, or that of an endless loop would never end.
+            context=Metadata(self.head.context).with_trace(None).context,
             arguments=await self.answer(partial(self.payloads.keep, call.arguments)),
         )
 
     async def _concluded(self, record: StepRecord) -> StepRecord:
-        """Return a record once all other databases in the step's transaction have committed too."""
-        if self.session is not None and record.detail:
-            self.session.load(read_detail(record.detail).seen)
-        if record.global_id:
-            others: GlobalTransactions = self._runtime.bindings[GlobalTransactions]
+        """Return a record once the resource that the step's transaction has enlisted has committed too."""
+        if record.pending:
             try:
-                await self.answer(partial(others.conclude, record.global_id))
+                await self.answer(partial(self._runtime.bindings[PendingCommits].conclude, record.pending))
             except CoterieError as error:
                 raise Stuck(str(error)) from error
         return record
@@ -464,9 +462,8 @@ class Run(OwnedRun, Player):
         if isinstance(cast("object", function), SelfRecording):
             own = NumberedStep(self.journal, key, name, detail, self.order)
         running = RunningStep(key, self, number)
-        span, head, metadata = stepping(self._trace, name, number), self.head, None
-        if span.carrier or head.principal or head.request_id:
-            metadata = Metadata(span.carrier, principal=head.principal, request_id=head.request_id)
+        span, context = stepping(self._trace, name, number), self.head.context
+        metadata = Metadata(context).with_trace(span.carrier) if span.carrier or context else None
         CURRENT.set(
             Call(
                 self._runtime.name,
@@ -474,7 +471,6 @@ class Run(OwnedRun, Player):
                 until,
                 metadata,
                 execution=own or execution,
-                session=self.session,
                 work=running,
             )
         )
@@ -565,7 +561,6 @@ class Run(OwnedRun, Player):
             cause=cause,
             attempts=attempts,
             took_s=max(now - began, 0.0),
-            seen=self.seen,
             number=self.order.number(call.position),
             needs_undo=call.undo is not None and call.may_have_acted(cause),
             interrupted=interrupted,

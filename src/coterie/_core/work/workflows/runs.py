@@ -17,8 +17,6 @@ from typing import Any, Protocol, TypeVar
 
 import msgspec
 
-from ...ports.stepping import within
-from coterie.services import ErrorRegistry, ServiceBlock
 from ...errors import (
     Cancelled,
     Conflict,
@@ -31,13 +29,13 @@ from ...errors import (
     Outcome,
     Overloaded,
     Parked,
-    PermissionDenied,
     TimedOut,
     Unavailable,
 )
 from ...kernel import Attempts, Operations, Retention, Runtime, Step
 from ...kernel.chores import Chore
 from ...kernel.clock import ClusterClock
+from ...kernel.error_registry import ErrorRegistry
 from ...kernel.executions import OUTAGES, PLAIN
 from ...kernel.membership import Member, MembershipBlock, MemberState
 from ...kernel.questions import Question
@@ -45,7 +43,8 @@ from ...kernel.telemetry.logs import request_id
 from ...ports import Entropy, Store
 from ...ports.background import Background, backoff_s, wait_at_most
 from ...ports.codec import PayloadHook
-from ...ports.context import CURRENT, Principal, current, save_session
+from ...ports.context import CURRENT, Principal, context_of, current, principal_in
+from ...ports.stepping import within
 from ...ports.store import ABSENT, Change
 from ...ports.wire import to_failure
 from ...state.strong.draft import Draft
@@ -56,7 +55,6 @@ from .payloads import INLINE_BYTES, Payloads, pieces_of
 from .queries import Query
 from .queues import DEFAULT, Queue
 from .records import (
-    SEEN,
     Cause,
     Chunk,
     Head,
@@ -93,7 +91,7 @@ _MAX_WATCHES = 20
 _MAX_POLLS_PER_S = 1000
 _MAILBOX_BYTES = 512 * 1024
 _ENVELOPE_BYTES = 16 * 1024
-"""Room in a mailbox for the name of the last signal, and for what its sender has seen."""
+"""Room in a mailbox for the name of the last signal."""
 _MAX_SIGNALS = 100
 """How many signals of one kind wait for a run."""
 
@@ -141,7 +139,7 @@ class Runs:
         self.workflows: Mapping[str, WorkflowDefinition[..., Any]] = workflows
         self.queries: Collection[str] = runtime.app.declared(Query)
         self.queues: Mapping[str, Queue] = runtime.app.declared(Queue)
-        self.errors: ErrorRegistry = runtime.block(ServiceBlock).app.errors
+        self.errors: ErrorRegistry = runtime.app.errors
         self.retention: Retention = Retention(ports.store, runtime.config.runs_s)
         self.operations: Operations = runtime.operations
         self.runtime: Runtime = runtime
@@ -269,10 +267,7 @@ class Runs:
             queued=queue is not None and due <= now,
             lenders=lenders_here() if start.awaited else {},
             attributes=options.attributes,
-            principal=_caller(),
-            seen=save_session(),
-            trace=starting(workflow.name, id_),
-            request_id=request_id() or None,
+            context=context_of(starting(workflow.name, id_), _caller(), request_id()),
         )
 
     async def _expiry(self, options: Options, delay_s: float) -> float:
@@ -290,7 +285,7 @@ class Runs:
         key = self.keys.latest(path_of(workflow, start.id))
         latest = await draft.read(key)
         before = latest and await self._drafted(draft, path_of(workflow, latest.decode()))
-        if before and before.is_untouched and _same(before.principal, _caller()):
+        if before and before.is_untouched and _same(principal_in(before.context), _caller()):
             id_, first = before.id, before.created
         else:
             before, id_, first = None, f"{start.id}/{self.entropy.identifier()}", now
@@ -302,7 +297,7 @@ class Runs:
 
     def _check_same(self, head: Head, start: Start) -> None:
         """Raise `KeyReused` unless `start` repeats the start of this run."""
-        if (who := _caller()) is not None and not _same(head.principal, who):
+        if (who := _caller()) is not None and not _same(principal_in(head.context), who):
             raise KeyReused(f"the id of the run {head.path} is taken", hint="put the user into the id")
         if head.digest != start.digest:
             raise KeyReused(
@@ -326,9 +321,6 @@ class Runs:
             raise Overloaded(
                 f"the run {path} has yet to take {len(pending)} signals", hint=f"send {name!r} again later"
             )
-        if (sessions := self.runtime.sessions) is not None:
-            seen = sessions.start(save_session(), dict(pending).get(SEEN, b"").decode()).save()
-            pending = [(SEEN, seen.encode()), *(each for each in pending if each[0] != SEEN)]
         draft.put(mailbox, encode([*pending, (name, encoded)]))
         if name in head.signals:
             self._draft_head(draft, head, head.released(self.clock.time()))
@@ -376,18 +368,14 @@ class Runs:
         """Raise `NotFound`, as for a run that does not exist, unless the caller may reach it."""
         if _caller() is not None:
             head = await (self.read(path) if draft is None else self._drafted(draft, path))
-            if head is None or not self.may_access(workflow, id_, head.principal):
+            if head is None or not self.may_access(workflow, id_, principal_in(head.context)):
                 raise _no_run(path)
 
     def may_access(self, workflow: str, id_: str, owner: Principal | None) -> bool:
         """Return whether the caller owns a run, or may manage it."""
         if (who := _caller()) is None or _same(owner, who):
             return True
-        if ("manage", workflow) in self.runtime.app.rules:
-            with suppress(PermissionDenied):
-                self.operations.authorize("manage", workflow, id_)
-                return True
-        return False
+        return not self.runtime.app.authorizer.check(who, "manage", workflow, id_, dict)
 
     def error_of(self, cause: Cause) -> Exception:
         """Return the error that a run has ended with."""

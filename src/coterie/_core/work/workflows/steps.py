@@ -28,11 +28,11 @@ from typing import (
 
 import msgspec
 
-from coterie.services.resilience import Retry
-from coterie.services.client import called_by
 from ...errors import InvalidArgument, InvalidConfiguration, Outcome
 from ...kernel import SelfRecording
 from ...kernel.executions import BoundObjects, Captured, Fingerprints, Held, digest_of
+from ...kernel.remote_methods import remote_method
+from ...kernel.retry import Retry
 from ...ports.annotations import signature_of
 from ...ports.codec import (
     ENCODER,
@@ -704,7 +704,7 @@ def _is_made_by(body: Body, function: Any) -> bool:
     One that is declared beside the workflow may have captured settings. Those may change.
     """
     if type(function) is MethodType:
-        return called_by(function) is None
+        return remote_method(function) is None
     if type(function) is not FunctionType or "<" not in function.__qualname__:
         return False
     around, _, name = function.__qualname__.rpartition("<locals>.")
@@ -773,8 +773,8 @@ def _described(
     if _is_mock(function):  # It has no name and no types, and any other attribute.
         return "mock", codec_for(Any), frozenset(), ()
     unused = _check_fit(function, count, keywords)
-    if (method := called_by(function)) is not None:
-        return method.spec.target, method.spec.result, unused, method.leading
+    if (method := remote_method(function)) is not None:
+        return method.name, method.result, unused, method.leading
     handle = getattr(function, "__self__", None)
     if getattr(function, "__name__", "") == "local" and hasattr(handle, "continue_as_new"):  # Of a task.
         name, codec, unused, _ = _described(handle, count, keywords)

@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, cast, get_a
 
 from msgspec.structs import replace
 
-from coterie.services.resilience import Retry
-from ...ports.stepping import within
-from coterie.services import ErrorRegistry
 from ...errors import InvalidArgument, InvalidConfiguration, TimedOut
+from ...kernel.error_registry import ErrorRegistry
+from ...kernel.retry import Retry
 from ...kernel.synchronous import as_async, forms, is_plain
 from ...ports.annotations import type_of
 from ...ports.codec import PLAIN_PAYLOADS, Codec, PayloadHook, codec_for
 from ...ports.context import current
 from ...ports.ranges import Range
+from ...ports.stepping import within
 from ...ports.threads import ProgramThreads
 from ..processes import Job, Workers
 from .batch import MAX_CHUNK, Batch

@@ -26,7 +26,7 @@ def starting(workflow: str, id_: str) -> Carrier | None:
 def playing(head: Head) -> Span:
     """Start the span for the time that this node works on a run."""
     attributes = _attributes(head.workflow, head.id)
-    return resumed_span(head.trace, f"workflow {head.workflow}", "consumer", attributes, expected=_EXPECTED)
+    return resumed_span(head.context, f"workflow {head.workflow}", "consumer", attributes, expected=_EXPECTED)
 
 
 def stepping(run: Carrier | None, name: str, attempt: int) -> Span:

@@ -16,7 +16,7 @@ from ...ports.background import cancel_and_wait
 from ...ports.store import ABSENT, Check, Commit, Put, Store
 from .ownership import OwnedRun
 from .player import Left, Player
-from .records import FOREVER_S, SEEN, UNTIL, Detail, Status, encode, read_detail
+from .records import FOREVER_S, UNTIL, Detail, Status, encode, read_detail
 from .runs import POLL_S
 from .steps import Coro, Recorded, SleepCall, StepCall, WaitCall
 from .workload import Workload
@@ -107,11 +107,9 @@ class Waits:
             value, taking = b"", Commit()
             if first is not None:
                 mail.remove(first)
-                if run.session is not None:
-                    run.session.load(dict(mail).get(SEEN, b"").decode())
                 value = run.runs.payload_hook.decode(first[1])
                 taking = Commit((Put(unchanged.key, encode(mail)),)) if mail else Commit((), (unchanged.key,))
-            detail = Detail(self._clock.time(), seen=run.seen, number=number)
+            detail = Detail(self._clock.time(), number=number)
             record = StepRecord(call.name, value, encode(detail))
             checks = (*run.journal.conditions(key).checks, unchanged)
             recording = Commit((await run.put(key, record),), (), checks)

@@ -21,6 +21,7 @@ from ...errors import (
     Parked,
     TooLarge,
 )
+from ...kernel.authorization import Authorize
 from ...kernel.executions import (
     Ask,
     Intent,
@@ -32,11 +33,10 @@ from ...kernel.executions import (
     recorded,
     recording,
 )
-from ...kernel.operations import Authorize
 from ...kernel.synchronous import Presence, Synchronous, counts_as_async
 from ...kernel.telemetry.tracing import current_carrier, resumed
 from ...ports import Entropy
-from ...ports.context import CURRENT, acting, current, load_session
+from ...ports.context import CURRENT, acting, current, principal_in
 from ...state.strong.draft import Chore, Draft
 from .definition import WorkflowDefinition
 from .history import Filter, find_runs, fork, terminate
@@ -433,7 +433,7 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         runs = self.runs()
 
         def may(head: Head) -> bool:
-            return runs.may_access(self.name, head.id, head.principal)
+            return runs.may_access(self.name, head.id, principal_in(head.context))
 
         chosen = tuple(map(Status, statuses or Status))
         wanted = Filter(statuses=chosen, workflow=self.base, attributes=attributes)
@@ -471,7 +471,6 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
 
     def result_of(self, head: Head) -> R:
         """Return the result in the head of a run that has ended or is parked, or raise its error."""
-        load_session(head.seen)
         if head.status is Status.DONE:
             # The run may be one of another version.
             began: WorkflowDefinition[..., R] = self.runs().workflows.get(head.workflow, self)

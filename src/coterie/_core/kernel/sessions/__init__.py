@@ -1,1 +1,0 @@
-"""Causal sessions: what a client has seen, and how that travels with its work."""

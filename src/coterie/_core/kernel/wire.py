@@ -1,0 +1,67 @@
+"""`WireBlock`: the port on which a node answers other nodes."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, NoReturn
+
+import msgspec
+
+from ..errors import CoterieError, NotFound, Outcome
+from ..ports.usage import Usage, queues_of
+from ..ports.wire import Failure, Handlers, Listener, Request
+from .detection.block import DetectionBlock
+from .runtime import Block, Runtime
+from .settings.addresses import advertised
+
+__all__ = ["WireBlock"]
+
+_log = logging.getLogger("coterie.node")
+
+
+class WireBlock(Block):
+    """Answers each `Question` and takes gossip. One other block may answer all further targets."""
+
+    name = "wire"
+    order = 35
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.fallback: Handlers = Handlers(request=self._refuse, stream=self._refuse, failure=self._failure)
+        """What answers a request that is not a question. Set it before this block is prepared."""
+        self.guard: Callable[[Handlers], Handlers] = lambda handlers: handlers
+        """Wraps all handlers, to decide on each request by the identity of its sender."""
+        self._listener: Listener | None = None
+
+    async def prepare(self) -> None:
+        runtime, answers, fallback = self.runtime, self.runtime.answers, self.fallback
+
+        def request(request: Request) -> Coroutine[Any, Any, bytes]:
+            answer = answers.get(request.target)
+            return fallback.request(request) if answer is None else answer(request.body)
+
+        datagram = runtime.block(DetectionBlock).datagram
+        handlers = self.guard(msgspec.structs.replace(fallback, request=request, datagram=datagram))
+        self._listener = await runtime.ports.wire.listen(runtime.config.listen, handlers)
+        runtime.address = advertised(self._listener.address, runtime.config.advertise)
+
+    def _refuse(self, request: Request) -> NoReturn:
+        message = f"the node {self.runtime.name!r} does not answer {request.target[:200]!r}"
+        raise Failure(NotFound.code, message, outcome=Outcome.NOT_APPLIED, refused=True)
+
+    def _failure(self, error: BaseException) -> Failure:
+        if not isinstance(error, CoterieError | Failure):
+            _log.error("a request of another node has failed: %r", error, exc_info=error)
+        return self.runtime.app.errors.to_failure(error)
+
+    async def drain(self, timeout_s: float) -> None:
+        if self._listener is not None:
+            await self._listener.drain(timeout_s)
+
+    async def close(self) -> None:
+        if self._listener is not None:
+            await self._listener.close()
+
+    def queues(self) -> Iterable[Usage]:
+        return queues_of(self._listener)

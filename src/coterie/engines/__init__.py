@@ -1,0 +1,1 @@
+"""The engines beside SQLite and PostgreSQL. Entry points in the group `coterie.engines` name them."""

@@ -1,0 +1,81 @@
+"""Nothing but the search for `tasks.py` imports this on a node."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from importlib import import_module
+
+import django
+from django.db import DatabaseError, connection, transaction
+from orders.models import Order, Product
+
+from coterie import Retry
+from coterie.django import app, db
+from coterie.events import Topic
+
+ONCE = Retry(attempts=1)
+news = Topic(app, "news", str)
+
+
+@app.task
+def note(word: str) -> int:
+    return Order.objects.create(sku=word, quantity=1).pk
+
+
+@app.task
+async def note_later(word: str) -> int:
+    return (await Order.objects.acreate(sku=word, quantity=1)).pk
+
+
+@app.task(process=True)
+def note_elsewhere(word: str) -> int:
+    note.function(word)
+    return os.getpid()
+
+
+@app.task
+def note_through_another(word: str) -> int:
+    return note.sync(word)
+
+
+@news.subscribe(group="notes")
+def note_news(word: str) -> None:
+    note.function(word)
+
+
+@app.task(retry=ONCE)
+@db.transaction
+def misbehave(how: str) -> None:
+    note.function(how)
+    match how:
+        case "commit":
+            transaction.commit()
+        case "raise":
+            raise ValueError(how)
+        case "write elsewhere":
+            Product.objects.using("other").create(sku=how, stock=1)
+        case "read elsewhere":
+            Product.objects.using("other").count()
+        case "swallow":
+            with suppress(DatabaseError):
+                Product.objects.create(sku="nothing", stock=None)
+        case "swallow raw":
+            with suppress(DatabaseError), connection.cursor() as cursor:
+                cursor.execute("SELECT nothing")
+        case "savepoint":
+            with suppress(DatabaseError), transaction.atomic():
+                db.start(note, "lost")
+                Product.objects.create(sku="nothing", stock=None)
+
+
+@db.transaction(isolation="SERIALIZABLE")
+def isolation() -> str:
+    with connection.cursor() as cursor:
+        cursor.execute("SHOW transaction_isolation" if connection.vendor == "postgresql" else "SELECT ''")
+        return cursor.fetchone()[0]
+
+
+if django.VERSION >= (6,):
+    app.queue("single", concurrency=1)
+    import_module("probe.jobs")

@@ -1,0 +1,162 @@
+"""The same holds for a task however it is started and wherever it runs."""
+
+from __future__ import annotations
+
+import asyncio
+import decimal
+import importlib.util
+import logging
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import httpx
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import Session
+
+from coterie import Principal, RunInfo, acting_as
+from coterie._core.gateway import GatewayConfig, create_asgi
+from coterie._core.security.api_keys import ApiKeys
+from coterie.errors import NotFound, PermissionDenied, RemoteError, TooLarge
+from coterie.testing import Cluster
+
+ADA, BOB = Principal("user", "ada"), Principal("user", "bob")
+STARTS = ["direct", "sync", "outbox", "map", "schedule", "http"]
+PLACES = ["loop", "thread", "process"]
+LIMITS = {"schedule": 4096, "http": 2**20}
+"""Sizes of arguments in bytes, where they are lower than the 64 MiB of a run. The guides name them."""
+
+
+class Shop:
+    """A fresh copy of the program in `every_way.py`, and one method for each way to start a task."""
+
+    def __init__(self, folder: Path, program: ModuleType, place: str) -> None:
+        self.folder, self.app, self.task = folder, program.app, getattr(program, place)
+        self.customer = program.customer
+        self.engine, metadata = sa.create_engine(f"sqlite:///{folder}/shop.db"), sa.MetaData()
+        self.db = self.app.sqlalchemy(self.engine, metadata)
+        metadata.create_all(self.engine)
+        self.schedules = self.app.schedules(self.task)
+        self.failures: list[tuple[BaseException, RunInfo]] = []
+        self.app.on_failure(lambda error, run: self.failures.append((error, run)))
+        self.count = 0
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        config = GatewayConfig(api_keys=True, workflows={self.task.name: ()})
+        cluster = Cluster(
+            self.app, nodes=1, engine=f"sqlite:///{self.folder}/engine.db", lease_s=60, workers=1
+        )
+        async with cluster:
+            node = cluster.nodes[0]
+            self.keys = ApiKeys(node.runtime)
+            transport = httpx.ASGITransport(create_asgi(node, config, runtime=node.runtime))
+            async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as self.web:
+                yield
+        self.engine.dispose()
+
+    async def run(self, start: str, order: str, who: Principal = ADA) -> Any:
+        """Start the task in one way, from code with a context of its own, and return the result."""
+
+        async def as_caller() -> Any:
+            self.customer.set("the caller")
+            with acting_as(who), decimal.localcontext(prec=5):
+                return await getattr(self, start)(order, who)
+
+        self.count += 1
+        return await asyncio.create_task(as_caller())
+
+    async def direct(self, order: str, _: Principal) -> Any:
+        return await self.task(order)
+
+    async def sync(self, order: str, _: Principal) -> Any:
+        return await asyncio.to_thread(lambda: self.task.sync(order))
+
+    async def outbox(self, order: str, _: Principal) -> Any:
+        def commit() -> Any:
+            with Session(self.engine) as session, session.begin():
+                return self.db.start(session, self.task, order)
+
+        return await (await asyncio.to_thread(commit)).result()
+
+    async def map(self, order: str, _: Principal) -> Any:
+        batch = await self.task.map(["an earlier input", order], chunk=2)
+        return await batch.reduce(lambda _, last: last, None)
+
+    async def schedule(self, order: str, _: Principal) -> Any:
+        await self.schedules.add(name := f"often-{self.count}", order, every_s=0.2)
+        while not (runs := [each for each in await self.task.find() if each.id.startswith(f"{name}@")]):
+            await asyncio.sleep(0.01)
+        await self.schedules.remove(name)
+        return await self.task.handle(runs[0].id).result()
+
+    async def http(self, order: str, who: Principal) -> Any:
+        headers = {"Authorization": f"Bearer {await self.keys.create(who, 60)}"}
+        body = {"arguments": {"order": order}}
+        answer = await self.web.post(f"/workflows/{self.task.name}/start", json=body, headers=headers)
+        if answer.is_error:
+            raise {403: PermissionDenied, 413: TooLarge}[answer.status_code](answer.text)
+        return await self.task.handle(answer.json()["id"]).result()
+
+
+@pytest.fixture(params=PLACES)
+def shop(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shop:
+    spec = importlib.util.spec_from_file_location("every_way", Path(__file__).with_name("every_way.py"))
+    assert spec is not None
+    assert spec.loader is not None
+    monkeypatch.setitem(sys.modules, spec.name, program := importlib.util.module_from_spec(spec))
+    spec.loader.exec_module(program)
+    return Shop(tmp_path, program, request.param)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", STARTS)
+async def test_a_task_behaves_the_same(shop: Shop, start: str, caplog: pytest.LogCaptureFixture) -> None:
+    async with shop.running():
+        for order, attempt in (("first secret", "1"), ("flaky", "2")):
+            seen = await shop.run(start, order)
+            assert (seen["customer"], seen["precision"]) == ("nobody", "28"), "its context is clean"
+            assert (seen["order"], seen["principal"]) == (order, "user:ada")
+            assert (seen["name"], seen["attempt"]) == (shop.task.name, attempt)
+            assert (await shop.task.handle(seen["id"]).status()).status == "done"
+        assert shop.failures == [], "an attempt that is retried is no failure"
+
+        with pytest.raises(PermissionDenied):
+            await shop.run(start, "first", BOB)
+
+        assert await shop.run(start, "x" * min(100_000, LIMITS.get(start, 2**26) // 2))
+        if start in LIMITS or shop.task.name == "loop":  # The check comes before the choice of a place.
+            with pytest.raises(TooLarge):
+                await shop.run(start, "x" * (LIMITS.get(start, 2**26) + 1))
+
+        for order, kind, name in (
+            ("bug", RemoteError, "ZeroDivisionError"),
+            ("missing", NotFound, "NotFound"),
+        ):
+            with pytest.raises(kind) as raised:
+                await shop.run(start, order)
+            stored = "".join(raised.value.__notes__)
+            assert ("look_up_the_rate" in stored, name in stored) == (True, True)
+            run = next(run for error, run in shop.failures if raised.value.message in str(error))
+            subject = f"the task {shop.task.handle(run.id).path} failed"
+            [line] = [each for each in caplog.records if each.getMessage().startswith(subject)]
+            assert "look_up_the_rate" in logging.Formatter().format(line)
+            assert (line.levelname, line.coterie_principal) == ("ERROR", "user:ada")
+
+        # Another process reads the files: closing one in this process would drop the locks of SQLite.
+        names = [str(each) for each in shop.folder.iterdir() if each.is_file()]
+        files = await asyncio.to_thread(subprocess.check_output, ["cat", *names])
+        assert (b"first secret" in files, b"look_up_the_rate" in files) == (False, True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shop", ["process"], indirect=True)
+async def test_a_worker_logs_as_its_node_does(shop: Shop, capfd: pytest.CaptureFixture[str]) -> None:
+    async with shop.running():
+        await shop.run("direct", "tea")
+    assert " WARNING ways: working principal=user:ada" in capfd.readouterr().err

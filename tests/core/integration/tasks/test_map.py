@@ -1,0 +1,65 @@
+"""`Task.map` in real worker processes: an input that crashes or hangs its worker fails alone."""
+
+from __future__ import annotations
+
+import operator
+from pathlib import Path
+
+import pytest
+from crunching import app, filler, misbehave, noted, square
+
+from coterie._core.work.workflows import Progress, chunks
+from coterie.errors import InvalidArgument, TooLarge
+from coterie.testing import Cluster
+
+pytestmark = pytest.mark.slow
+
+
+async def test_only_the_guilty_inputs_fail() -> None:
+    guilty = {
+        "segfault": "Segmentation fault",
+        "exit": "SystemExit",
+        "memory": "memory_mb of 300",
+        "large": "more than 16 MiB",
+        "type": "Expected `bytes`",
+    }
+    inputs = [each for how in (*guilty, "declared") for each in (f"before {how}", how)] + ["last"]
+    async with Cluster(app, nodes=1, workers=2, lease_s=20):
+        batch = await misbehave.map(inputs, chunk=100)
+        found = dict(zip(inputs, [each async for each in batch.results()], strict=True))
+        assert await batch.progress() == Progress(done=7, failed=6, total=13)
+    assert found.pop("declared").size == 7
+    for how, message in guilty.items():
+        assert message in str(found.pop(how))
+    assert found == {how: how.encode() for how in found}
+
+
+async def test_an_input_keeps_its_key_and_one_that_hangs_times_out(tmp_path: Path) -> None:
+    files = [tmp_path / name for name in ("first", "hang", "last")]
+    async with Cluster(app, nodes=1, workers=1, lease_s=20):
+        await square(0)  # So that no timeout includes the start of the workers.
+        first, hung, last = [each async for each in (await noted.map([*map(str, files)], chunk=3)).results()]
+    assert first is last is None
+    assert "took longer than" in str(hung)
+    keys = [file.read_text().split() for file in files]
+    assert [len(each) for each in keys] == [2, 2, 1], "those of the slice that has hung ran again"
+    assert [len(set(each)) for each in keys] == [1, 1, 1]
+    assert len({each[0] for each in keys}) == 3
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_many_inputs_from_synchronous_code(workers: int) -> None:
+    count = 50_000 if workers else 50
+    with Cluster(app, nodes=1, workers=workers, lease_s=20).sync:
+        batch = square.sync.map((n for n in range(count)), id="all")
+        assert batch.reduce(operator.add, 0) == sum(n * n for n in range(count))
+        assert next(iter(square.sync.batch("all").results())) == 0
+
+
+async def test_the_results_of_a_chunk_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(chunks, "_MAX_BYTES", 1 << 20)
+    async with Cluster(app, nodes=1, lease_s=20):
+        found = [each async for each in (await filler.map([5 << 20, 1, 2], chunk=2)).results()]
+        assert [type(each) for each in found] == [bytes, TooLarge, bytes]
+        with pytest.raises(InvalidArgument, match="map passes one argument"):
+            await app.workflows["pid"].map([1])

@@ -1,0 +1,392 @@
+"""Synchronous code can do what asynchronous code can."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import textwrap
+import time
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+from dataclasses import dataclass
+from itertools import takewhile
+from pathlib import Path
+from threading import Thread
+from typing import Any
+from unittest.mock import AsyncMock, patch
+
+import pytest
+from asgiref.sync import async_to_sync, sync_to_async
+
+from coterie import App, Principal, Retry, Transaction, acting_as, current_run, deadline, principal, wait_for
+from coterie._core.kernel.synchronous.forms import BlockingCluster, BlockingHandle
+from coterie.actors import Actor, actor
+from coterie.errors import InvalidArgument, NotRunning, RateLimited
+from coterie.events import Topic
+from coterie.replicated import CausalMap, PNCounter
+from coterie.services import RateLimit, client, service
+from coterie.testing import Cluster, cluster_fixture
+
+app = App("shop")
+stock = app.map("stock", int)
+sold, approved = Topic(app, "sold", str), app.signal("approved", bool)
+cluster = cluster_fixture(app, nodes=2, lease_s=30)
+
+
+@app.task
+def add(a: int, b: int) -> int:
+    return a + b
+
+
+@app.workflow
+async def order() -> bool:
+    return await wait_for(approved)
+
+
+@app.transactional
+async def sell(txn: Transaction, item: str) -> None:
+    txn.put(stock, item, await txn.get(stock, item, 0) - 1)
+
+
+@sold.subscribe(group="stock")
+def count(item: str) -> None:
+    sell.sync(item)
+
+
+@service(app)
+class Till:
+    async def total(self, cents: int) -> int:
+        return cents
+
+    def plain(self, cents: int) -> int:
+        return cents
+
+    async def lines(self) -> AsyncIterator[int]:
+        for line in range(3):
+            yield line
+
+
+@dataclass
+class Visits:
+    count: int = 0
+
+
+@actor(app)
+class Door(Actor[Visits]):
+    async def enter(self) -> int:
+        self.state.count += 1
+        return self.state.count
+
+
+@app.workflow
+async def quote() -> int:
+    price.set(1)
+    await wait_for(approved)
+    return 2
+
+
+@app.every(3600)
+def sweep() -> None:
+    swept.sync.update("floors", lambda count: count + 1, default=0)
+
+
+till, door = client(app, Till), client(app, Door)
+price, swept = app.query("price", int), app.map("swept", int)
+likes = CausalMap(app, "likes", PNCounter)
+sums, api = app.schedules(add), RateLimit(app, "api", rate=1, per=3600)
+
+
+def test_runs(cluster: Any) -> None:
+    assert add.sync(1, 2) == add.sync.start(1, 2).result() == add.sync.options(id="x").run(1, 2) == 3
+    assert add.options(id="x").sync.start(1, 2).sync.status().status == "done"
+    assert [run.result() for run in add.sync.start_many([(1, 1), (2, 2)], id=lambda a, _: str(a))] == [2, 4]
+    run = order.sync.start()
+    cluster.run_until_idle()
+    run.signal(approved, True)
+    assert run.result() is True
+
+
+def test_a_task_is_not_lost_for_want_of_sync() -> None:
+    for call in (add, add.start, add.options(id="x").start):
+        with pytest.raises(InvalidArgument, match=r"write add\.sync"):
+            call(1, 2)
+    with pytest.raises(AttributeError, match=r"add\.sync\.start.*db\.start"):
+        add.delay(1, 2)
+    with patch.object(add, "start") as start:
+        assert isinstance(start, AsyncMock)
+
+
+@pytest.mark.slow
+def test_maps_and_topics(cluster: Any) -> None:
+    stock.sync.put_many({"tea": 2, "rum": 5})
+    sold.sync.publish("tea")
+    cluster.run_until_idle()
+    assert {item.key: stock.sync.get(item.key) for item in stock.sync.scan()} == {"rum": 5, "tea": 1}
+    assert next(sold.sync.read(start="earliest")).value == "tea"
+
+
+def test_clients(cluster: Any) -> None:
+    assert till.sync.total(1) == app.sync(till.total)(1) == till.plain(1) == till.sync.plain(1) == 1
+    assert list(till.sync.lines()) == [0, 1, 2]
+    assert door.for_key("a").sync.enter() + door.sync.for_key("a").enter() == 3
+
+
+def test_following_a_run(cluster: BlockingCluster) -> None:
+    run: BlockingHandle[int] = quote.sync.options(id="x").start()
+    prices = run.follow(price)
+    assert next(prices) == run.query(price) == 1
+    run.signal(approved, True)
+    assert (list(prices), quote.sync.handle("x").result(), run.path) == ([], 2, "quote/x")
+    assert add.sync.local(1, 2) == 3
+    assert len(quote.sync.find("done")) == 1
+
+
+def test_watches(cluster: BlockingCluster) -> None:
+    stock.sync.put("tea", 1)
+    changes = stock.sync.watch()
+    assert next(changes).value == 1
+    stock.sync.update("tea", lambda count: count + 1, default=0)
+    assert next(changes).value == 2
+    changes.close()
+
+
+def test_merged_maps_in_a_session(cluster: BlockingCluster) -> None:
+    with app.sync.session("") as session:
+        likes.sync.update("tea", lambda likes: likes.add(2))
+    with cluster.on(cluster.nodes[1]), app.sync.session(session.seen, wait_s=30):
+        assert likes.sync.get("tea").value == 2
+        assert next(likes.sync.watch()).key == next(likes.sync.scan()).key == "tea"
+
+
+def test_schedules_and_subscriptions(cluster: BlockingCluster) -> None:
+    sweep.sync.pause()
+    sweep.sync.trigger()
+    sums.sync.add("one", 1, 2, every_s=3600).pause()
+    [stored] = sums.sync.list()
+    assert (stored.id, stored.arguments, stored.history()) == ("one", {"a": 1, "b": 2}, [])
+    assert count.sync.lag() == 0
+
+
+def test_coordination(cluster: BlockingCluster) -> None:
+    with app.sync.read_write_lock("prices").read, app.sync.semaphore("tills", 2):
+        pass
+    with (election := app.sync.election("boss")):
+        assert next(election.watch()) == election.leader() is not None
+    lock = app.sync.lock("tea", wait_s=0)
+    lock.release(lock.acquire())
+    lock.release(lock.acquire())
+    api.sync.acquire()
+    with pytest.raises(RateLimited):
+        api.sync.acquire()
+
+
+@pytest.mark.slow
+def test_a_lock_excludes_other_threads(cluster: Any) -> None:
+    lock = app.lock("tea").sync
+
+    def add_one(_: int) -> None:
+        with lock as lease:
+            stock.sync.put("tea", stock.sync.get("tea", 0) + 1, fence=lease)
+
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(add_one, range(40)))
+    with pytest.raises(KeyError), lock:
+        raise KeyError
+    with app.sync.lock("tea", wait_s=0):
+        assert stock.sync.get("tea") == 40
+
+
+def test_principals_and_deadlines(cluster: Any) -> None:
+    async def who() -> str:
+        return str(principal())
+
+    with app.sync:
+        with acting_as(Principal("user", "ada")), deadline(5):
+            assert app.sync(who)() == "user:ada"
+        assert app.sync(who)() != "user:ada"
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_the_configured_engine_is_out_of_reach(
+    cluster: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_named: bool
+) -> None:
+    monkeypatch.setenv("COTERIE_ENGINE", url := f"sqlite:///{tmp_path}/staging.db")
+
+    async def connect() -> None:
+        async with app.connect(url if is_named else None):
+            pass
+
+    with pytest.raises(NotRunning, match="a test has a cluster"), ThreadPoolExecutor(1) as thread:
+        thread.submit(asyncio.run, connect()).result()
+
+
+async def test_the_same_fixture_serves_async_tests(cluster: Any) -> None:
+    assert await add(1, 2) == await asyncio.to_thread(add.sync, 1, 2) == 3
+    with ThreadPoolExecutor(1) as stranger:
+        assert await asyncio.wrap_future(stranger.submit(add.sync, 1, 2)) == 3
+
+
+@pytest.mark.slow
+def test_it_connects_at_first_use_also_after_a_fork(tmp_path: Path) -> None:
+    program = """
+        import os
+        from coterie import App
+
+        app = App("forks")
+        counts = app.map("counts", int)
+
+        def add():
+            return counts.sync.update("n", lambda n: n + 1, default=0)
+
+        add()
+        children = [os.fork() or os._exit(0 if [add() for _ in range(20)] else 1) for _ in range(3)]
+        add()
+        assert [os.waitpid(child, 0)[1] for child in children] == [0, 0, 0]
+        print(add())
+    """
+    command = [sys.executable, "-W", "error", "-c", textwrap.dedent(program)]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert (done.stdout, done.stderr) == ("63\n", "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("connection", ["contextlib.nullcontext()", "app.sync.connect()"])
+def test_a_program_ends_although_it_has_left_a_scan_unfinished(connection: str, tmp_path: Path) -> None:
+    program = f"""
+        import contextlib
+        from coterie import App
+
+        app = App("counter")
+        counts = app.map("counts", int)
+
+        def keys():
+            with {connection}:
+                counts.sync.put_many(dict(a=1, b=2))
+                for item in counts.sync.scan():
+                    yield item.key
+
+        print(next(unfinished := keys()))
+    """
+    command = [sys.executable, "-c", textwrap.dedent(program)]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert (done.stdout, done.returncode) == ("a\n", 0), done.stderr
+
+
+@pytest.mark.slow
+def test_a_fork_shares_no_connection_with_its_parent(tmp_path: Path) -> None:
+    program = """
+        import os
+        import sqlalchemy as sa
+        from coterie import App
+        from coterie.errors import NotRunning
+
+        app, engine = App("forks"), sa.create_engine("sqlite:///own.db")
+        counts, db = app.map("counts", int), app.sqlalchemy(engine, metadata := sa.MetaData())
+        metadata.create_all(engine)
+
+        with app.sync.connect("memory:"):
+            if not os.fork():
+                try:
+                    counts.sync.get("n")
+                except NotRunning:
+                    os._exit(engine.pool.checkedin())
+            print(engine.pool.checkedin(), os.wait()[1])
+    """
+    command = [sys.executable, "-c", textwrap.dedent(program)]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert done.stdout == "1 0\n", done.stderr
+
+
+@pytest.mark.slow
+def test_the_child_of_a_fork_runs_no_finalizers_of_its_parent(tmp_path: Path) -> None:
+    """uvloop forks for each subprocess. A finalizer that waits for a thread would hang both processes."""
+    program = """
+        import gc, os
+        from coterie import App
+
+        class Garbage:
+            def __del__(self):
+                if os.getpid() != parent:
+                    os._exit(1)
+
+        parent, apps = os.getpid(), [App("many") for _ in range(5000)]
+        gc.collect()
+        garbage = Garbage()
+        garbage.cycle = garbage
+        del garbage
+        print(os.waitpid(os.fork() or os._exit(0), 0)[1])
+    """
+    command = [sys.executable, "-c", textwrap.dedent(program)]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert done.stdout == "0\n", done.stderr
+
+
+def test_a_forgotten_sync_is_refused_by_every_handle(cluster: BlockingCluster) -> None:
+    forgetful: list[Callable[[], object]] = [
+        lambda: stock.put("tea", 1),
+        lambda: sold.publish("tea"),
+        lambda: sell("tea"),
+        lambda: order.start(),  # noqa: PLW0108 - it is the call that is refused
+        lambda: client(app, Till).total(1),
+    ]
+    for call in forgetful:
+        with pytest.raises(InvalidArgument, match=r"would do nothing here.*\.sync"), app.sync:
+            call()
+    assert stock.sync.get("tea") is None
+
+
+async def test_a_view_can_hand_a_call_back_to_the_loop_with_asgiref() -> None:
+    bridged = App("bridged")
+    names = bridged.map("names", int)
+    async with Cluster(bridged, nodes=1):
+        await sync_to_async(lambda: async_to_sync(names.put)("tea", 1))()
+        assert await names.get("tea") == 1
+
+
+def test_a_retry_does_not_repeat_what_a_pool_has_done_in_another_order() -> None:
+    pooled, attempts = App("pooled"), list[list[float]]()
+    counted = pooled.topic("counted", str, partitions=1)
+
+    def count(name: str, delay_s: float) -> None:
+        time.sleep(delay_s)
+        counted.sync.publish(name)
+
+    with ThreadPoolExecutor(4) as pool:  # It outlives the attempts, as one of a module does.
+
+        @pooled.task(retry=Retry(attempts=3, base_s=0.01))
+        def fan_out() -> None:
+            attempts.append(delays_s := [0, 0.02, 0.04, 0.06][:: (-1) ** len(attempts)])
+            list(pool.map(count, "abbc", delays_s))
+            if len(attempts) < 3:
+                raise OSError("not yet")
+
+        with Cluster(pooled, nodes=1).sync:
+            fan_out.sync()
+            fan_out.sync()
+            pool.submit(counted.sync.publish, "c").result()
+            counted.sync.publish("end")
+            read = takewhile(lambda event: event.value != "end", counted.sync.read(start="earliest"))
+            names = sorted(event.value for event in read)
+            del read  # Closes the reader while the node still runs.
+            assert names == list("aabbbbccc")
+
+
+def test_a_thread_that_a_task_starts_is_no_part_of_it_so_a_retry_repeats_its_effects() -> None:
+    threaded = App("threaded")
+    counts = threaded.map("counts", int)
+
+    def add() -> None:
+        counts.sync.update("times", lambda count: count + 1, default=0)
+
+    @threaded.task(retry=Retry(attempts=2, base_s=0.001))
+    def begin() -> None:
+        Context().run((thread := Thread(target=add)).start)  # Some builds of Python pass the context on.
+        thread.join()
+        if current_run().attempt == 1:
+            raise OSError
+
+    with Cluster(threaded, nodes=1).sync:
+        begin.sync()
+        assert counts.sync.get("times") == 2

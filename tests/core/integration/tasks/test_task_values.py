@@ -1,0 +1,162 @@
+"""Arguments and results of tasks and services arrive as they were sent, or are refused."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Annotated
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
+
+import httpx
+import pytest
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, RootModel
+
+from coterie import App
+from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie.services import client, service
+from coterie.testing import Cluster
+
+app = App("values")
+
+
+class Address(BaseModel):
+    model_config = ConfigDict(extra="forbid")
+    city: str = ""
+    zip_code: str | None = Field(default=None, alias="zip")
+
+
+class Patch(BaseModel):
+    id: UUID = Field(default_factory=uuid4)
+    name: str | None = None
+    score: float = 0.0
+    at: datetime | None = None
+    homes: dict[str, list[Address]] = {}
+
+
+class Addresses(RootModel[list[Address]]):
+    pass
+
+
+class Loose(BaseModel):
+    name: str = None  # type: ignore[assignment]
+
+
+class Lossy(BaseModel):
+    greeting: Annotated[str, AfterValidator(lambda text: f"Dear {text}")] = ""
+    hidden: int = Field(default=0, exclude=True)
+    _private: int = 0
+
+
+@dataclass
+class Approve:
+    by: str
+
+
+@dataclass
+class Reject:
+    by: str
+    reason: str = ""
+
+
+class Safe(str):
+    __slots__ = ()
+
+
+Value = Patch | Addresses | Loose | Lossy | Approve | Reject | str | None
+
+
+@app.task
+async def echo(value: Value) -> Value:
+    return value
+
+
+@app.task
+async def echo_patch(patch: Patch) -> Patch:
+    return patch
+
+
+@service(app)
+class Desk:
+    async def echo(self, values: list[Value], unused: int = 0) -> list[Value]:
+        return values
+
+    async def decide(self, decision: Approve | Reject) -> Approve | Reject:
+        return decision
+
+
+@pytest.mark.parametrize(
+    "patch",
+    [
+        Patch(name=None),
+        Patch(homes={"a": [Address(city="Oslo"), Address(zip=None)]}),
+        Patch(score=math.nan, at=datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Oslo"))),
+    ],
+)
+async def test_a_model_keeps_which_fields_were_set(patch: Patch) -> None:
+    async with Cluster(app, nodes=1):
+        got = await echo_patch(patch)
+    assert (got.id, got.model_fields_set) == (patch.id, patch.model_fields_set)
+    assert got.model_dump(exclude_unset=True, include={"homes"}) == patch.model_dump(
+        exclude_unset=True, include={"homes"}
+    )
+
+
+@pytest.mark.parametrize(
+    "value",
+    [Approve("a"), Reject("a"), Patch(name="a"), Addresses([Address()]), Loose(), Lossy(), Safe("a"), None],
+)
+async def test_each_member_of_a_union_arrives_as_itself(value: Value) -> None:
+    async with Cluster(app, nodes=1):
+        for got in (await echo(value), *await client(app, Desk).echo([value])):
+            assert got == value
+            assert type(got) is (str if isinstance(value, str) else type(value))
+            if isinstance(got, BaseModel) and isinstance(value, BaseModel):
+                assert got.model_dump(exclude_unset=True) == value.model_dump(exclude_unset=True)
+
+
+async def test_a_batch_takes_and_returns_unions() -> None:
+    values: list[Value] = [Approve("a"), Reject("a"), Patch(name="a"), None]
+    async with Cluster(app, nodes=1):
+        assert [each async for each in (await echo.map(values)).results()] == values
+
+
+async def test_a_model_that_would_arrive_changed_is_refused() -> None:
+    private = Lossy()
+    private._private = 1
+    async with Cluster(app, nodes=1):
+        for name, model in {
+            "greeting": Lossy(greeting="Ann"),
+            "": Lossy(hidden=1),
+            "_private": private,
+        }.items():
+            with pytest.raises(InvalidArgument, match=f"{name}` would not arrive as it was sent"):
+                await echo(model)
+
+
+async def test_json_names_the_class_unless_the_fields_identify_it() -> None:
+    transport = httpx.ASGITransport(app.asgi())
+    async with (
+        Cluster(app, nodes=1),
+        httpx.AsyncClient(transport=transport, base_url="http://localhost") as http,
+    ):
+
+        async def decide(decision: dict[str, str]) -> httpx.Response:
+            return await http.post("/Desk/decide", json={"decision": decision})
+
+        approved = {"$type": "Approve", "by": "a"}
+        assert (await decide(approved)).json() == approved
+        assert (await decide({"by": "a", "reason": "late"})).json()["$type"] == "Reject"
+        assert "fits several of Approve, Reject" in (await decide({"by": "a"})).text
+        assert "must be one of" in (await decide({"$type": "Other"})).text
+        assert {"Approve", "Patch"} <= (await http.get("/openapi.json")).json()["components"][
+            "schemas"
+        ].keys()
+
+
+def test_a_default_that_does_not_fit_is_refused_at_the_declaration() -> None:
+    async def rebuild(feeds: list[str] = None) -> None: ...  # type: ignore[assignment]  # noqa: RUF013
+
+    with pytest.raises(InvalidConfiguration, match="the default of `feeds` is not a valid list"):
+        App("defaults").task(rebuild)

@@ -1,0 +1,594 @@
+"""No customer is charged with the key of another, whenever the node dies and whatever the list is then.
+
+The oracle is a bank that drops a charge whose key it has seen.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import runpy
+import sqlite3
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import closing
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any, TypeAlias
+from uuid import uuid4
+
+import pytest
+from virtual import FaultyCluster, entries, simulate, virtual
+
+from coterie import App, Transaction, first, gather, once, sleep, step, step_key
+from coterie._core.work.workflows.history import restart
+from coterie._core.work.workflows.runs import Runs
+from coterie.errors import Cancelled, Parked
+
+pytestmark = pytest.mark.exhaustive
+
+Code: TypeAlias = Callable[[], Awaitable[None]]
+
+app = App("keys")
+customers: list[str] = []
+"""What the code reads outside of `once` and of steps, as it might go through a set or a query."""
+IN_TASKS: dict[str, Code] = {}
+IN_WORKFLOWS: dict[str, Code] = {}
+
+
+@dataclass
+class Bank:
+    charged: dict[str, str] = field(default_factory=dict)
+    dropped: list[str] = field(default_factory=list)
+    """The customers that came with the key of another."""
+
+    async def charge(self, customer: str, key: object) -> None:
+        if self.charged.setdefault(str(key), customer) != customer:
+            self.dropped.append(customer)
+        await asyncio.sleep(10)
+
+
+bank = Bank()
+
+
+def in_a_task(code: Code) -> Code:
+    return IN_TASKS.setdefault(code.__name__, code)
+
+
+def in_a_workflow(code: Code) -> Code:
+    return IN_WORKFLOWS.setdefault(code.__name__, code)
+
+
+@app.task
+async def task(name: str) -> None:
+    await IN_TASKS[name]()
+
+
+@app.workflow
+async def workflow(name: str) -> None:
+    await IN_WORKFLOWS[name]()
+
+
+async def succeeds(work: Any, *arguments: str, killed_after_s: float, again: str) -> bool:
+    """Run some work for a, b and c, and after a crash for `again`. Return False if it is parked."""
+    customers[:], bank.charged, bank.dropped = "abc", {}, []
+    async with FaultyCluster(app, nodes=1) as cluster:
+        run = await work.start(*arguments)
+        await asyncio.sleep(killed_after_s)
+        customers[:] = again
+        await cluster.replace()
+        try:
+            await run.result()
+        except Parked:
+            return False
+        return True
+
+
+async def new_key(prefix: str = "") -> str:
+    return await once(lambda: f"{prefix}{uuid4()}")
+
+
+async def pay(customer: str) -> None:
+    await bank.charge(customer, await once(uuid4))
+
+
+def rows() -> list[dict[str, str]]:
+    return [{"name": name, "currency": "EUR", "key": ""} for name in customers]
+
+
+@in_a_task
+async def in_a_loop() -> None:
+    for customer in [*customers]:
+        key = await once(uuid4)
+        await bank.charge(customer, key)
+
+
+@in_a_task
+async def through_a_helper() -> None:
+    for customer in [*customers]:
+        await pay(customer)
+
+
+@in_a_task
+async def from_the_clock() -> None:
+    for customer in [*customers]:
+        await bank.charge(customer, await once(time.time_ns))
+
+
+@in_a_task
+async def with_the_prefix_of_an_outer_loop() -> None:
+    for shop in ["tea"]:
+        for customer in [*customers]:
+            await bank.charge(customer, await new_key(shop))
+
+
+@in_a_task
+async def for_rows_with_a_field_that_changes() -> None:
+    for row in [each | {"etag": uuid4().hex} for each in rows()]:
+        key = await new_key()
+        await bank.charge(row["name"], key)
+
+
+@in_a_task
+async def for_the_rows_of_a_join() -> None:
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.row_factory = sqlite3.Row
+        query = "SELECT 7 AS id, ? AS name, random() AS version"
+        found = [database.execute(query, [name]).fetchone() for name in customers]
+    for row in found:
+        await bank.charge(row["name"], await new_key())
+
+
+@in_a_task
+async def kept_in_the_rows() -> None:
+    for row in (found := rows()):
+        row["key"] = await new_key()
+    for row in found:
+        await bank.charge(row["name"], row["key"])
+
+
+@in_a_task
+async def for_rows_that_a_function_has_changed() -> None:
+    for row in (found := rows()):
+        await once(partial(dict.__setitem__, row, "currency", "USD"))
+    for each in found:
+        await pay(dict(each)["name"])
+
+
+@in_a_task
+async def drawn_in_advance() -> None:
+    keys = [await once(uuid4) for _ in customers]
+    for customer, key in [*zip(customers, keys, strict=True)]:
+        await bank.charge(customer, key)
+
+
+async def payments(customer: str) -> list[int]:
+    await pay(customer)
+    return [10]
+
+
+@in_a_task
+async def in_a_filter() -> None:
+    _ = [customer for customer in [*customers] if await payments(customer)]
+
+
+@in_a_task
+async def in_a_second_loop() -> None:
+    _ = [amount for customer in [*customers] for amount in await payments(customer)]
+
+
+@in_a_task
+async def for_a_group() -> None:
+    for group in [[name] for name in customers]:
+        key = await once(uuid4)
+        for customer in group:
+            await bank.charge(customer, key)
+
+
+@in_a_task
+async def by_index() -> None:
+    for at in range(len(names := [*customers])):
+        key = await once(uuid4)
+        await bank.charge(names[at], key)
+
+
+@in_a_task
+async def until_there_is_none() -> None:
+    unpaid = partial(next, iter([*customers]), None)
+    while True:
+        customer = unpaid()
+        if customer is None:
+            break
+        await pay(customer)
+
+
+@in_a_task
+async def passed_straight_on() -> None:
+    todo = [*customers]
+    while todo:
+        await pay(todo.pop(0))
+
+
+@in_a_task
+async def with_a_prefix_that_the_rows_share() -> None:
+    for row in rows():
+        await bank.charge(row["name"], await new_key(row["currency"]))
+
+
+@in_a_task
+async def for_wide_rows() -> None:
+    columns: dict[str, Any] = {f"column {number}": uuid4().hex for number in range(40)}
+    for row in [columns | each | {"amount": 9.5} for each in rows()]:
+        if row.get("amount"):
+            await pay(row["name"])
+
+
+class Customer:
+    def __init__(self, row: dict[str, str]) -> None:
+        self.name = row["name"]
+
+
+@in_a_task
+async def for_objects_made_of_rows() -> None:
+    for customer in map(Customer, rows()):
+        await pay(customer.name)
+
+
+@in_a_task
+async def in_slices() -> None:
+    for at in range(len(names := [*customers])):
+        key = await once(uuid4)
+        await bank.charge("".join(names[at : at + 1]), key)
+
+
+@in_a_task
+async def in_tasks_with_a_trace() -> None:
+    async def traced(customer: str, _trace: str) -> None:
+        await bank.charge(customer, await new_key(customer))
+
+    await asyncio.gather(*(traced(name, uuid4().hex) for name in customers))
+
+
+@in_a_task
+async def as_they_are_fetched() -> None:
+    for fetching in asyncio.as_completed([asyncio.sleep(at, name) for at, name in enumerate(customers)]):
+        customer = await fetching
+        await pay(customer)
+
+
+@in_a_task
+async def for_mappings() -> None:
+    for row in map(MappingProxyType, rows()):
+        await pay(row["name"])
+
+
+@app.transactional
+async def due(txn: Transaction) -> list[Any]:
+    return [(name, 10) for name in "abc"]
+
+
+@in_a_task
+async def for_tuples_that_are_replayed_as_lists() -> None:
+    for row in await due():
+        await pay(row[0])
+
+
+@in_a_task
+async def side_by_side() -> None:
+    await asyncio.gather(*map(pay, customers))
+
+
+@in_a_task
+async def in_tasks_that_take_turns() -> None:
+    turn = asyncio.Semaphore()
+
+    async def limited(work: Coroutine[None, None, None]) -> None:
+        with closing(work):
+            async with turn:
+                await work
+
+    await asyncio.gather(*(limited(pay(name)) for name in customers))
+
+
+async def charge(customer: str) -> None:
+    await bank.charge(customer, step_key())
+
+
+@app.workflow
+async def child(customer: str) -> None:
+    await step(charge, customer)
+
+
+async def pay_in_steps(customer: str) -> None:
+    await step(bank.charge, customer, await step(lambda: uuid4().hex))
+
+
+@in_a_workflow
+async def with_the_key_of_the_step() -> None:
+    for customer in [*customers]:
+        await step(charge, customer)
+
+
+@in_a_workflow
+async def without_a_loop() -> None:
+    one, two, three, *_ = *customers, "d", "e"
+    await step(charge, one)
+    await step(charge, two)
+    await step(charge, three)
+
+
+@in_a_workflow
+async def by_a_number_that_a_function_looks_up() -> None:
+    name_of = dict(enumerate(customers)).__getitem__
+    for number in range(len(customers)):
+        await step(charge, name_of(number))
+
+
+@in_a_workflow
+async def in_steps_that_were_made_before_the_loop() -> None:
+    payments = [*map(partial(step, charge), customers)]
+    for paying in payments:
+        await paying
+
+
+@in_a_workflow
+async def in_a_race_after_a_transaction() -> None:
+    one, *others = customers
+    await step(due)
+    await first(step(charge, one), sleep(600))
+    await gather(step(charge, each) for each in others)
+
+
+@in_a_workflow
+async def with_a_key_from_a_step() -> None:
+    todo = [*customers]
+    while len(todo) > 0:
+        customer, *todo = todo
+        await pay_in_steps(customer)
+
+
+async def pay_at(names: list[str], at: int) -> None:
+    await step(charge, names[at])
+
+
+@in_a_workflow
+async def by_an_index_that_a_helper_uses() -> None:
+    for at in range(len(names := [*customers])):
+        await pay_at(names, at)
+
+
+@in_a_workflow
+async def in_steps_that_an_iterator_makes() -> None:
+    for paying in map(partial(step, charge), [*customers]):
+        await paying
+
+
+async def receipts(customer: str) -> list[str]:
+    await charge(customer)
+    return [customer]
+
+
+@in_a_workflow
+async def in_the_filter_of_a_comprehension() -> None:
+    _ = [customer for customer in [*customers] if await step(receipts, customer)]
+
+
+@in_a_workflow
+async def in_the_second_loop_of_a_comprehension() -> None:
+    _ = [each for customer in [*customers] for each in await step(receipts, customer)]
+
+
+@in_a_workflow
+async def by_recursion() -> None:
+    async def pay_all(names: list[str]) -> None:
+        if names:
+            await step(charge, names[0])
+            await pay_all(names[1:])
+
+    await pay_all([*customers])
+
+
+@in_a_workflow
+async def in_children() -> None:
+    for customer in [*customers]:
+        await step(child, customer)
+
+
+@in_a_workflow
+async def in_steps_side_by_side() -> None:
+    await gather([*map(partial(step, charge), customers)])
+
+
+@in_a_workflow
+async def in_branches_that_take_turns() -> None:
+    await gather(map(pay_in_steps, [*customers]), limit=1)
+
+
+@pytest.mark.parametrize(
+    ("after_s", "again"), [(5, "abc"), (15, "abc"), (5, "bac"), (15, "acb"), (5, "b"), (15, "cb")]
+)
+@pytest.mark.parametrize("name", [*IN_TASKS, *IN_WORKFLOWS])
+def test_each_is_charged_once_or_the_work_is_parked(name: str, after_s: int, again: str) -> None:
+    work = partial(
+        succeeds, task if name in IN_TASKS else workflow, name, killed_after_s=after_s, again=again
+    )
+    is_done = simulate(lambda: asyncio.wait_for(work(), 3600))  # A replay waits long for a blocked task.
+    charged = [*bank.charged.values()]
+    assert not bank.dropped
+    assert len(charged) == len({*charged})
+    assert {*again} <= {*charged} if is_done else again != "abc"
+
+
+DEPLOYED = """
+async def in_a_task():
+    for number, customer in enumerate([*customers]):
+        await bank.charge(customer, await once(uuid4))
+
+async def in_a_workflow():
+    for customer in [*customers]:
+        await step(charge, customer)
+"""
+
+
+@pytest.mark.parametrize("again", ["abc", "bac"])
+@pytest.mark.parametrize("source", ["", f"import os\n{DEPLOYED}"], ids=["gone", "shifted"])
+@virtual
+async def test_that_holds_if_a_deployment_has_replaced_the_file(replaced: None, again: str) -> None:
+    for work in task, workflow:
+        assert await succeeds(work, "deployed", killed_after_s=5, again=again) == (again == "abc")
+        assert not bank.dropped
+
+
+@pytest.fixture
+def replaced(source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (file := tmp_path / "program.py").write_text(DEPLOYED)
+    program = runpy.run_path(str(file), globals())
+    monkeypatch.setitem(IN_TASKS, "deployed", program["in_a_task"])
+    monkeypatch.setitem(IN_WORKFLOWS, "deployed", program["in_a_workflow"])
+    file.write_text(source)
+
+
+@pytest.mark.parametrize("remedy", ["resume", "restart"])
+@virtual
+async def test_a_parked_run_goes_on_with_the_old_order_or_by_a_restart(remedy: str) -> None:
+    customers[:], bank.charged = "abc", {}
+    async with FaultyCluster(app, nodes=1) as cluster:
+        run = await workflow.options(id="it").start("with_the_key_of_the_step")
+        await asyncio.sleep(5)
+        customers[0] = "A"
+        await cluster.replace()
+        with pytest.raises(Parked, match=r"step 1 .* other arguments .* only begun"):
+            await run.result()
+        if remedy == "resume":
+            customers[0] = "a"
+            await run.resume()
+        else:
+            await restart(cluster.nodes[0].runtime.bindings[Runs], "workflow/it")
+        await run.result()
+        assert [*bank.charged.values()] == ["a", "b", "c"]
+        assert not [each.key for each in await entries(cluster.store, app) if "/log/" in each.key]
+
+
+@virtual
+async def test_a_restart_gives_no_child_to_another_item() -> None:
+    customers[:], bank.charged = "abc", {}
+    async with FaultyCluster(app, nodes=1) as cluster:
+        run = await workflow.options(id="it").start("in_children")
+        await asyncio.sleep(5)
+        customers[:] = "bac"
+        await cluster.replace()
+        for order in "bac", "abc":
+            with pytest.raises(Parked, match="only begun"):
+                await run.result()
+            customers[:] = order
+            await restart(cluster.nodes[0].runtime.bindings[Runs], "workflow/it")
+        await run.result()
+    assert [*bank.charged.values()] == ["a", "b", "c"]
+
+
+points = app.map("points", int)
+greeting = ["Helo"]
+
+
+async def welcome(_greeting: str) -> None:
+    await points.update("new", lambda each: each + 100, default=0)
+    await asyncio.sleep(10)
+
+
+@app.workflow
+async def with_a_greeting() -> None:
+    await gather([step(welcome, *greeting), *(step(charge, each) for each in customers)])
+
+
+@virtual
+async def test_a_restart_accepts_only_the_step_that_was_named_and_keeps_its_effects() -> None:
+    customers[:], greeting[:], bank.charged, bank.dropped = "ab", ["Helo"], {}, []
+    async with FaultyCluster(app, nodes=1) as cluster:
+        run = await with_a_greeting.options(id="it").start()
+        await asyncio.sleep(5)
+        customers[:], greeting[:] = "ba", ["Hello"]
+        await cluster.replace()
+        with pytest.raises(Parked, match="'welcome' now, but had other arguments"):
+            await run.result()
+        await restart(cluster.nodes[0].runtime.bindings[Runs], "with_a_greeting/it")
+        with pytest.raises(Parked, match="'charge' now, but had other arguments"):
+            await run.result()
+        customers[:] = "ab"
+        await run.resume()
+        await run.result()
+        assert (await points.get("new"), bank.dropped) == (100, [])
+
+
+async def charge_without_an_answer(customer: str) -> None:
+    await charge(customer)
+    raise ConnectionResetError
+
+
+@app.workflow
+async def past_a_pivot() -> None:
+    await step(due, pivot=True)
+    await step(charge_without_an_answer, customers[0])
+
+
+@virtual
+async def test_a_restart_for_another_reason_still_compares_the_item() -> None:
+    customers[:], bank.charged, bank.dropped = "abc", {}, []
+    async with FaultyCluster(app, nodes=1) as cluster:
+        run = await past_a_pivot.options(id="it").start()
+        with pytest.raises(Parked, match="no way back"):
+            await run.result()
+        customers[:] = "bac"
+        await restart(cluster.nodes[0].runtime.bindings[Runs], "past_a_pivot/it")
+        with pytest.raises(Parked, match="other arguments"):
+            await run.result()
+    assert not bank.dropped
+
+
+refunded: list[str] = []
+
+
+async def refund(customer: str) -> None:
+    refunded.append(customer)
+
+
+@app.workflow
+async def with_refunds(at_once: int) -> None:
+    await gather((step(charge, each, undo=refund) for each in [*customers]), limit=at_once)
+
+
+@pytest.mark.parametrize(("at_once", "after_s", "left"), [(1, 15, 1), (3, 5, 2)])
+@virtual
+async def test_a_cancel_refunds_nobody_in_place_of_another(at_once: int, after_s: int, left: int) -> None:
+    customers[:], refunded[:] = "abc", []
+    async with FaultyCluster(app, nodes=1) as cluster:
+        run = await with_refunds.start(at_once)
+        await asyncio.sleep(after_s)
+        customers[:] = "acb"
+        await cluster.replace()
+        with pytest.raises(Parked):
+            await run.result()
+        await run.cancel()
+        begun = r"step [\d.]+, 'charge' \(begun[^;]*\)[;.] "
+        with pytest.raises(Parked, match=f"all is undone except for ({begun}){{{left}}}Restore"):
+            await run.result()
+        assert refunded == ["a"]
+        customers[:] = "abc"
+        await run.resume()
+        with pytest.raises(Cancelled):
+            await run.result()
+    assert sorted(refunded) == customers[: 1 + left]
+
+
+@app.task
+async def as_the_guide_says() -> None:
+    batch = await once(uuid4)
+    for customer in [*customers]:
+        await bank.charge(customer, f"{batch}/{customer}")
+
+
+@pytest.mark.parametrize("again", ["abc", "cba", "c"])
+@virtual
+async def test_a_key_that_names_its_item_is_right_in_any_order(again: str) -> None:
+    assert await succeeds(as_the_guide_says, killed_after_s=15, again=again)
+    assert sorted(bank.charged.values()) == ["a", "b", "c"]

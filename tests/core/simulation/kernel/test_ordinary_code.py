@@ -1,0 +1,730 @@
+"""Code that people write without having read the rules, as each kind of execution."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from payload_codecs import Encrypting
+from virtual import Fault, FaultyCluster, deploy, entries, increment, virtual
+
+from coterie import (
+    App,
+    CoterieError,
+    Principal,
+    StrongMap,
+    Transaction,
+    Workflow,
+    acting_as,
+    deadline,
+    first,
+    once,
+    principal,
+    sleep,
+    step,
+    wait_for,
+)
+from coterie._core.kernel import read_all
+from coterie._core.ports.store import Commit, Put
+from coterie.actors import Actor, actor
+from coterie.errors import (
+    Conflict,
+    DeadlineExceeded,
+    InvalidArgument,
+    Overloaded,
+    Parked,
+    TimedOut,
+    Unavailable,
+)
+from coterie.events import Topic
+from coterie.services import Policy, client, fallback, idempotency_key, idempotent, service
+from coterie.testing import Cluster
+
+Code = Callable[[], Awaitable[None]]
+every_kind = pytest.mark.parametrize("kind", ["step", "call", "message", "handler"])
+
+
+def hosted(app: App, kind: str, code: Code, **options: Any) -> Code:
+    """Declare `code` as an execution. Return what begins it, and gives it a minute."""
+    topic = Topic(app, "events", int, **options)
+
+    @app.workflow
+    async def work() -> None:
+        await step(code)
+
+    @service(app)
+    class Service:
+        @idempotent
+        async def call(self) -> None:
+            await code()
+
+    @actor(app, **options)
+    class Thing(Actor[int]):
+        async def message(self) -> None:
+            await code()
+
+    @topic.subscribe(group="group")
+    async def handle(_event: int) -> None:
+        await code()
+
+    begin: dict[str, Callable[[], Awaitable[object]]] = {
+        "step": work.start,
+        "call": client(app, Service).call,
+        "message": client(app, Thing).for_key("a").message,
+        "handler": lambda: topic.publish(1),
+    }
+
+    async def run() -> None:
+        for _ in range(3):  # A caller repeats a call that has failed.
+            with idempotency_key("key"), suppress(CoterieError):
+                await begin[kind]()
+                break
+        await asyncio.sleep(60)
+
+    return run
+
+
+async def contents(mapping: StrongMap[Any]) -> dict[str, Any]:
+    return {each.key: each.value async for each in mapping.scan()}
+
+
+@every_kind
+@virtual
+async def test_a_task_that_outlives_its_creator_may_only_read(kind: str) -> None:
+    app = App("outliving")
+    numbers, tasks = app.map("numbers", int), list[asyncio.Task[None]]()
+
+    async def late(key: str) -> None:
+        await asyncio.sleep(1)
+        await numbers.put(key, await numbers.get("first", 0))
+
+    async def on_purpose() -> None:
+        tasks.append(asyncio.create_task(late("on purpose")))
+
+    async def code() -> None:
+        await numbers.put("first", 1)
+        tasks.append(asyncio.create_task(late("forgotten")))
+        await once(on_purpose)
+
+    run = hosted(app, kind, code)
+    async with Cluster(app, nodes=1):
+        await run()
+        with pytest.raises(InvalidArgument, match="may only read once the code that created it has returned"):
+            await tasks[0]
+        assert await contents(numbers) == {"first": 1, "on purpose": 1}
+
+
+@every_kind
+@pytest.mark.parametrize("parent_s", [0.0, 1.0], ids=["the parent waits", "the parent works"])
+@virtual
+async def test_a_task_group_that_fails_is_retried(kind: str, parent_s: float) -> None:
+    app = App("groups")
+    done, attempts = app.map("done", int), itertools.count()
+
+    async def child(fails: bool) -> None:
+        await asyncio.sleep(0.1)
+        if fails:
+            raise Unavailable("only this once")
+
+    async def code() -> None:
+        await increment(done, "before")
+        fails = not next(attempts)
+        async with asyncio.TaskGroup() as group:
+            for _ in range(2):
+                group.create_task(child(fails))
+            await asyncio.sleep(parent_s)
+        await increment(done, "after")
+
+    run = hosted(app, kind, code)
+    async with Cluster(app, nodes=1):
+        await run()
+        assert [(each.key, each.value) async for each in done.scan()] == [("after", 1), ("before", 1)]
+
+
+@every_kind
+@pytest.mark.parametrize("how", ["retries", "waits for a worker"])
+@virtual
+async def test_code_that_goes_on_after_an_outage_is_run_again(kind: str, how: str) -> None:
+    app = App("stubborn")
+    done, attempts = app.map("done", int), list[None]()
+
+    async def add(finished: asyncio.Event) -> None:
+        await done.update("it", lambda count: (count or 0) + 1)
+        finished.set()
+
+    async def code() -> None:
+        attempts.append(None)
+        finished = asyncio.Event()
+        while how == "retries" and not finished.is_set():
+            with suppress(Unavailable):
+                await add(finished)
+        if how != "retries":
+            worker = asyncio.create_task(add(finished))
+            worker.add_done_callback(lambda task: task.cancelled() or task.exception())
+            await finished.wait()
+        await done.put("end", 1)
+
+    run = hosted(app, kind, code)
+    async with FaultyCluster(app, nodes=1) as cluster:
+        cluster.once("/done/", ("lost", 0))
+        await run()
+        assert len(attempts) == 2
+        assert await contents(done) == {"it": 1, "end": 1}
+
+
+@every_kind
+@virtual
+async def test_a_run_that_has_timed_out_is_no_outage(kind: str) -> None:
+    app = App("late")
+    seen, attempts = app.map("seen", int), itertools.count(1)
+
+    @app.workflow
+    async def slow() -> None:
+        await sleep(100)
+
+    async def code() -> None:
+        attempt = next(attempts)
+        with suppress(TimedOut):
+            await slow.options(id="slow", timeout_s=1).run()
+        await seen.put("attempts", attempt)
+
+    run = hosted(app, kind, code)
+    async with Cluster(app, nodes=1):
+        await run()
+        assert await contents(seen) == {"attempts": 1}
+
+
+@virtual
+async def test_a_call_for_one_principal_is_not_replayed_for_another() -> None:
+    app = App("billing")
+    charged, orders = app.map("charged", int), [["a", "b"], ["b", "a"]]
+
+    @service(app)
+    class Billing:
+        async def charge(self) -> None:
+            await charged.update(principal().name, lambda count: (count or 0) + 1)
+
+    billing = client(app, Billing)
+
+    async def code() -> None:
+        for user in (order := orders[0]):
+            with acting_as(Principal("user", user)):
+                await billing.charge()
+            if len(orders) > 1:
+                orders.remove(order)
+                raise ConnectionError("only this once")
+
+    run = hosted(app, "step", code)
+    async with Cluster(app, nodes=1):
+        await run()
+        for user, times in {"a": 1, "b": 0}.items():  # It has diverged, and is parked.
+            assert await charged.get(user, 0) == times
+
+
+@pytest.mark.parametrize("how", ["a map", "repeatable", "a declared error"])
+@virtual
+async def test_a_step_is_undone_if_a_handle_refuses_after_an_effect_elsewhere(how: str) -> None:
+    app = App("bank")
+    receipts, bank = app.map("receipts", int), list[str]()
+
+    @app.error
+    class Closed(Conflict):
+        code = "closed"
+
+    @service(app)
+    class Books:
+        async def post(self) -> None:
+            raise Closed("the books are closed")
+
+    async def charge() -> None:
+        bank.append("charged")
+        if how == "a declared error":
+            await client(app, Books).post()
+        await receipts.put("it", 1, expect=0)
+
+    async def refund() -> None:
+        bank.append("refunded")
+
+    @app.workflow
+    async def pay() -> None:
+        await step(charge, undo=refund, repeatable=how == "repeatable")
+
+    async with Cluster(app, nodes=1):
+        await receipts.put("it", 0)
+        with pytest.raises(Conflict):
+            await pay()
+        assert bank == ["charged", "refunded"]
+
+
+@virtual
+async def test_no_fallback_hides_the_write_of_a_method_that_then_says_it_is_overloaded() -> None:
+    app = App("shop")
+    charged = app.map("charged", int)
+
+    @service(app)
+    class Shop:
+        async def buy(self) -> str:
+            await increment(charged, "times")
+            raise Overloaded("the bank is busy")
+
+    @fallback(client(app, Shop).buy)
+    async def buy() -> str:
+        return "nothing was charged"
+
+    async with Cluster(app, nodes=1):
+        with pytest.raises(Overloaded):
+            await buy()
+        assert await charged.get("times") == 1
+
+
+@virtual
+async def test_the_late_write_of_a_loser_does_not_follow_its_undo() -> None:
+    app = App("race")
+    seats = app.map("seats", str)
+
+    async def book() -> None:
+        await seats.put("1A", "ada")
+
+    async def release() -> None:
+        await seats.delete("1A")
+
+    @app.workflow
+    async def race() -> None:
+        await first(step(book, undo=release), sleep(0.001))
+        await sleep(2)
+
+    async with FaultyCluster(app, nodes=1) as cluster:
+        faults: dict[str, Fault] = {"/seats/": ("late", 1.0), "/tries": ("slow", 10.0)}
+        cluster.fault = lambda write: next((faults.pop(each) for each in faults if each in write), None)
+        await race()
+        await asyncio.sleep(5)
+        assert await contents(seats) == {}
+
+
+def failing_once(code: Code) -> Code:
+    """Return what runs `code`, and fails after the first time."""
+    errors = [ConnectionError("only this once")]
+
+    async def attempt() -> None:
+        await code()
+        if errors:
+            raise errors.pop()
+
+    return attempt
+
+
+@pytest.mark.parametrize("item", [str, lambda name: {"name": name}], ids=["text", "a dict"])
+@virtual
+async def test_once_gives_each_task_its_own_value_in_any_order(item: Callable[[str], Any]) -> None:
+    app = App("prices")
+    prices, names = app.map("prices", str), ["tea", "milk", "rum"]
+
+    async def quote(name: str) -> None:
+        wanted = item(name)
+        await prices.put(name, await once(lambda: f"the price of {wanted}"))
+
+    async def code() -> None:
+        names.reverse()
+        await asyncio.gather(*map(quote, names))
+
+    run = hosted(app, "step", failing_once(code))
+    async with Cluster(app, nodes=1):
+        await run()
+        assert await contents(prices) == {name: f"the price of {item(name)}" for name in names}
+        assert not await app.declared(Workflow)["work"].find("parked", "running", "failed")
+
+
+@pytest.mark.parametrize("how", ["a slow parent", "a cache of a call"])
+@virtual
+async def test_deterministic_code_does_not_diverge(how: str) -> None:
+    app = App("fine")
+    done, cache, ends = app.map("done", int), list[int](), list[None]()
+
+    @service(app)
+    class Rates:
+        async def rate(self) -> int:
+            return 2
+
+    async def child() -> None:
+        await increment(done, "child")
+        await asyncio.sleep(30)
+        await increment(done, "child")
+
+    async def code() -> None:
+        if how == "a slow parent":
+            task = asyncio.create_task(child())
+            await asyncio.sleep(0.1)
+            await asyncio.sleep(15 if not ends else 45)
+            await increment(done, "parent")
+            await task
+        else:
+            if not cache:
+                cache.append(await client(app, Rates).rate())
+            await increment(done, "parent", cache[0])
+        ends.append(None)
+
+    run = hosted(app, "step", failing_once(code))
+    async with Cluster(app, nodes=1):
+        await run()
+        await asyncio.sleep(60)
+        assert len(ends) == 2
+        assert await done.get("parent") == (1 if how == "a slow parent" else 2)
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_method_that_has_answered_does_not_run_again_after_a_crash() -> None:
+    app = App("orders")
+    orders, ended = app.map("orders", int), list[str]()
+
+    @service(app)
+    class Orders:
+        async def create(self) -> str:
+            await orders.put(key := uuid4().hex, 1)
+            return key
+
+    async def code() -> None:
+        key = await client(app, Orders).create()
+        await asyncio.sleep(70)
+        ended.append(key)
+
+    run = hosted(app, "step", code)
+    async with FaultyCluster(app, nodes=1) as cluster:
+        await run()
+        await cluster.replace()
+        await asyncio.sleep(100)
+        assert [*await contents(orders)] == ended
+
+
+@pytest.mark.parametrize("kind", ["message", "handler"])
+@virtual
+async def test_what_encrypted_work_learns_from_outside_is_not_readable(kind: str) -> None:
+    app = App("secrets", payload_codec=Encrypting())
+
+    async def code() -> None:
+        await once(lambda: "the token")
+        stored.append(await once(everything))
+
+    async def everything() -> bytes:
+        return b"".join(entry.value for entry in await read_all(cluster.store, "secrets/"))
+
+    stored = list[bytes]()
+    run = hosted(app, kind, code)
+    async with FaultyCluster(app, nodes=1) as cluster:
+        await run()
+        assert b"effect" in stored[0], "a page is stored"
+        assert b"the token" not in stored[0]
+
+
+@virtual
+async def test_a_run_that_is_retried_takes_a_signal_with_the_same_id_again() -> None:
+    app = App("again")
+    go = app.signal("go", int)
+
+    @app.workflow
+    async def twice() -> int:
+        return await wait_for(go) + await wait_for(go)
+
+    async with Cluster(app, nodes=1):
+        run = await twice.start()
+        await run.signal(go, 1, id="first")
+        await asyncio.sleep(5)
+        await run.cancel()
+        await asyncio.sleep(5)
+        await run.retry()
+        await run.signal(go, 1, id="first")
+        await run.signal(go, 2)
+        assert await asyncio.wait_for(run.result(), 60) == 3
+
+
+@dataclass
+class Order:
+    lines: dict[int, int] = field(default_factory=dict[int, int])
+    buyer: str = field(default_factory=lambda: BUYERS[0])
+
+
+BUYERS = ["ada"]
+
+
+@pytest.mark.parametrize("what", ["keys that are numbers", "a varying default", "a captured map"])
+@virtual
+async def test_an_effect_is_not_taken_for_a_similar_one(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    app = App("similar")
+    maps, names = {name: app.map(name, int) for name in "ab"}, ["a", "b"]
+
+    @service(app)
+    class Shipping:
+        async def ship(self, order: Order) -> None:
+            name = "ab"[min(order.lines)] if order.lines else order.buyer
+            await maps[name].update("times", lambda count: (count or 0) + 1)
+
+    async def count_in(counts: StrongMap[int]) -> None:
+        @app.transactional
+        async def count(txn: Transaction) -> None:
+            txn.put(counts, "times", await txn.get(counts, "times", 0) + 1)
+
+        await count()
+
+    async def code() -> None:
+        for name in tuple(names):
+            monkeypatch.setitem(globals(), "BUYERS", [name])
+            if what == "a captured map":
+                await count_in(maps[name])
+            else:
+                await shipping.ship(
+                    Order() if what == "a varying default" else Order({"ab".index(name): 1}, "")
+                )
+            if names[0] == "a":
+                names.reverse()
+                raise ConnectionError("only this once")
+
+    shipping, run = client(app, Shipping), hosted(app, "step", code)
+    async with Cluster(app, nodes=1):
+        await run()
+        assert await maps["a"].get("times") == 1
+
+
+class Refused(Exception):
+    def __init__(self, *, status: int) -> None:
+        super().__init__("refused")
+        self.status = status
+
+
+@virtual
+async def test_a_replay_sees_caught_errors_tokens_and_results_as_they_were() -> None:
+    app = App("again")
+    numbers, seen, statuses = app.map("numbers", int), list[object](), itertools.count(500)
+
+    async def ask() -> int:
+        raise Refused(status=next(statuses))
+
+    @app.transactional
+    async def untyped(txn: Transaction):
+        txn.put(numbers, "untyped", 1)
+        return Order(), {1}
+
+    @app.transactional
+    async def fill(txn: Transaction, found: list[int]) -> None:
+        found[:] = [await txn.get(numbers, "filled", 0)]
+        txn.put(numbers, "filled", found[0] + 1)
+
+    async def code() -> None:
+        with pytest.raises(Refused) as caught:
+            await once(ask)
+        async with app.lock("lock") as lease:
+            await numbers.put("token", lease.token, fence=lease)
+        await fill(found := list[int]())
+        seen.append((caught.value.status, lease.token, found, await untyped()))
+
+    run = hosted(app, "step", failing_once(code))
+    async with Cluster(app, nodes=1):
+        await run()
+        assert seen == [(500, await numbers.get("token"), [0], (Order(), {1}))] * 2
+
+
+@virtual
+async def test_a_step_returns_the_type_of_its_method_or_is_refused() -> None:
+    app = App("types")
+    orders = app.map("orders", Order)
+
+    @actor(app)
+    class Cart(Actor[int]):
+        async def order(self) -> Order:
+            return Order()
+
+    @service(app)
+    class Shop:
+        @idempotent(by_nature=True)
+        async def order(self) -> Order:
+            await asyncio.sleep(1000)
+            raise AssertionError
+
+    @fallback(client(app, Shop, policy=Policy(timeout_s=1)).order)
+    async def usual() -> Order:
+        return Order()
+
+    @app.workflow
+    async def typed() -> bool:
+        return await step(client(app, Cart).for_key("a").order) == await step(usual) == Order()
+
+    @app.workflow
+    async def untyped() -> None:
+        await step(orders.get, "it")
+
+    async with Cluster(app, nodes=1):
+        assert await asyncio.wait_for(typed(), 100)
+        await orders.put("it", Order())
+        with pytest.raises(Parked, match="its Order would come back changed"):
+            await untyped()
+
+
+def putting(maps: dict[str, StrongMap[int]], name: str) -> Callable[[str, int], Awaitable[None]]:
+    async def put(key: str, count: int) -> None:
+        await maps[name].put(key, count)
+
+    return put
+
+
+@pytest.mark.parametrize("how", ["actor", "map", "lambda", "closure", "factory"])
+@virtual
+async def test_a_body_that_now_steps_to_another_target_is_parked(how: str) -> None:
+    app = App("targets")
+    maps, names = {name: app.map(name, int) for name in "ab"}, ["a"]
+
+    @actor(app)
+    class Cart(Actor[int]):
+        async def add(self, _key: str, _count: int) -> None: ...
+
+    @app.workflow
+    async def work() -> None:
+        name = names[0]
+
+        async def put(key: str, count: int) -> None:
+            await maps[name].put(key, count)
+
+        functions: dict[str, Any] = {
+            "actor": client(app, Cart).for_key(name).add,
+            "map": maps[name].put,
+            "lambda": lambda key, count: maps[name].put(key, count),  # noqa: PLW0108
+            "closure": put,
+            "factory": putting(maps, name),
+        }
+        await step(functions[how], "key", 1)
+        await sleep(400)
+
+    async with Cluster(app, nodes=1):
+        run = await work.start()
+        await asyncio.sleep(200)
+        names[0] = "b"
+        with pytest.raises(Parked, match="had other arguments"):
+            await run.result()
+
+
+@virtual
+async def test_a_step_that_is_declared_beside_its_workflow_may_capture_other_settings() -> None:
+    def program(url: str) -> tuple[App, Workflow[[], str]]:
+        app = App("settings")
+
+        async def fetch() -> str:
+            return url
+
+        @app.workflow
+        async def work() -> str:
+            before = await step(fetch)
+            await sleep(400)
+            return f"{before} {await step(fetch)}"
+
+        return app, work
+
+    (old, work), (new, continued) = program("old"), program("new")
+    async with Cluster(old, nodes=1) as cluster:
+        await work.options(id="a").start()
+        await asyncio.sleep(200)
+        await deploy(cluster, new)
+        assert await continued.handle("a").result() == "old new"
+
+
+@every_kind
+@virtual
+async def test_code_may_stop_waiting_for_a_run_and_go_on(kind: str) -> None:
+    app = App("impatient")
+    seen = app.map("seen", str)
+
+    @app.workflow
+    async def slow() -> None:
+        await sleep(500)
+
+    async def code() -> None:
+        run = await slow.start()
+        try:
+            with deadline(0.5):
+                await run.result()
+        except DeadlineExceeded:
+            await seen.put("run", "still running")
+
+    run = hosted(app, kind, code)
+    async with Cluster(app, nodes=1):
+        await run()
+        assert await contents(seen) == {"run": "still running"}
+
+
+@virtual
+async def test_no_fallback_hides_the_write_of_an_earlier_attempt_at_repeatable_code() -> None:
+    app = App("shop")
+    calls = itertools.count()
+
+    @service(app)
+    class Shop:
+        async def buy(self) -> str:
+            if 0 < next(calls) < 20:
+                raise Overloaded("the bank is busy")
+            return "charged"
+
+    @fallback(client(app, Shop, policy=Policy(retry=None)).buy)
+    async def buy() -> str:
+        return "nothing was charged"
+
+    answers: list[str] = []
+
+    async def order() -> None:
+        answers.append(await buy())
+        if len(answers) == 1:
+            raise ConnectionError
+
+    @app.workflow
+    async def work() -> None:
+        await step(order, repeatable=True)
+
+    async with Cluster(app, nodes=1):
+        await work()
+        assert answers == ["charged", "charged"]
+
+
+@pytest.mark.parametrize(("start", "said"), [(False, "cannot be read"), (True, "is not readable")])
+@virtual
+async def test_a_step_whose_journal_is_damaged_is_parked(start: bool, said: str) -> None:
+    app = App("damaged")
+    counts = app.map("counts", int)
+
+    async def count() -> None:
+        await increment(counts, "times")
+        for entry in await entries(cluster.store, app):
+            if "/workflow/log/" in entry.key and entry.key.endswith("-until") == start:
+                await cluster.store.commit(Commit((Put(entry.key, b"damaged"),)))
+        raise ConnectionError
+
+    @app.workflow
+    async def work() -> None:
+        await step(count)
+
+    async with FaultyCluster(app) as cluster:
+        with pytest.raises(Parked, match=said):
+            await work()
+        assert await counts.get("times") == 1
+
+
+@virtual
+async def test_an_event_whose_journal_is_damaged_holds_up_no_other() -> None:
+    app = App("damaged")
+    counts, topic = app.map("counts", int), Topic(app, "events", int, partitions=1)
+
+    @topic.subscribe(group="group")
+    async def handle(event: int) -> None:
+        await increment(counts, str(event))
+        if event == 1:
+            for entry in await entries(cluster.store, app):
+                if entry.key.endswith("/000000001"):
+                    await cluster.store.commit(Commit((Put(entry.key, b"damaged"),)))
+            raise ConnectionError
+
+    async with FaultyCluster(app) as cluster:
+        await topic.publish(1, key="a")
+        await topic.publish(2, key="a")
+        await asyncio.sleep(120)
+        assert [await counts.get("1"), await counts.get("2")] == [1, 1]

@@ -1,0 +1,416 @@
+"""Each command in this process: what it prints, on which stream, and with which exit code."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from commands import Ran, coterie
+
+from coterie._core.cli.operators import commands
+from coterie._core.engines.sqlite.lock import WriterLock
+
+PROGRAM = '''
+from coterie import App, CoterieError
+from coterie.services import service
+from coterie.errors import InvalidArgument
+
+app = App("sample")
+numbers = app.map("numbers", int)
+notes = app.map("notes", str)
+
+@service(app)
+class Sums:
+    async def add(self, a: int, b: int = 1) -> int:
+        """Add them."""
+        return a + b
+'''
+
+
+Run = Callable[..., Ran]
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "sample_for_commands.py").write_text(PROGRAM)
+
+    def run(*words: str) -> Ran:
+        return coterie(*(word.replace("APP", "sample_for_commands.py") for word in words))
+
+    return run
+
+
+COMMANDS = (
+    "run", "up", "services call", "status", "config", "check",
+    "schedules pause", "schedules backfill",
+    "maps get", "maps put", "maps delete", "maps scan", "data copy",
+)  # fmt: skip
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_each_command_has_help_with_examples(run: Run, command: str) -> None:
+    ran = run(*command.split(), "--help")
+    assert ran.returncode == 0
+    assert f"\nExamples:\n  coterie {command} " in ran.stdout
+    assert "--json" in ran.stdout
+
+
+@pytest.mark.slow
+def test_a_node_loads_nothing_of_testing_and_no_help_needs_an_extra() -> None:
+    code = """
+import sys
+sys.modules.update(dict.fromkeys(["asyncpg", "cryptography", "jwt", "redis"]))
+from coterie._core.cli import main
+main(["run", "--help"])
+assert "coterie.testing" not in sys.modules
+main(["--help"])
+"""
+    subprocess.run([sys.executable, "-c", code], check=True, stdout=subprocess.DEVNULL)
+
+
+def test_the_help_lists_commands_and_exit_codes(run: Run) -> None:
+    ran = run("--help")
+    assert ran.returncode == 0
+    for word in ("Exit codes:", "130"):
+        assert word in ran.stdout
+    sections = dict(re.findall(r"^(\w+):\n((?:  .*\n)+)", ran.stdout, re.MULTILINE))
+    listed = {
+        title: " ".join(re.findall(r"^  (\w+)  ", text, re.MULTILINE)) for title, text in sections.items()
+    }
+    assert {title: names for title, names in listed.items() if names} == {
+        "Develop": "init run up sim check",
+        "Look": "doctor status logs",
+        "Manage": "services workflows schedules topics maps actors locks config security ledger",
+        "Engines": "lab verify data",
+    }
+    assert set(commands()) <= set(" ".join(listed.values()).split())
+
+
+def test_an_edge_takes_only_some_commands_of_a_group(run: Run) -> None:
+    Path("coterie.toml").write_text('program = "sample_for_commands.py"')
+    edge = ("--edge", "wss://centre.invalid")
+    assert "Sums.add" in run("services", "call", *edge).stdout
+    assert "`coterie services breakers` does not work on an edge" in run("services", "breakers", *edge).stderr
+
+
+@pytest.mark.parametrize(
+    ("shell", "line", "offered"),
+    [
+        ("bash", "coterie se", "plain,services plain,security"),
+        ("bash", "coterie maps co", "plain,copies"),
+        ("bash", "coterie maps get sample", "file,sample"),
+        ("bash", "coterie jobs x", ""),
+        ("bash", "coterie locks --js", "plain,--json"),
+        ("zsh", "coterie security api-keys cr", "plain create"),
+        ("fish", "coterie locks list --js", "plain,--json Print"),
+    ],
+)
+def test_a_shell_completes_commands_options_and_files(
+    run: Run, monkeypatch: pytest.MonkeyPatch, shell: str, line: str, offered: str
+) -> None:
+    monkeypatch.setenv("_COTERIE_COMPLETE", f"{shell}_source")
+    assert f"_COTERIE_COMPLETE={shell}_complete" in run().stdout
+    monkeypatch.setenv("_COTERIE_COMPLETE", f"{shell}_complete")
+    monkeypatch.setenv("COMP_WORDS", line)
+    monkeypatch.setenv("COMP_CWORD", line.rpartition(" ")[2] if shell == "fish" else str(line.count(" ")))
+    ran = run()
+    assert (ran.returncode, ran.stderr) == (0, "")
+    assert ran.stdout.split()[:2] == offered.split()
+
+
+def test_schedules_are_listed_without_a_node(run: Run, tmp_path: Path) -> None:
+    assert run("schedules", "APP").stdout == "The app 'sample' schedules nothing.\n"
+    assert run("schedules", "APP", "--json").json["schedules"] == []
+    ran = run("schedules", "APP", "sweep")
+    assert (ran.returncode, "schedules nothing called 'sweep'" in ran.stderr) == (1, True)
+    assert "it declares none: @app.every" in ran.stderr
+    (tmp_path / "ticking_for_commands.py").write_text(
+        "from coterie import App\n"
+        "app = App('ticking')\n"
+        "@app.cron('0 3 * * *', tz='Europe/Berlin')\nasync def close_the_day() -> None: ...\n"
+        "@app.every(60)\nasync def sweep() -> None: ...\n"
+    )
+    lines = run("schedules", "ticking_for_commands.py").stdout.splitlines()
+    assert [line.split()[0] for line in lines] == ["schedule", "close_the_day", "sweep"]
+    assert "at 03:00, Europe/Berlin" in lines[1]
+    assert "never" in lines[1]
+    lines = run("schedules", "ticking_for_commands.py", "close_the_day").stdout.splitlines()
+    assert lines[0] == "close_the_day: at 03:00, Europe/Berlin  (0 3 * * *)"
+    assert lines[-1] == "No node of the app has run yet."
+    ran = run("schedules", "ticking_for_commands.py", "close_day")
+    assert (ran.returncode, "did you mean close_the_day?" in ran.stderr) == (1, True)
+    ran = run("schedules", "ticking_for_commands.py", "zzz", "--json")
+    assert (ran.returncode, ran.json["error"]["hint"]) == (1, "there are: close_the_day, sweep")
+    ran = run("schedules", "ticking_for_commands.py", "--history", "0")
+    assert (ran.returncode, "coterie schedules list --help" in ran.stderr) == (2, True)
+
+
+def test_a_schedule_is_paused_resumed_and_filled_up_without_a_node(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "daily_for_commands.py").write_text(
+        "from coterie import App\n"
+        "app = App('daily')\n"
+        "@app.every(60)\nasync def sweep() -> None: ...\n"
+        "@app.cron('0 3 * * *')\n@app.workflow\nasync def report() -> None: ...\n"
+    )
+    program = "daily_for_commands.py"
+    assert run("schedules", "pause", program, "report").stdout == "report is paused.\n"
+    assert "next: paused" in run("schedules", program, "report").stdout
+    assert [each["paused"] for each in run("schedules", program, "--json").json["schedules"]] == [False, True]
+    assert run("schedules", "resume", program, "report", "--json").json == {
+        "schedule": "report",
+        "paused": False,
+    }
+    assert "next: paused" not in run("schedules", program, "report").stdout
+    week = ("--since", "2025-12-01", "--until", "2025-12-08")
+    for _ in range(2):
+        ran = run("schedules", "backfill", program, "report", *week)
+        assert ran.stdout == "report has a run for each of these 7 ticks\n", ran.stderr
+    assert run("workflows", program).stdout.count("report/2025-12-0") == 7
+    ran = run("schedules", "backfill", program, "sweep", *week)
+    assert (ran.returncode, "declare the function with @app.workflow" in ran.stderr) == (2, True)
+    ran = run("schedules", "pause", program, "reprot")
+    assert (ran.returncode, "did you mean report?" in ran.stderr) == (1, True)
+
+
+CALL = ("services", "call", "APP")
+WRONG = [
+    (("statsu", "APP"), "no such command 'statsu'. Did you mean 'status'?", "coterie --help"),
+    (("brekers", "APP"), "Did you mean 'services breakers'?", "coterie --help"),
+    (("unprak", "APP"), "Did you mean 'schedules unpark'?", "coterie --help"),
+    (("log-levl", "APP"), "Did you mean 'logs level'?", "coterie --help"),
+    (("schedules", "puase", "APP", "sweep"), "Did you mean 'pause'?", "coterie schedules --help"),
+    (("maps", "get", "numbers", "x"), "TARGET is missing", 'program = "shop.py"'),
+    (("services", "call", "Sums.add"), "there is no module 'Sums.add'", "first, or in coterie.toml"),
+    (("zzz",), "no such command 'zzz'. There are: init, run, up,", "coterie --help"),
+    (("run",), "TARGET is missing", "coterie run shop.py"),
+    (("run", "APP", "--htp", "x"), "no such option '--htp'", "coterie run --help"),
+    (("run", "APP", "--lease-s", "soon"), "must be a number, not 'soon'", "between 0.2 and 3600 seconds"),
+    (("run", "APP", "--lease-s", "0.1"), "lease_s must be between 0.2 and 3600 seconds", ""),
+    (("run", "APP", "--http", "80"), "http must be HOST:PORT, or off, not '80'", "port 0"),
+    (("up", "APP", "--nodes", "0"), "0 is not in the range", "coterie up --help"),
+    (("up", "APP", "--http", "127.0.0.1:65535"), "not '127.0.0.1:65536'", "port 0"),
+    (("up", "APP", "--engine", "memory:"), "lives within one process, so 3 nodes", "--nodes 1"),
+    (("run", "APP", "--engine", "sqlit:///x"), "no engine is called 'sqlit'", "'sqlite'"),
+    (("run", "no_such_module"), "there is no module 'no_such_module'", "on the path"),
+    (("run", "sample_for_comands.py"), "there is no file", "did you mean sample_for_commands.py?"),
+    (("run", "."), ". is a folder, not a program", "sample_for_commands.py"),
+    (("run", "./"), "is a folder, not a program", "sample_for_commands.py"),
+    (("run", "APP:numbers"), "is a StrongMap, not a coterie.App", "APP:app"),
+    (("run", "APP:ap"), "has no attribute 'ap'", "APP:app"),
+    ((*CALL, "Sums.ad"), "no method 'Sums.ad'", "did you mean Sums.add?"),
+    ((*CALL, "Sum.add"), "no method 'Sum.add'", "did you mean Sums.add?"),
+    ((*CALL, "add"), "no method 'add'", "did you mean Sums.add?"),
+    ((*CALL, "qqq"), "no method 'qqq'", "there are: Sums.add"),
+    ((*CALL, "Sums.add", "{a: 1}"), "ARGUMENTS is not JSON", """'{"a": ..., "b": ...}'"""),
+    ((*CALL, "Sums.add", "3"), "expected `object`, got `int`", "it takes (a: int, b: int)"),
+    ((*CALL, "Sums.add", '{"b": 1}'), "missing required field `a`", "it takes"),
+    ((*CALL, "Sums.add", '{"a": "1"}'), "expected `int`, got `str` at parameter `a`", "it takes"),
+    ((*CALL, "Sums.add", '{"a": 1, "c": 1}'), "unknown field `c`", "it takes"),
+    ((*CALL, "Sums.add", '{"a": 1}', "--timeout", "0"), "0.0 is not in the range", "--help"),
+    (("maps", "gett"), "no such command 'gett'. Did you mean 'get'?", "coterie maps --help"),
+    (("maps", "follow"), "no such command 'follow'. There are: copies, delete", "coterie maps --help"),
+    (("lab", "start"), "no such command 'start'. There are: history,", "coterie lab --help"),
+    (("maps", "get", "APP", "number", "x"), "no map 'number'", "did you mean numbers?"),
+    (("maps", "get", "APP", "qqq", "x"), "no map 'qqq'", "there are: notes, numbers"),
+    (("maps", "put", "APP", "numbers", "x", "ten"), "VALUE is not JSON", "quotes"),
+    (("maps", "put", "APP", "numbers", "x", '"ten"'), "numbers: not a valid int", ""),
+    (("maps", "put", "APP", "numbers", "", "1"), "key", ""),
+    (("maps", "scan", "APP", "numbers", "--limit", "0"), "0 is not in the range", "--help"),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("words", "message", "hint"), WRONG, ids=[" ".join(words) for words, *_ in WRONG])
+def test_what_is_wrong_is_told_to_people_and_machines(
+    run: Run, words: tuple[str, ...], message: str, hint: str
+) -> None:
+    hint = hint.replace("APP", "sample_for_commands.py")
+    ran = run(*words)
+    assert (ran.returncode, ran.stdout) == (2, "")
+    first, *rest = ran.stderr.splitlines()
+    assert first.startswith("error: ")
+    assert message in first
+    assert hint in "\n".join(rest)
+    assert "\x1b" not in ran.stderr
+    if words[0] in {"maps", "lab"} and len(words) == 2:
+        return  # There is no command yet that could know --json.
+    ran = run(*words, "--json")
+    assert (ran.returncode, ran.stderr) == (2, "")
+    error = ran.json["error"]
+    assert message in error["message"]
+    assert hint in (error["hint"] or "")
+    assert error["outcome"] == "not_applied"
+
+
+@pytest.mark.parametrize("words", [(), ("maps",), ("lab",)], ids=["coterie", "maps", "lab"])
+def test_a_group_alone_shows_its_help(run: Run, words: tuple[str, ...]) -> None:
+    ran = run(*words)
+    assert (ran.returncode, ran.stdout) == (2, "")
+    assert ran.stderr.startswith(f"Usage: {' '.join(('coterie', *words))} [OPTIONS] COMMAND")
+
+
+def test_a_call_says_where_it_found_nobody(run: Run) -> None:
+    ran = run(
+        "services",
+        "call",
+        "APP",
+        "Sums.add",
+        '{"a": 1}',
+        "--engine",
+        "sqlite:///other.db",
+        "--timeout",
+        "0.1",
+    )
+    assert ran.returncode == 1
+    assert ran.stderr.startswith("error: no node of sample runs on sqlite:///other.db\n")
+    assert "name the engine of the nodes that run: --engine or COTERIE_ENGINE" in ran.stderr
+
+
+@pytest.mark.parametrize(
+    "words", [("maps", "get", "APP", "numbers", "a"), ("maps", "scan", "APP", "numbers"), ("locks", "APP")]
+)
+def test_a_command_that_looks_where_nothing_is_stored_says_so(run: Run, words: tuple[str, ...]) -> None:
+    place = "sqlite:///other.db"
+    assert f"note:  nothing is stored on {place}; is it the right" in run(*words, "--engine", place).stderr
+    assert run("maps", "put", "APP", "numbers", "b", "1", "--engine", place).stderr == ""
+    assert "note:" not in run(*words, "--engine", place).stderr
+
+
+def test_maps_are_read_and_written(run: Run) -> None:
+    put = run("maps", "put", "APP", "numbers", "a", "1", "--json").json
+    assert put["key"] == "a"
+    assert run("maps", "get", "APP", "numbers", "a").stdout == "1\n"
+    assert run("maps", "get", "APP", "numbers", "a", "--json").json == {**put, "value": 1}
+    assert run("maps", "put", "APP", "notes", "a", '"x"').returncode == 0  # Maps are apart.
+    assert run("maps", "put", "APP", "numbers", "b", "2", "--expect", "0").returncode == 0
+    scanned = run("maps", "scan", "APP", "numbers").stdout.splitlines()
+    assert [line.split()[:2] for line in scanned] == [["key", "value"], ["a", "1"], ["b", "2"]]
+    lines = run("maps", "scan", "APP", "numbers", "--prefix", "b", "--json").stdout.splitlines()
+    assert [json.loads(line)["value"] for line in lines] == [2]
+    assert run("maps", "delete", "APP", "numbers", "a", "--json").json == {"key": "a", "absent": True}
+    gone = run("maps", "get", "APP", "numbers", "a")
+    assert (gone.returncode, gone.stderr) == (1, "error: numbers['a'] is absent\n")
+
+
+def test_a_map_is_not_written_when_it_is_at_another_version(run: Run) -> None:
+    version = run("maps", "put", "APP", "numbers", "a", "1", "--json").json["version"]
+    refused = run("maps", "put", "APP", "numbers", "a", "2", "--expect", str(version + 1), "--json")
+    assert refused.returncode == 1
+    assert refused.json["error"]["code"] == "conflict"
+    assert run("maps", "get", "APP", "numbers", "a").stdout == "1\n"
+
+
+def test_a_value_may_come_from_standard_input(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    import io
+
+    monkeypatch.setattr("sys.stdin", io.StringIO('"from a pipe"\n'))
+    assert run("maps", "put", "APP", "notes", "a", "-").returncode == 0
+    assert run("maps", "get", "APP", "notes", "a").stdout == '"from a pipe"\n'
+
+
+def test_brackets_in_keys_and_values_are_no_markup(run: Run) -> None:
+    run("maps", "put", "APP", "notes", "[bold]k[/]", '"[red]v[/]"')
+    assert '[bold]k[/]  "[red]v[/]"' in run("maps", "scan", "APP", "notes").stdout
+
+
+def test_long_values_are_neither_cut_nor_wrapped_without_a_terminal(run: Run) -> None:
+    run("maps", "put", "APP", "notes", "k", json.dumps("x" * 5000))
+    assert "x" * 5000 in run("maps", "scan", "APP", "notes").stdout
+
+
+def test_methods_are_listed(run: Run) -> None:
+    assert run("services", "call", "APP").stdout.splitlines()[1].split("  ") == [
+        "Sums.add(a: int, b: int = 1) -> int",
+        "Add them.",
+    ]
+    [method] = run("services", "call", "APP", "--json").json["methods"]
+    assert method == {"method": "Sums.add", "signature": "(a: int, b: int = 1) -> int", "doc": "Add them."}
+
+
+def test_an_app_without_services_and_a_file_with_two_apps(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "two.py").write_text("from coterie import App\na, b = App('a'), App('b')\n")
+    assert run("services", "call", "two.py:a").stdout == "the app 'a' has no service\n"
+    assert run("services", "call", "two.py:a", "--json").json == {"app": "a", "methods": []}
+    assert "name one of its apps: two.py:a, two.py:b" in run("services", "call", "two.py").stderr
+
+
+def test_data_moves(run: Run) -> None:
+    run("maps", "put", "APP", "numbers", "a", "1")
+    there = "sqlite:///there.db"
+    assert run("data", "copy", "APP", there, "--json").json == {"entries": 1, "events": 0}
+    assert run("maps", "get", "APP", "numbers", "a", "--engine", there).stdout == "1\n"
+    assert "the target has data of the app 'sample' already" in run("data", "copy", "APP", there).stderr
+    assert "has no data of the app 'sample'" in run("data", "copy", "APP", there, "--data", "empty").stderr
+
+
+def test_no_node_is_told(run: Run) -> None:
+    ran = run("status", "APP")
+    assert ran.returncode == 0
+    assert ran.stdout.startswith(f"no node of sample runs on sqlite:///{Path.cwd()}/.coterie/sample.db")
+    assert "coterie run sample_for_commands.py" in ran.stdout
+    assert run("status", "APP", "--json").json == {"app": "sample", "nodes": []}
+
+
+@pytest.mark.servers("postgres")
+def test_a_folder_that_cannot_be_used_is_no_bug_of_coterie(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "taken").write_text("")
+    ran = run("lab", "up", "postgres", "--folder", "taken/x")
+    assert ran.returncode == 1
+    assert f"error: {tmp_path}/taken/x cannot be used: Not a directory\ntry:   may this user" in ran.stderr
+    assert "Traceback" not in ran.stderr
+
+
+def test_a_damaged_and_a_newer_database_are_told_and_left(run: Run, tmp_path: Path) -> None:
+    import sqlite3
+    from contextlib import closing
+
+    run("maps", "put", "APP", "numbers", "a", "1")
+    path = tmp_path / ".coterie/sample.db"
+    with closing(sqlite3.connect(path)) as db:
+        db.execute("pragma user_version = 99")
+        db.commit()
+    for command in (("run", "APP"), ("up", "APP"), ("status", "APP")):
+        ran = run(*command, "--json")
+        assert ran.returncode == 1
+        assert ran.json["error"]["code"] == "corrupt_data"
+        assert "written by a newer Coterie (format 99" in ran.json["error"]["message"]
+        assert "upgrade" in ran.json["error"]["hint"]
+    for other in path.parent.iterdir():
+        other.unlink()
+    path.write_bytes(b"not a database" * 1000)
+    ran = run("run", "APP")
+    assert ran.returncode == 1
+    assert "is no SQLite database, or a damaged one" in ran.stderr
+    assert path.read_bytes() == b"not a database" * 1000
+
+
+def test_the_target_of_a_copy_may_be_in_the_environment(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Others can see a password in the command line."""
+    assert run("maps", "put", "APP", "numbers", "a", "1").returncode == 0
+    monkeypatch.setenv("COTERIE_COPY_TO", "sqlite:///new.db")
+    assert run("data", "copy", "APP").stdout.startswith("1 entry copied and verified.")
+    assert "COTERIE_COPY_TO is no setting" not in run("config", "APP").stderr
+
+
+@pytest.mark.parametrize(
+    "command", [("status", "APP"), ("maps", "get", "APP", "numbers", "a"), ("locks", "APP")]
+)
+def test_a_command_ends_though_the_engine_is_stopped(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
+) -> None:
+    """The kernel accepts connections for a stopped process."""
+    assert run("maps", "put", "APP", "numbers", "a", "1").returncode == 0
+    monkeypatch.setattr("coterie._core.cli.options._CONNECT_S", 0.2)
+    lock = WriterLock(tmp_path / ".coterie" / "sample.db")
+    assert lock.acquire()
+    with lock.listening_socket() as silent:
+        silent.listen()
+        ran = run(*command)
+    lock.close()
+    assert ran.returncode == 1
+    assert "sample.db does not answer" in ran.stderr

@@ -1,0 +1,96 @@
+"""The timeline of a run: when each step began, how long it took, and how it ended."""
+
+from __future__ import annotations
+
+import click
+import pytest
+
+from coterie._core.cli.workflow_timeline import lines
+from coterie._core.gateway.admin.timeline import steps_of
+from coterie._core.kernel import StepRecord
+from coterie._core.work.workflows import Head, Status
+from coterie._core.work.workflows.records import Cause, Detail, encode
+from coterie._core.work.workflows.replay import Replayed
+from coterie.errors import Outcome
+
+BEGAN = 1_000_000_000.0
+
+
+def head(status: Status, **facts: object) -> Head:
+    return Head(
+        workflow="trip", id="1", status=status, arguments=b"", digest=b"", created=BEGAN, began=BEGAN, **facts
+    )  # type: ignore[arg-type]
+
+
+def record(
+    name: str, at: float, took_s: float = 0.0, *, result: bytes = b"\xc0", **detail: object
+) -> StepRecord:
+    return StepRecord(name, result, encode(Detail(BEGAN + at, b"arguments", took_s=took_s, **detail)))  # type: ignore[arg-type]
+
+
+def call(name: str, at: float, result: bytes) -> StepRecord:
+    return StepRecord(name, result, encode(Detail(BEGAN + at)))
+
+
+def test_a_run_with_branches_waits_and_a_failure_fits_into_80_columns() -> None:
+    declined = Cause("Declined", "the card has a limit", "", Outcome.UNKNOWN)
+    records = {
+        "000001": record("reserve", 0),
+        "000001-undo": record("undo reserve", 40),
+        "000002.0000.000001": record("book flight", 4, 4),
+        "000002.0000.000002": record("book seat", 10, 2, attempts=3),
+        "000002.0001.000001": call("signal guests", 6, b"\x02"),
+        "000003": StepRecord("sleep", b"", encode(Detail(BEGAN + 20, took_s=10))),
+        "000004": record("charge", 30, 10, result=b"", cause=declined),
+        "000004-undo": record("undo charge", 35, 5),
+    }
+    steps = steps_of(head(Status.FAILED, ended=BEGAN + 40), records, Replayed(), BEGAN + 99)
+    assert [click.unstyle(line) for line in lines(steps, 80)] == [
+        "step                  began        took  40.0 s in all",
+        "1      reserve        01:46:40           █",
+        "2.0.1  book flight    01:46:40    4.0 s  ██",
+        "2.0.2  book seat      01:46:48    2.0 s     ██                3 tries",
+        "2.1.1  signal guests  01:46:40    6.0 s  ░░░                  waited",
+        "3      sleep          01:46:50   10.0 s      ░░░░░░           waited",
+        "4      charge         01:47:00   10.0 s           ▒▒▒▒▒       failed",
+        "       Declined: the card has a limit",
+        "4      undo charge    01:47:10    5.0 s                ▓▓▓    undone",
+        "1      undo reserve   01:47:20                              ▓  undone",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("at", "replayed", "expected"),
+    [
+        (head(Status.RUNNING), Replayed(open=[("000002", "charge")]), ("charge", "in progress", 4.0, 5.0)),
+        (
+            head(Status.DUE, signals=("ok",)),
+            Replayed(open=[("000002", "signal ok")]),
+            ("signal ok", "waits", 4.0, 5.0),
+        ),
+        (head(Status.PARKED), Replayed(open=[("000002", "charge")]), ("charge", "next", None, None)),
+        (
+            head(Status.RUNNING, cause=Cause("Declined", "", "", Outcome.UNKNOWN)),
+            Replayed(undo=["reserve", "greet"]),
+            ("undo reserve", "in progress", None, None),
+        ),
+    ],
+)
+def test_what_a_run_is_at_follows_its_steps(
+    at: Head, replayed: Replayed, expected: tuple[object, ...]
+) -> None:
+    last = steps_of(at, {"000001": record("reserve", 4, 1)}, replayed, BEGAN + 9)[-1]
+    began = None if last.began is None else last.began - BEGAN
+    assert (last.step, last.state, began, last.took_s) == expected
+
+
+def test_a_long_timeline_is_cut_and_one_of_several_days_has_dates() -> None:
+    records = {f"{number:06}": record(f"step {number}", number * 3600) for number in range(1, 151)}
+    shown = [
+        click.unstyle(line)
+        for line in lines(steps_of(head(Status.DONE, ended=1), records, Replayed(), 0), 80)
+    ]
+    assert len(shown) == 102
+    assert shown[0] == "(the last 100 of 150 steps; --json prints all)"
+    assert "step 150  2001-09-15 07:46:40" in shown[-1]
+    assert max(map(len, shown)) <= 80

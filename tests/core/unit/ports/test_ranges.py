@@ -1,0 +1,63 @@
+"""A value that breaks the rule in its annotation is refused with its name, and with what is allowed."""
+
+from __future__ import annotations
+
+import math
+from typing import Annotated, Any, Literal
+
+import msgspec
+import pytest
+
+from coterie._core.ports.ranges import DAY_S, Count, Form, Range, Share, Timeout, check_fields, fields_of
+from coterie.errors import InvalidConfiguration
+
+
+class Sample(msgspec.Struct, frozen=True, kw_only=True):
+    first_s: Annotated[float, Range(0, "last_s")] = 1.0
+    last_s: Timeout = 2.0
+    keep_s: Annotated[float, Range(1, 30 * DAY_S, or_zero=True)] = 0
+    patience_s: Annotated[float, Range(above=0, most=math.inf)] = math.inf
+    tries: Count = 1
+    share: Share | None = None
+    mode: Literal["fast", "safe"] = "safe"
+    prefix: Annotated[str, Form("[a-z]+", "lower-case letters")] = "shop"
+    sync: bool = True
+
+    def __post_init__(self) -> None:
+        check_fields(self)
+
+
+@pytest.mark.parametrize(
+    ("given", "message"),
+    [
+        ({"last_s": 0}, "last_s must be above 0 and at most 3600 seconds, not 0"),
+        ({"first_s": 3}, "first_s must be between 0 and last_s (2), not 3"),
+        ({"keep_s": 0.5}, "keep_s must be between 1 and 2,592,000 seconds (30 days), or 0, not 0.5"),
+        ({"last_s": "2"}, "last_s must be a number, not '2' (it must be above 0 and at most 3600 seconds)"),
+        ({"share": True}, "share must be a number, not True (it must be between 0 and 1)"),
+        ({"share": math.inf}, "share must be a finite number, not inf (it must be between 0 and 1)"),
+        (
+            {"patience_s": math.nan},
+            "patience_s must be a finite number, not nan (it must be above 0 seconds)",
+        ),
+        ({"tries": 1.5}, "tries must be a whole number, not 1.5 (it must be at least 1)"),
+        ({"tries": None}, "tries must be a whole number, not None (it must be at least 1)"),
+        ({"mode": "saef"}, "mode must be fast or safe, not 'saef' (did you mean 'safe'?)"),
+        ({"prefix": "a\n"}, "prefix must be lower-case letters, not 'a\\n'"),
+    ],
+)
+def test_a_wrong_value_is_explained(given: dict[str, Any], message: str) -> None:
+    with pytest.raises(InvalidConfiguration) as refused:
+        Sample(**given)
+    assert str(refused.value) == message
+
+
+def test_the_bounds_themselves_are_allowed() -> None:
+    Sample(first_s=0, last_s=3600, keep_s=1, share=1)
+    Sample(first_s=2, keep_s=30 * DAY_S, share=0)
+
+
+def test_text_becomes_a_value_of_the_field() -> None:
+    given = {"last_s": "1.5", "tries": "3", "sync": "off", "prefix": "12", "share": "half"}
+    parsed = [fields_of(Sample)[name].parse(name, text) for name, text in given.items()]
+    assert parsed == [1.5, 3, False, "12", "half"]

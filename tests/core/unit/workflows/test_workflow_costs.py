@@ -1,0 +1,143 @@
+"""What a run costs: its commits, and how often its body is replayed."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from virtual import FaultyCluster, on_cluster, virtual
+
+from coterie import App, Transaction, sleep, step, wait_for
+from coterie._core.work.workflows import Queue, Workflow
+from coterie.errors import Parked
+from coterie.testing import Cluster, run_workflow
+
+app = App("costs")
+added = app.signal("added", int)
+line = app.queue("line")
+calls: list[object] = []
+
+
+@pytest.fixture(autouse=True)
+def _forget() -> None:
+    calls.clear()
+
+
+async def note(number: int) -> int:
+    calls.append(number)
+    return number
+
+
+@app.workflow
+async def count(steps: int) -> list[int]:
+    return [await step(note, number) for number in range(steps)]
+
+
+@app.workflow
+async def careless(how: str) -> int:
+    await step(note, 0)
+    if how == "raises":
+        raise KeyError(how)
+    return how  # type: ignore[return-value]
+
+
+@app.workflow
+async def collect() -> int:
+    calls.append("body")
+    total = 0
+    while number := await wait_for(added, timeout_s=600):
+        total += number
+    return total
+
+
+@app.workflow
+async def patient() -> int | None:
+    for _ in range(8):
+        await sleep(9)
+    return await wait_for(added, timeout_s=600)
+
+
+@pytest.mark.parametrize("steps", [1, 5])
+@virtual
+async def test_a_run_takes_a_commit_for_its_start_one_to_begin_and_one_for_each_step(steps: int) -> None:
+    async with FaultyCluster(app) as cluster:
+        assert await count(steps) == list(range(steps))
+        assert sum("/workflow/" in write for write in cluster.writes) == steps + 2
+
+
+@app.transactional
+async def check(txn: Transaction) -> None: ...
+
+
+@app.workflow
+async def check_twice() -> None:
+    await step(check)
+    await step(check)
+
+
+@app.task
+async def job() -> None: ...
+
+
+@pytest.mark.parametrize(("work", "commits"), [(job, 2), (check_twice, 4)], ids=["task", "transactions"])
+@virtual
+async def test_tasks_and_transactions_need_no_commit_to_begin(work: Workflow[[], None], commits: int) -> None:
+    async with FaultyCluster(app) as cluster:
+        await work()
+        assert sum("/workflow/" in write for write in cluster.writes) == commits
+
+
+@pytest.mark.parametrize("queue", [None, line])
+@virtual
+async def test_nothing_is_recovered_of_a_run_that_a_caller_has_started(queue: Queue | None) -> None:
+    async with FaultyCluster(app) as cluster, cluster.caller():
+        before = cluster.calls["scan"]
+        runs = await count.start_many([(each,) for each in range(1, 41)], id=str, queue=queue)
+        await asyncio.sleep(3)
+        assert cluster.calls["scan"] - before < (3 if queue else 1) * len(
+            runs
+        )  # A queue has scans of its own.
+        assert {(await run.status()).status for run in runs} == {"done"}
+
+
+@pytest.mark.parametrize("how", ["raises", "returns text"])
+@on_cluster(app)
+async def test_the_last_step_is_recorded_if_the_run_cannot_end(how: str) -> None:
+    run = await careless.start(how)
+    for _ in range(2):
+        with pytest.raises(Parked):
+            await run.result()
+        await run.resume()
+    assert calls == [0]
+
+
+@virtual
+async def test_a_node_that_shuts_down_records_the_step_that_has_just_ended() -> None:
+    async with FaultyCluster(app) as cluster:
+        cluster.once("/log/", ("slow", 1.0))
+        await count.options(id="c").start(2)
+        await asyncio.sleep(0.5)
+        cluster.fault = lambda _: None
+        await cluster.stop(0)
+        await cluster.add()
+        assert await count.handle("c").result() == calls == [0, 1]
+
+
+@on_cluster(app, nodes=2)
+async def test_a_long_run_is_not_replayed_for_each_signal(cluster: Cluster) -> None:
+    run, replays = await collect.start(), []
+    for _ in range(2):
+        for _ in range(20):
+            await run.signal(added, 1)
+            await asyncio.sleep(0.5)
+        replays.append(len(calls))
+    assert replays[0] == replays[1]
+    await asyncio.sleep(15)
+    assert (await run.status()).waits_for == ("added",)  # It has left its node.
+    await run.signal(added, 0)
+    assert await run.result() == 40
+
+
+async def test_waits_take_no_time_in_run_workflow() -> None:
+    async with asyncio.timeout(60):  # They last for over ten minutes.
+        assert await run_workflow(app, patient, crash_at="") is None

@@ -1,0 +1,243 @@
+"""Recorded runs are played against other code, which is told what it may not change."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from payload_codecs import Encrypting
+from virtual import simulate
+
+from coterie import App, gather, now, patched, sleep, step, wait_for
+from coterie._core.gateway.admin.workflows import runs_of
+from coterie.errors import InvalidArgument
+from coterie.testing import Cluster, replay_workflows
+from coterie.testing.replays import RecordedRuns, record_run
+
+Body = Callable[..., Any]
+
+
+class Declined(Exception):
+    """The bank says no."""
+
+
+@dataclass
+class Receipt:
+    cents: int
+    at: datetime
+
+
+done: list[str] = []
+
+
+async def reserve(sku: str) -> int:
+    done.append(f"reserve {sku}")
+    return 1
+
+
+async def release(sku: str) -> None: ...
+
+
+async def charge(cents: int) -> Receipt:
+    done.append(f"charge {cents}")
+    if cents > 100:
+        raise Declined("too much")
+    return Receipt(cents, datetime(2026, 1, 1, tzinfo=UTC))
+
+
+async def refund(cents: int) -> None: ...
+
+
+async def thank(name: str) -> None:
+    done.append(f"thank {name}")
+
+
+approved = App("shop").signal("approved", bool)
+
+
+def program(body: Body, codec: Any = None, **options: Any) -> App:
+    app = App("shop", payload_codec=codec)
+    app.error(Declined)
+    app.signal("approved", bool)
+    app.workflow(name="checkout", **options)(body)
+    return app
+
+
+def recorded(folder: Path, app: App, *runs: tuple[Any, ...]) -> Path:
+    """Run workflows until they end or wait for a signal, and return the file with what they did."""
+
+    async def record() -> RecordedRuns:
+        async with Cluster(app, nodes=1) as cluster:
+            checkout, runtime = app.workflows["checkout"], cluster.nodes[0].runtime
+            handles = [
+                await checkout.options(id=str(number)).start(*given) for number, given in enumerate(runs)
+            ]
+            await asyncio.sleep(1)
+            found = [await record_run(runs_of(runtime), handle.path) for handle in handles]
+            return RecordedRuns(app=app.name, runs=tuple(found))
+
+    file = folder / "runs.json"
+    file.write_text(simulate(record).to_json())
+    done.clear()
+    return file
+
+
+def replay(app: App, file: Path) -> None:
+    asyncio.run(replay_workflows(app, file))
+
+
+async def checkout(sku: str, cents: int) -> str:
+    await step(reserve, sku, undo=release)
+    receipt = await step(charge, cents, undo=refund)
+    await gather(step(thank, "ada"), step(thank, "bob"))
+    await sleep(0.001)
+    if cents == 7:
+        await wait_for(approved)
+    return f"{receipt.cents} at {receipt.at.year}, {now().year > 2000}"
+
+
+RUNS = ("tea", 5), ("cup", 500), ("pot", 7)
+"""One that is done, one that has failed, and one that waits for a signal."""
+
+
+def test_runs_fit_to_the_code_that_made_them_and_nothing_is_done_again(tmp_path: Path) -> None:
+    file = recorded(tmp_path, program(checkout), *RUNS)
+    runs = msgspec.json.decode(file.read_bytes())["runs"]
+    assert [(run["run"], run["status"], len(run["steps"])) for run in runs] == [
+        ("checkout/0", "done", 5),
+        ("checkout/1", "failed", 4),
+        ("checkout/2", "due", 5),
+    ]
+    assert runs[0]["arguments"] == {"sku": "tea", "cents": 5}
+    assert runs[1]["steps"][2]["error"]["message"] == "too much"
+    replay(program(checkout), file)
+    assert done == []
+
+
+async def longer(sku: str, cents: int, gift: bool = False) -> str:
+    told = await checkout(sku, cents)
+    await step(thank, "cleo")
+    return told
+
+
+async def renamed(sku: str, cents: int) -> str:
+    await step(reserve, sku, undo=release)
+    return await step(thank, "ada")  # type: ignore[return-value]
+
+
+async def other_arguments(sku: str, cents: int) -> None:
+    await step(reserve, sku.upper(), undo=release)
+
+
+async def shorter(sku: str, cents: int) -> None:
+    await step(reserve, sku, undo=release)
+    with suppress(Declined):
+        await step(charge, cents, undo=refund)
+
+
+async def side_by_side(sku: str, cents: int) -> None:
+    async def buy() -> None:
+        await step(reserve, sku, undo=release)
+
+    await gather(buy(), buy())
+
+
+async def without_undo(sku: str, cents: int) -> None:
+    await step(reserve, sku)
+    await step(charge, cents, undo=refund)
+
+
+async def without_cents(sku: str) -> None: ...
+
+
+async def with_a_bug(sku: str, cents: int) -> None:
+    await step(reserve, sku, undo=release)
+    raise KeyError(sku)
+
+
+async def declining(sku: str, cents: int) -> None:
+    await checkout(sku, cents)
+    raise Declined("after all")
+
+
+def _charge(cents: int) -> Any:
+    async def charge(cents: int) -> int:
+        return cents
+
+    return charge
+
+
+async def another_type(sku: str, cents: int) -> None:
+    await step(reserve, sku, undo=release)
+    await step(_charge(cents), cents, undo=refund)
+
+
+@pytest.mark.parametrize(
+    ("body", "says"),
+    [
+        (longer, ""),
+        (renamed, "checkout/0: step 2 is 'thank' now, but was 'charge' when it ran"),
+        (other_arguments, "checkout/0: step 1 is 'reserve' now, but had other arguments when it ran"),
+        (shorter, "checkout/0: step 3, 'thank', is recorded, but the body skips it"),
+        (
+            side_by_side,
+            "checkout/0: step 1, 'reserve', is recorded, but the body skips it",
+        ),
+        (without_undo, "checkout/1: step 1, 'reserve', was undone, but has no undo now"),
+        (without_cents, "checkout/2: checkout version 1 cannot continue it: .* unknown field `cents`"),
+        (with_a_bug, "checkout/2: the body raised KeyError: 'tea'|'cup'|'pot'"),
+        (declining, "checkout/0: it had succeeded, but now fails with Declined: after all"),
+        (another_type, "checkout/0: the result of step 2, 'charge', no longer fits its type"),
+    ],
+)
+def test_what_the_code_may_not_change(body: Body, says: str, tmp_path: Path) -> None:
+    file = recorded(tmp_path, program(checkout), *RUNS)
+    if not says:
+        replay(program(body), file)
+        return
+    with pytest.raises(AssertionError, match=says):
+        replay(program(body), file)
+    assert done == []
+
+
+async def polite(sku: str, cents: int) -> None:
+    if patched("polite"):
+        await step(thank, sku)
+    await step(reserve, sku)
+
+
+def test_versions_and_patches_that_are_gone(tmp_path: Path) -> None:
+    file = recorded(tmp_path, program(polite, patches=("polite",)), ("tea", 5))
+    replay(program(polite, patches=("polite", "later")), file)
+    with pytest.raises(AssertionError, match="it began with the patches polite, and not all are known here"):
+        replay(program(polite), file)
+    with pytest.raises(AssertionError, match="does not declare checkout version 1 any more"):
+        replay(program(polite, version=2), file)
+
+
+def test_the_file_has_decoded_values_and_needs_no_payload_codec(tmp_path: Path) -> None:
+    file = recorded(tmp_path, program(checkout, Encrypting()), ("secret tea", 5))
+    assert "secret tea" in file.read_text()
+    replay(program(checkout), file)
+
+
+@pytest.mark.parametrize(
+    ("text", "says"),
+    [
+        ("[]", "holds no recorded runs"),
+        ('{"coterie_runs": 2, "app": "shop", "runs": []}', "later version of Coterie"),
+        ('{"coterie_runs": 1, "app": "bank", "runs": []}', "runs of the app 'bank', not of 'shop'"),
+        ('{"coterie_runs": 1, "app": "shop", "runs": []}', "has no runs, so it proves nothing"),
+    ],
+)
+def test_a_file_that_proves_nothing_is_refused(text: str, says: str, tmp_path: Path) -> None:
+    (tmp_path / "runs.json").write_text(text)
+    with pytest.raises(InvalidArgument, match=says):
+        replay(program(checkout), tmp_path / "runs.json")

@@ -1,0 +1,339 @@
+"""`coterie workflows`, without a node: what it shows of runs, and what becomes of them later."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+from commands import coterie
+
+from coterie import App
+from coterie._core.gateway.admin.workflows import notes_of
+from coterie._core.node import NodeConfig, connect, load_app
+from coterie._core.ports.context import current
+from coterie._core.ports.store import ABSENT
+from coterie._core.work.workflows import Head, Runs, Status
+from coterie.testing import Cluster
+
+Run = Callable[..., Any]
+PROGRAM = """
+from pathlib import Path
+
+from coterie import App, step, wait_for
+
+app = App("flows")
+
+@app.error
+class Declined(Exception): ...
+
+async def charge(cents: int) -> str:
+    if cents > 100 and not Path("limit-lifted").exists():
+        raise Declined("too much")
+    return f"receipt {cents}"
+
+async def refund(cents: int) -> None: ...
+
+answered = app.signal("answered", bool)
+
+@app.workflow
+async def ask() -> bool:
+    return await wait_for(answered)
+
+@app.workflow
+async def buy(cents: int) -> str:
+    receipt = await step(charge, cents, undo=refund)
+    if cents == 13 and not Path("mended").exists():
+        raise KeyError("a bug")
+    return receipt
+"""
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "flows_for_commands.py").write_text(PROGRAM)
+
+    def run(*words: str, fails: int = 0) -> Any:
+        """Return what a command prints: as JSON, if that was asked for, or else as text."""
+        code, out, err = coterie("workflows", *words)
+        assert code == fails, err
+        return json.loads(out) if "--json" in words else out + err
+
+    return run
+
+
+def settle(*cents: int) -> None:
+    """Run nodes until all runs have ended or are parked; start those for `cents` before."""
+    app = load_app("flows_for_commands.py")
+
+    async def work() -> None:
+        async with Cluster(app, nodes=1, engine="sqlite:///.coterie/flows.db"):
+            buy = app.workflows["buy"]
+            for each in cents:
+                await buy.options(id=str(each)).start(each)
+            for each in (5, 13, 500, *cents):
+                with suppress(Exception):  # The commands show it.
+                    await buy.handle(str(each)).result()
+
+    Path(".coterie").mkdir(exist_ok=True)
+    asyncio.run(work())
+
+
+@pytest.mark.slow
+def test_runs_are_listed_shown_resumed_retried_and_cancelled(run: Run) -> None:
+    target = "flows_for_commands.py"
+    settle(5, 13, 500)
+    (parked,) = run(target, "--json")["runs"]
+    assert (parked["run"], parked["status"], parked["version"]) == ("buy/13", "parked", 1)
+    assert "KeyError" in parked["note"]
+    listed = run("list", target)
+    assert "buy/13  parked  flows-1" in listed
+    assert f"coterie workflows resume {target} buy/13" in listed
+    ended = run(target, "--json", "--status", "done", "--status", "failed")["runs"]
+    assert {each["run"]: each["status"] for each in ended} == {"buy/5": "done", "buy/500": "failed"}
+    failed = run("show", target, "buy/500", "--json")
+    assert failed["note"] == "Declined: too much"
+    assert failed["arguments"] == {"cents": 500}
+    assert [(step["step"], step["state"]) for step in failed["steps"]] == [
+        ("charge", "failed"),
+        ("undo charge", "undone"),
+    ]
+    shown = run("show", target, "buy/13")
+    assert "parked, and waits for you: the body raised KeyError" in shown
+    assert "cannot continue it: it has not changed" in shown
+    assert "undo charge:\n    coterie workflows cancel" in shown
+
+    Path("mended").touch()
+    assert "cannot continue" not in run("show", target, "buy/13"), "it plays the body in this program"
+    resumed = {"changed": ["buy/13"], "left": ["buy/5"], "refused": {}}
+    assert run("resume", target, "buy/13", "buy/5", "--json") == {"resume": resumed}
+    assert run("retry", target, "buy/500") == "buy/500 runs again\n"
+    assert {each["status"] for each in run(target, "--json")["runs"]} == {"due"}
+    Path("limit-lifted").touch()
+    settle()
+    assert run("show", target, "buy/13", "--json")["result"] == "receipt 13"
+    assert run("show", target, "buy/500", "--json")["result"] == "receipt 500"
+    assert run(target).startswith("No such run is waiting, running or parked.\n")
+    assert run(target, "--status", "failed") == "There are no such runs.\n"
+    assert run("cancel", target, "buy/5") == "buy/5 was left as it is\n"
+
+
+def test_a_list_tells_of_the_failures_that_it_leaves_out(run: Run) -> None:
+    target = "flows_for_commands.py"
+    settle(5, 500, 501)
+    assert "2 failed, 1 done" in (told := run(target))
+    assert f"coterie workflows {target} --status failed" in told
+    assert "cents=" not in run(target, "--status", "failed")
+    assert "cents=500" in run(target, "--status", "failed", "--arguments")
+    run("retry", target, "buy/500")  # No node takes it.
+    (waiting,) = run("queues", target, "--json")["queues"]
+    assert (waiting["queue"], waiting["waiting"]) == ("(none)", 1)
+    assert waiting["oldest_s"] < 86400
+    assert "(none)  1" in run("queues", target)
+
+
+def test_a_task_that_waits_for_a_thread_counts_as_waiting(run: Run) -> None:
+    Path("only_a_task.py").write_text(
+        "from coterie import App\napp = App('flows')\n@app.task\ndef mail() -> None: ...\n"
+    )
+    app = load_app("only_a_task.py")
+
+    async def start() -> None:
+        async with connect(app, config=NodeConfig(engine="sqlite:///.coterie/flows.db")):
+            await app.workflows["mail"].start()
+
+    Path(".coterie").mkdir()
+    asyncio.run(start())
+    assert [each["waiting"] for each in run("queues", "only_a_task.py", "--json")["queues"]] == [1]
+
+
+def test_a_run_is_terminated_without_a_node(run: Run) -> None:
+    target = "flows_for_commands.py"
+    settle(5, 13)
+    assert run("terminate", target, "--all", "--yes") == "buy/13 was terminated\n"
+    assert "buy/13 was terminated without being undone" in run("show", target, "buy/13")
+    assert [step["step"] for step in run("show", target, "buy/13", "--json")["steps"]] == ["charge"]
+    assert run("terminate", target, "buy/5") == "buy/5 was left as it is\n"
+
+
+def test_a_person_answers_a_run_that_waits(run: Run) -> None:
+    target = "flows_for_commands.py"
+    app = load_app(target)
+
+    async def work(*, until_done: bool) -> None:
+        async with Cluster(app, nodes=1, engine="sqlite:///.coterie/flows.db"):
+            handle = await app.workflows["ask"].options(id="1").start()
+            while not until_done and (await handle.workflow.runs().read(handle.path)).status != "due":
+                await asyncio.sleep(0.01)
+            if until_done:
+                assert await handle.result() is True
+
+    Path(".coterie").mkdir()
+    asyncio.run(work(until_done=False))
+    (waits,) = run(target, "--json")["runs"]
+    assert waits["note"] == "waits for the signal 'answered'"
+    assert f"signal {target} answered VALUE ask/1" in run("show", target, "ask/1")
+    assert run("signal", target, "answered", "true", "ask/1") == "ask/1 has the signal 'answered'\n"
+    asyncio.run(work(until_done=True))
+
+
+def park(count: int, **facts: Any) -> None:
+    """Store runs as if they had been parked."""
+    app = load_app("flows_for_commands.py")
+
+    async def work() -> None:
+        async with connect(app, config=NodeConfig(engine="sqlite:///.coterie/flows.db")):
+            runs = current().bindings[Runs]
+            heads = (
+                Head(
+                    workflow="buy",
+                    id=f"{number:04}",
+                    status=Status.PARKED,
+                    arguments=msgspec.msgpack.encode({"cents": number}),
+                    digest=b"",
+                    created=1e9,
+                    began=1e9,
+                    error="the bank is away",
+                    **facts,
+                )
+                for number in range(count)
+            )
+            await asyncio.gather(*(runs.store.commit(runs.keys.change(None, ABSENT, head)) for head in heads))
+
+    Path(".coterie").mkdir(exist_ok=True)
+    asyncio.run(work())
+
+
+@pytest.mark.slow
+def test_many_runs_are_changed_by_a_filter_once_somebody_has_agreed(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    target = "flows_for_commands.py"
+    park(1101, attributes={"customer": "ada"})
+    assert "There are more than 100" in run(target)
+    assert "which runs?" in run("resume", target, fails=2)
+    assert "not both" in run("resume", target, "buy/1", "--all", fails=2)
+    assert "add --yes" in run("resume", target, "--all", fails=2)
+    assert "'ada' has no value" in run("resume", target, "--with", "ada", fails=2)
+    assert run("resume", target, "--with", "customer=bob", "--yes") == "There are no such runs.\n"
+    monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
+    monkeypatch.setattr("click.confirm", lambda text, abort: print(f"{text} asked, {abort}"))
+    told = run("resume", target, "--with", "customer=ada", "--workflow", "buy")
+    assert "This finds 1,000 runs or more: buy/0000, buy/0001, buy/0002 and others." in told
+    assert "asked, True" in told
+    assert "... and 1,081 more" in told
+    assert run("resume", target, "--all", "--yes", "--json")["resume"]["changed"] == []
+    cancelled = run("cancel", target, "--workflow", "buy@1", "--yes", "--json")["cancel"]
+    assert cancelled["changed"] == [f"buy/{number:04}" for number in range(1101)]
+
+
+def test_what_cannot_be_done_to_one_run_does_not_keep_the_others(run: Run) -> None:
+    target = "flows_for_commands.py"
+    park(3, pivot="charge")
+    settle_one(target)
+    refused = run("cancel", target, "--all", "--yes", "--json", fails=1)["cancel"]
+    assert refused["changed"] == ["ask/1"]
+    assert {path: error["code"] for path, error in refused["refused"].items()} == {
+        f"buy/{number:04}": "conflict" for number in range(3)
+    }
+    told = run("cancel", target, "buy/0001", "buy/9", fails=1)
+    assert "buy/0001 was refused: the run buy/0001 cannot be cancelled after its pivot 'charge'" in told
+    assert "there is no run buy/9" in told
+
+
+def settle_one(target: str) -> None:
+    """Start a run that waits for a signal."""
+    app = load_app(target)
+
+    async def work() -> None:
+        async with connect(app, config=NodeConfig(engine="sqlite:///.coterie/flows.db")):
+            await app.workflows["ask"].options(id="1").start()
+
+    asyncio.run(work())
+
+
+def test_runs_are_forked_from_a_step_once(run: Run) -> None:
+    target = "flows_for_commands.py"
+    settle(5, 13, 500)
+    assert run("fork", target, "buy/5", "--from-step", "charge") == "buy/5.charge has started\n"
+    again = run("fork", target, "--status", "done", "--from-step", "charge", "--yes", fails=1)
+    assert "the run buy/5.charge already exists" in again
+    assert "has no steps 'refund'" in run("fork", target, "buy/5", "--from-step", "refund", fails=1)
+    assert run("fork", target, "buy/5", "--from-step", "1", "--id", "new") == "buy/new has started\n"
+    assert "--id is for one run" in run("fork", target, "--all", "--from-step", "1", "--id", "new", fails=2)
+
+
+def test_exported_runs_are_replayed(run: Run) -> None:
+    target = "flows_for_commands.py"
+    settle(5, 13, 500)
+    file = Path("runs.json")
+    file.write_text(run("export", target))
+    assert file.read_text() == run("export", target)
+    assert run("replay", target, "runs.json") == "2 of 2 recorded runs could continue this code.\n"
+    file.write_text(run("export", target, "buy/13"))
+    (problem,) = run("replay", target, "runs.json", "--json", fails=1)["problems"].items()
+    assert problem[0] == "buy/13"
+    assert "KeyError" in problem[1]
+
+
+async def test_a_note_says_what_keeps_a_run() -> None:
+    app = App("noted")
+
+    @app.workflow
+    async def buy() -> None: ...
+
+    async with Cluster(app, nodes=1) as cluster:
+        runs: Runs = cluster.nodes[0].call.bindings[Runs]
+        now = runs.clock.time()
+
+        async def note(status: Status, **facts: Any) -> str:
+            facts = {"workflow": "buy", "began": now} | facts
+            head = Head(id="1", status=status, arguments=b"", digest=b"", created=now - 900, **facts)
+            return (await notes_of(runs, [head]))["buy/1"]
+
+        while not runs.nodes:
+            await asyncio.sleep(0.002)
+        owner = runs.nodes[0].id
+        assert await note(Status.RUNNING, owner=owner) == ""
+        assert await note(Status.RUNNING, owner=owner, began=now - 300) == "no step has ended for 5 min"
+        assert "its node old is gone" in await note(Status.RUNNING, owner="x", node="old")
+        assert await note(Status.DUE, due=now) == ""
+        assert (
+            await note(Status.DUE, workflow="buy@2")
+            == "waits for a node with buy version 2: deploy that version, or terminate the run"
+        )
+        assert (
+            await note(Status.DUE, queue="mails", queued=True)
+            == "waits in the queue 'mails', which is not declared: declare it, or cancel the run"
+        )
+
+
+def test_batches_show_their_progress(run: Run) -> None:
+    program = "from coterie import App\napp = App('sums')\n@app.task\ndef half(n: int) -> float: return 1 / n"
+    Path("sums.py").write_text(program)
+    app = load_app("sums.py")
+
+    async def work() -> None:
+        async with Cluster(app, nodes=1, engine="sqlite:///.coterie/sums.db"):
+            async for _ in (await app.workflows["half"].map(range(4), id="first")).results():
+                pass
+        async with app.connect():
+            await app.workflows["half"].map(range(9), id="second")
+
+    Path(".coterie").mkdir()
+    asyncio.run(work())
+    found = run("batches", "sums.py", "--json")["batches"]
+    assert [
+        (each["batch"], each["state"], each["done"], each["failed"], each["inputs"]) for each in found
+    ] == [
+        ("half/second", "running", 0, 0, 9),
+        ("half/first", "done", 3, 1, 4),
+    ]
+    assert "█" * 20 in run("batches", "sums.py")

@@ -1,0 +1,118 @@
+"""An engine is found by its descriptor alone, and its client library is needed only where it is used."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coterie._core.engines import all_engines, find_engine, load
+from coterie._core.node import open_engine
+from coterie._core.ports.system import SystemClock, SystemEntropy
+from coterie.errors import InvalidConfiguration
+
+DESCRIPTOR = """
+from coterie._core.ports import EngineDescriptor
+
+ENGINE = EngineDescriptor(
+    name="toy",
+    aliases=("toys",),
+    open="toy_engine.engine:open_engine",
+    guarantees="coterie._core.engines.memory.guarantees:CONFIGURATIONS",
+    requirement="toy-engine[client]",
+    servers={"toy": "toy_engine.lab:Toy"},
+)
+"""
+ENGINE = """
+import toy_client
+from coterie._core.engines.memory.engine import MemoryEngine
+
+async def open_engine(url, *, clock, entropy):
+    return MemoryEngine(clock=clock)
+"""
+DRIVER = """
+from lab.servers import Driver, Recipe
+
+class Toy(Driver):
+    name = "toy"
+    recipe = Recipe(program="toy-server", debian="toy-server")
+"""
+FILES = {
+    "toy_engine/__init__.py": DESCRIPTOR,
+    "toy_engine/engine.py": ENGINE,
+    "toy_engine/lab.py": DRIVER,
+    "toy_engine-1.0.dist-info/METADATA": "Metadata-Version: 2.1\nName: toy-engine\nVersion: 1.0\n",
+    "toy_engine-1.0.dist-info/entry_points.txt": "[coterie.engines]\ntoy = toy_engine:ENGINE\n",
+}
+
+
+@pytest.fixture
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A folder of packages, with one that adds the engine `toy`. Its client library is not there."""
+    for name, text in FILES.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    return tmp_path
+
+
+async def opened(url: str) -> Any:
+    return await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
+
+
+async def test_another_package_adds_an_engine_by_its_descriptor(site: Path) -> None:
+    with pytest.raises(InvalidConfiguration, match=r"'toy' needs .*'toy_client'.*'toy-engine\[client\]'"):
+        await opened("toys://here")
+    (site / "toy_client.py").touch()
+    engine = await opened("toys://here")
+    assert await engine.store.get("key") is None
+    await engine.close()
+    with pytest.raises(InvalidConfiguration, match=r"'quux'.*redis.*toys"):
+        find_engine("quux:")
+
+
+@pytest.mark.slow
+def test_the_command_line_lists_an_engine_that_another_package_adds(site: Path) -> None:
+    path = os.pathsep.join([str(site), *sys.path])
+    command = [sys.executable, "-m", "coterie", "lab", "list", "--json"]
+    ran = subprocess.run(command, env={**os.environ, "PYTHONPATH": path}, stdout=subprocess.PIPE, check=True)
+    rows = {row["engine"]: row for row in json.loads(ran.stdout)}
+    assert {"etcd", "toy"} < rows.keys()
+    assert rows["toy"]["origin"] == "toy-server is not installed"
+
+
+@pytest.mark.parametrize("engine", list(all_engines()), ids=lambda engine: engine.name)
+def test_what_a_descriptor_refers_to_is_there(engine: Any) -> None:
+    references = engine.open, engine.describe, engine.open_topic, engine.open_rows, engine.guarantees
+    for reference in (*references, *engine.servers.values()):
+        assert not reference or load(engine, reference) is not None
+
+
+@pytest.mark.slow
+def test_client_libraries_are_needed_only_where_they_are_used() -> None:
+    program = """
+import sys
+# As if they were not installed.
+clients = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "google", "grpc", "redis"]
+sys.modules.update(dict.fromkeys(clients))
+from coterie._core.engines import all_engines, engines_that_outlive, load
+from coterie._core.ports import Durability
+
+assert len(engines_that_outlive(Durability.PROCESS_CRASH)) == 7
+for engine in all_engines():
+    try:
+        load(engine, engine.open or engine.open_topic or engine.open_rows)
+    except Exception as error:
+        print(error)
+"""
+    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    hints = [line.partition("pip install ")[2].rstrip(")") for line in ran.stdout.splitlines()]
+    assert hints == [
+        f"'coterie[{name}]'"
+        for name in ("etcd", "postgres", "redis", "kafka", "rabbitmq", "cassandra", "spanner")
+    ]

@@ -1,0 +1,303 @@
+"""Formats, compared with the serializers of confluent-kafka.
+
+The lab has no schema registry server. `Registry` stands in for one, and serves both clients.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import json
+import sys
+import threading
+from base64 import b64encode
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, field
+from datetime import UTC, datetime
+from decimal import Decimal
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from importlib.resources import files
+from typing import Any
+from urllib.parse import unquote, urlsplit
+from uuid import UUID
+
+import pytest
+from confluent_kafka import schema_registry as plain
+from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
+from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, ProtobufSerializer
+from confluent_kafka.serialization import MessageField, SerializationContext
+from grpc_tools import protoc
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from coterie import App
+from coterie._core.engines import find_engine
+from coterie._core.ports.external import as_bytes, as_text
+from coterie._core.ports.log import Record
+from coterie.errors import InvalidArgument, InvalidConfiguration, Unavailable
+from coterie.events import Avro, CloudEvents, Format, Protobuf, Raw, Topic
+from coterie.events.formats import when_ready
+from coterie.services.resilience import Retry
+from coterie.testing import Cluster
+
+
+class Registry(HTTPServer):
+    """Keeps schemas as they were posted. While `failure` is set, that is the status of every answer."""
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.url = f"http://ann:secret@127.0.0.1:{self.server_port}"
+        self.schemas: list[dict[str, Any]] = []
+        self.failure = self.requests = 0
+
+    def answer(self, path: list[str], body: dict[str, Any] | None) -> tuple[int, object]:
+        if path[0] == "schemas":
+            found = [each for each in self.schemas if path[2] in {str(each["id"]), each["guid"]}]
+            return (200, found[0]) if found else (404, {"error_code": 40403, "message": "Schema not found"})
+        found = versions = [each for each in self.schemas if each["subject"] == path[1]]
+        if body is not None:
+            found = [each for each in versions if each["schema"] == body["schema"]]
+            if not found and path[-1] == "versions":
+                id_ = 300 + len(self.schemas)
+                names = {"id": id_, "guid": str(UUID(int=id_)), "subject": path[1]}
+                found = [body | names | {"version": len(versions) + 1}]
+                self.schemas += found
+        elif path[-1] != "latest":
+            found = [each for each in versions if str(each["version"]) == path[-1]]
+        return (200, found[-1]) if found else (404, {"error_code": 40401, "message": "Subject not found"})
+
+
+class Handler(BaseHTTPRequestHandler):
+    server: Registry
+
+    def do_GET(self) -> None:
+        body = json.loads(self.rfile.read(int(self.headers["Content-Length"] or 0)) or "null")
+        known = self.headers["Authorization"] == f"Basic {b64encode(b'ann:secret').decode()}"
+        failure = self.server.failure if known else 401
+        path = [unquote(each) for each in urlsplit(self.path).path.split("/")[1:]]
+        status, answer = (failure, {}) if failure else self.server.answer(path, body)
+        self.server.requests += 1
+        self.send_response_only(status)
+        self.end_headers()
+        self.wfile.write(json.dumps(answer).encode())
+
+    def do_POST(self) -> None:
+        self.do_GET()
+
+
+@pytest.fixture
+def registry() -> Iterator[Registry]:
+    with Registry() as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield server
+        server.shutdown()
+
+
+@pytest.fixture
+def client(registry: Registry) -> Iterator[Any]:
+    with plain.SchemaRegistryClient({"url": registry.url}) as opened:
+        yield opened
+
+
+def topic_of(tp: Any, format_: Format, scheme: str = "kafka") -> Topic[Any]:
+    return App("shop").topic("ours", tp, at=f"{scheme}://broker/orders", format=format_)
+
+
+def context() -> Any:
+    return SerializationContext("orders", MessageField.VALUE, [])
+
+
+def written(serializer: Any, event: object) -> Record:
+    """Return what the plain client writes."""
+    value = serializer(event, where := context())
+    return Record(value, "", tuple((name, as_text(data)) for name, data in where.headers))
+
+
+IN_HEADER = {"schema.id.serializer": plain.header_schema_id_serializer}
+
+
+@dataclass(frozen=True)
+class Order:
+    number: int
+    placed: datetime
+    price: Decimal
+    photo: bytes = b""
+    tags: list[str] = field(default_factory=list)
+    note: str | None = None
+
+
+@dataclass(frozen=True)
+class Numbered:
+    number: int
+
+
+ORDER = Order(2**60 + 1, datetime(2026, 12, 1, 12, tzinfo=UTC), Decimal("9.95"), b"\xff\0", ["gift"])
+FIELDS = [
+    {"name": "number", "type": "long"},
+    {"name": "placed", "type": {"type": "long", "logicalType": "timestamp-millis"}},
+    {"name": "price", "type": {"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}},
+    {"name": "photo", "type": "bytes"},
+    {"name": "tags", "type": {"type": "array", "items": "string"}},
+    {"name": "note", "type": ["null", "string"], "default": None},
+]
+
+
+def avro_record(fields: list[Any], name: str = "Order") -> str:
+    return json.dumps({"type": "record", "name": name, "fields": fields})
+
+
+async def test_avro_has_the_bytes_of_the_plain_client(registry: Registry, client: Any) -> None:
+    theirs = written(AvroSerializer(client, avro_record(FIELDS)), asdict(ORDER))
+    topic = topic_of(Order, Avro(registry.url))
+    assert await topic.decoded(theirs) == ORDER
+    assert (await when_ready(topic.outgoing, ORDER)).value == theirs.value
+    in_header = written(AvroSerializer(client, avro_record(FIELDS), conf=IN_HEADER), asdict(ORDER))
+    assert in_header.headers
+    assert await topic.decoded(in_header) == ORDER
+    registry.failure = 503  # Schemas are cached.
+    assert topic.decode(topic.outgoing(ORDER)) == ORDER
+
+
+async def test_avro_registers_a_schema_and_reads_other_versions(registry: Registry, client: Any) -> None:
+    topic = topic_of(Order, Avro(registry.url, schema=avro_record(FIELDS)))
+    ours = await when_ready(topic.outgoing, ORDER)
+    assert AvroDeserializer(client)(ours.value, context()) == asdict(ORDER)
+    assert await topic_of(Numbered, Avro(registry.url)).decoded(ours) == Numbered(ORDER.number)
+    older = written(AvroSerializer(client, avro_record(FIELDS[:3])), asdict(ORDER))
+    assert await topic.decoded(older) == Order(ORDER.number, ORDER.placed, ORDER.price)
+    with pytest.raises(InvalidArgument, match="does not match the schema 'orders-value'"):
+        await when_ready(topic_of(Order, Avro(registry.url)).outgoing, ORDER)  # It would lose fields.
+
+
+async def test_avro_follows_references(registry: Registry, client: Any) -> None:
+    client.register_schema("parts/line", plain.Schema(avro_record(FIELDS[:1], "Line")))
+    references = [plain.SchemaReference("Line", "parts/line", 1)]
+    schema = plain.Schema(avro_record([{"name": "line", "type": "Line"}]), references=references)
+    theirs = written(AvroSerializer(client, schema), {"line": {"number": 7}})
+    topic = topic_of(dict[str, Numbered], Avro(registry.url))
+    assert await topic.decoded(theirs) == {"line": Numbered(7)}
+    assert (await when_ready(topic.outgoing, {"line": Numbered(7)})).value == theirs.value
+
+
+async def test_only_a_bad_event_is_blamed(registry: Registry) -> None:
+    with pytest.raises(InvalidConfiguration, match="Subject not found"):
+        await when_ready(topic_of(Order, Avro(registry.url)).outgoing, ORDER)
+    topic = topic_of(Order, Avro(registry.url, schema=avro_record(FIELDS)))
+    good = await when_ready(topic.outgoing, ORDER)
+    bad = {b"{}": "id of a schema", b"\0\0\0\0\7": "Schema not found", good.value[:9]: "not valid Avro"}
+    for value, message in bad.items():
+        with pytest.raises(InvalidArgument, match=message):
+            await topic.decoded(Record(value))
+    for url in (registry.url.replace("secret", "wrong"), "http://ann:wrong@127.0.0.1:1"):
+        with pytest.raises(Unavailable, match="schema registry") as raised:
+            await topic_of(Order, Avro(url)).decoded(good)
+        assert "wrong" not in str(raised.value)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("status", [404, 503])
+async def test_events_wait_while_the_registry_is_down(registry: Registry, status: int) -> None:
+    app, handled = App("shop"), asyncio.Queue[Order]()
+    orders = Topic(app, "orders", Order, partitions=1, format=Avro(registry.url, schema=avro_record(FIELDS)))
+
+    @orders.subscribe(group="billing", retry=Retry(attempts=1))
+    async def bill(order: Order) -> None:
+        handled.put_nowait(order)
+
+    async with Cluster(app, nodes=1):
+        await orders.format.prepare()
+        registry.failure, registry.requests = status, 0
+        await orders.publish(ORDER)
+        while registry.requests < 2:
+            await asyncio.sleep(0.02)
+        assert handled.empty()
+        registry.failure = 0
+        assert await handled.get() == ORDER
+
+
+PROTO = """syntax = "proto3"; package formats;
+import "google/protobuf/timestamp.proto"; import "formats_tax.proto";
+message Order {
+  int64 number = 1; google.protobuf.Timestamp placed = 2; string price = 3; bytes photo = 4;
+  repeated string tags = 5; optional string note = 6; Tax tax = 7;
+}
+message Invoice { message Head {} message Line { int64 number = 1; } }
+"""
+
+
+@pytest.fixture(scope="module")
+def generated(tmp_path_factory: pytest.TempPathFactory) -> Any:
+    folder = tmp_path_factory.mktemp("proto")
+    sources = {"formats_shop.proto": PROTO, "formats_tax.proto": 'syntax = "proto3"; message Tax {}'}
+    for name, text in sources.items():
+        (folder / name).write_text(text)
+    includes = [f"-I{folder}", f"-I{files('grpc_tools') / '_proto'}"]
+    assert protoc.main(["protoc", *includes, f"--python_out={folder}", *sources]) == 0
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(folder)
+        return importlib.import_module("formats_shop_pb2")
+
+
+async def test_protobuf_has_the_bytes_of_the_plain_client(
+    registry: Registry, client: Any, generated: Any
+) -> None:
+    placed = {"seconds": int(ORDER.placed.timestamp())}  # Before 5.28, protobuf takes no datetime here.
+    order = generated.Order(**asdict(ORDER) | {"price": "9.95", "placed": placed})
+    for event, message in ((ORDER, order), (Numbered(0), generated.Invoice.Line())):
+        topic = topic_of(type(event), Protobuf(registry.url, type(message)))
+        theirs = written(ProtobufSerializer(type(message), client), message)
+        assert await topic.decoded(theirs) == event
+        assert (await when_ready(topic.outgoing, event)).value == theirs.value
+        in_header = written(ProtobufSerializer(type(message), client, IN_HEADER), message)
+        assert await topic.decoded(in_header) == event
+    with pytest.raises(InvalidArgument, match="another message"):
+        await topic.decoded(written(ProtobufSerializer(generated.Order, client), order))
+
+
+async def test_protobuf_registers_a_file_with_its_imports(
+    registry: Registry, client: Any, generated: Any
+) -> None:
+    topic = topic_of(Order, Protobuf(registry.url, generated.Order, register=True))
+    ours = await when_ready(topic.outgoing, ORDER)
+    assert [each["subject"] for each in registry.schemas] == ["formats_tax.proto", "orders-value"]
+    read = ProtobufDeserializer(generated.Order, schema_registry_client=client)
+    assert read(ours.value, context()).number == ORDER.number
+
+
+@pytest.mark.parametrize(
+    ("scheme", "name", "source"),
+    [
+        ("kafkas", "ce_source", "/café"),
+        ("redis", "ce-source", "/caf%C3%A9"),  # An engine that names no prefix gets that of HTTP.
+        ("amqp", "cloudEvents_source", "/café"),
+    ],
+)
+def test_cloudevents_have_the_headers_of_their_broker(scheme: str, name: str, source: str) -> None:
+    topic = topic_of(Numbered, CloudEvents("/café", "placed"), scheme)
+    topic.format.adapt(find_engine(topic.at))
+    record = topic.outgoing(Numbered(1))
+    assert (name, source) in record.headers
+    assert topic.decode(record) == topic.dead_letters.decode(record) == Numbered(1)
+    with pytest.raises(InvalidArgument, match="not a CloudEvent"):
+        topic.decode(Record(record.value))
+
+
+def test_impossible_formats_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(InvalidConfiguration, match="topic of bytes"):
+        topic_of(int, Raw())
+    with pytest.raises(InvalidConfiguration, match="no HTTP URL"):
+        Avro("registry:8081")
+    with pytest.raises(InvalidConfiguration, match="schema is invalid"):
+        Avro("http://registry", schema={"type": "nothing"})
+    with pytest.raises(InvalidConfiguration, match="protoc"):
+        Protobuf("http://registry", Order)
+    monkeypatch.setitem(sys.modules, "fastavro", None)
+    with pytest.raises(InvalidConfiguration, match="fastavro is not installed"):
+        Avro("http://registry")
+
+
+@given(st.binary() | st.text().map(str.encode))
+@example("\ufffdab".encode())
+def test_any_bytes_survive_as_text(data: bytes) -> None:
+    assert b"\0" not in as_text(data).encode()
+    assert as_bytes(as_text(data)) == data

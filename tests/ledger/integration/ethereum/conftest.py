@@ -1,0 +1,19 @@
+"""An anvil for each test."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+sys.path.append(str(Path(__file__).parents[3] / "ledger/simulation/ledger"))
+
+from ethereum_kit import Anvil, started
+
+
+@pytest.fixture
+async def anvil(tmp_path: Path) -> AsyncIterator[Anvil]:
+    async with started(tmp_path) as running:
+        yield running

@@ -1,0 +1,157 @@
+"""An app with edges, and a cluster to try it on."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass, replace
+from typing import Any, TypeVar
+
+from payload_codecs import Encrypting
+
+from coterie import App, Principal
+from coterie._core.node import Node, NodeConfig
+from coterie._core.ports.context import current
+from coterie._core.security.api_keys import ApiKeys
+from coterie.access import Role, allow, grant, restrict
+from coterie.actors import Actor, actor
+from coterie.replicated import AddWinsSet, EventualMap, PNCounter
+from coterie.replicated.merged.block import ReplicationBlock
+from coterie.replicated.merged.logged import Logged
+from coterie.services import Policy, client, idempotent, service
+from coterie.testing import Cluster
+
+T = TypeVar("T")
+
+app = App("halls", payload_codec=Encrypting())
+SENSOR = grant(app, Role("sensor", "coterie:edge"), to="service:*")
+OWN = allow(SENSOR, when=lambda q: (q.key or q.arguments["prefix"]).startswith(f"{q.who.name}/"))
+counts = restrict(app, EventualMap(app, "counts", PNCounter), read=OWN, write=OWN)
+tags = restrict(app, EventualMap(app, "tags", AddWinsSet[str]), read=SENSOR, write=OWN)
+unruled = EventualMap(app, "unruled", PNCounter)
+hidden = restrict(app, EventualMap(app, "hidden", PNCounter), read=SENSOR)
+stock = restrict(app, app.map("stock", int), read=OWN, write=OWN)
+inbox = restrict(app, app.map("inbox", int), write=OWN)
+GATES: dict[str, asyncio.Event] = {}
+
+
+@app.error
+@dataclass
+class SoldOut(Exception):
+    left: int
+
+
+@service(app, allow=SENSOR, policy=Policy(timeout_s=60))
+class Office:
+    async def where(self, padding: str = "") -> tuple[str, str]:
+        return current().node, str(current().principal)
+
+    async def wait(self, gate: str) -> str:
+        await GATES.setdefault(gate, asyncio.Event()).wait()
+        return gate
+
+    async def fail(self, *, declared: bool) -> None:
+        raise SoldOut(3) if declared else ValueError("the password is hunter2")
+
+    @idempotent
+    async def order(self, key: str) -> int:
+        return await stock.update(key, lambda count: count + 1, default=0)
+
+    @idempotent
+    async def count(self, key: str) -> None:
+        await add(key)
+
+    async def follow(self) -> AsyncIterator[int]:
+        yield 1
+
+
+@service(app)
+class Vault:
+    async def open(self) -> None: ...
+
+
+@actor(app, allow=SENSOR, policy=Policy(timeout_s=60))
+class Tally(Actor[int]):
+    async def add(self) -> int:
+        self.state += 1
+        return self.state
+
+
+office = client(app, Office)
+
+
+class Halls(Cluster):
+    def __init__(self, nodes: int = 1, **gateway: Any) -> None:
+        super().__init__(app, nodes=nodes, lease_s=30, edge_maps="counts,tags,unruled,stock,inbox")
+        self._gateway = gateway
+
+    async def _start(self, config: NodeConfig) -> Node:
+        return await super()._start(replace(config, gateway=self._gateway, gossip_s=0.05))
+
+    def url(self, index: int = 0) -> str:
+        return self.nodes[index].http_address.replace("http", "ws")
+
+    def log(self, name: str, index: int = 0) -> Logged:
+        """Return what a node has read of a map in the engine."""
+        return self.nodes[index].runtime.block(ReplicationBlock).followers[name].replica.logged
+
+    def isolate(self, index: int) -> None:
+        for other in ("log", *(each.name for each in self.nodes if each is not self.nodes[index])):
+            self.network.cut(self.nodes[index].name, other)
+
+    def rejoin(self, index: int) -> None:
+        for other in ("log", *(each.name for each in self.nodes)):
+            self.network.heal(self.nodes[index].name, other)
+
+    async def replace_engine(self) -> None:
+        """Lose all data of the centre."""
+        while self.nodes:
+            await self.stop(0)
+        await self._open_engine()
+        await self.add()
+
+    async def again(self, edge: Node, /, **changes: Any) -> Node:
+        """Stop an edge, and start it with other settings."""
+        await edge.close()
+        edge = await self._start_edge(replace(edge.config, listen="127.0.0.1:0", **changes))
+        await until(lambda: edge.edge.status().synced_at or edge.edge.status().problem)
+        return edge
+
+    async def key(self, name: str, days: float = 90) -> str:
+        return await ApiKeys(self.nodes[0].runtime).create(Principal("service", name), days * 86400)
+
+    async def sensor(self, name: str, sync: str) -> Node:
+        """Start an edge that has an API key."""
+        return await self.again(await self.add_edge(name, sync), edge_token=await self.key(name))
+
+    async def move(self, edge: Node, index: int) -> None:
+        await edge.edge.sleep()
+        edge.runtime.config = replace(edge.config, edge=self.url(index))
+        edge.edge.wake()
+
+
+async def on(node: Node, work: Awaitable[T]) -> T:
+    with Cluster.on(node):
+        return await work
+
+
+async def add(key: str, amount: int = 1) -> None:
+    await counts.update(key, lambda count: count.add(amount))
+
+
+async def totals(prefix: str = "") -> dict[str, int]:
+    return {each.key: each.value.value async for each in counts.scan(prefix)}
+
+
+async def resync(edge: Node) -> int:
+    """Connect again, sync, and return how many bytes that took."""
+    await edge.edge.sleep()
+    before = edge.edge.status()
+    edge.edge.wake()
+    await edge.edge.sync(timeout_s=120)
+    after = edge.edge.status()
+    return after.bytes_sent + after.bytes_received - before.bytes_sent - before.bytes_received
+
+
+async def until(done: Callable[[], object]) -> None:
+    async with asyncio.timeout(60):
+        while not done():
+            await asyncio.sleep(0.01)

@@ -1,0 +1,125 @@
+"""Sessions that change nodes with every call, on all kinds of merged maps. The simulator is the only judge.
+
+    coterie sim tests/replicated/simulation/causal/wanderers.py --universes 10000 --time 1.5s --intensity 40
+
+Universes are short, so this program shrinks Coterie's limits and delays replication.
+Never import it into a process of the tests.
+"""
+
+import asyncio
+import inspect
+import itertools
+import random
+from contextlib import suppress
+from functools import wraps
+from typing import Any
+
+from coterie import App, CoterieError, deadline
+from coterie.replicated import (
+    AddWinsSet,
+    CausalMap,
+    EventualMap,
+    MergedMap,
+    PNCounter,
+    Record,
+    Register,
+    RemoveWinsSet,
+)
+from coterie.replicated.merged import changes, follower, frontier, journal, keeper, replica
+from coterie.replicated.merged.follower import Follower
+from coterie.services import client, service
+from coterie.testing import Simulation
+
+app = App("wanderers")
+simulation = Simulation(app)
+SMALL_LIMITS: tuple[tuple[Any, dict[str, float]], ...] = (
+    (changes, {"_BATCH_BYTES": 1}),  # Changes arrive one by one.
+    (follower, {"_PAGE": 2}),
+    (follower, {"_STUCK_S": 0.05}),  # Nodes gossip although the engine is only slow.
+    (replica, {"_RECENT_BYTES": 1500}),  # A peer that is behind needs the engine.
+    (journal, {"MIN_CHECKPOINT_BYTES": 500}),
+    (keeper, {"TIDY_S": 0.3, "MIN_LOG_BYTES": 0}),  # A node that is behind needs a snapshot.
+    (frontier, {"_MAX_DOTS": 1}),
+)
+
+
+def delay_replication(longest_s: float) -> None:
+    """Let sessions overtake their changes all the time, and not only during a partition."""
+    wait = inspect.unwrap(Follower._wait)
+
+    @wraps(wait)
+    async def delayed(self: Follower) -> Any:
+        until = await wait(self)
+        if random.random() < 0.4:
+            await asyncio.sleep(random.uniform(0, longest_s))
+        return until
+
+    Follower._wait = delayed if longest_s else wait
+
+
+class Item(Record):
+    tags: AddWinsSet[int]
+    bans: RemoveWinsSet[int]
+    votes: PNCounter
+    title: Register[int]
+
+
+posts = CausalMap(app, "posts", Item)
+replies = CausalMap(app, "replies", Item)
+everywhere = EventualMap(app, "everywhere", Item)
+
+
+def change(item: Item) -> None:
+    edits = (
+        item.tags.add,
+        item.tags.remove,
+        item.bans.add,
+        item.bans.remove,
+        item.votes.add,
+        item.title.set,
+    )
+    random.choice(edits)(random.randint(1, 2))
+
+
+async def use(mapping: MergedMap[Item], *, with_engine: bool) -> None:
+    key, dice = random.choice("aab"), random.random()
+    with suppress(CoterieError), deadline(0.15):
+        if dice < 0.45:
+            await mapping.get(key, fresh=with_engine)
+        elif dice < 0.9:
+            await mapping.update(key, change, durable=with_engine)
+        else:
+            await mapping.delete(key, durable=with_engine)
+
+
+async def act() -> None:
+    await use(random.choice((posts, replies)), with_engine=random.random() < 0.2)
+    await use(everywhere, with_engine=random.random() < 0.67)
+
+
+@service(app)
+class Forum:
+    def __init__(self) -> None:
+        for module, limits in random.sample(SMALL_LIMITS, random.randint(0, 3)):
+            assert limits.keys() <= vars(module).keys()
+            vars(module).update(limits)
+        delay_replication(random.choice((0, 0.2, 0.6, 0.6)))
+
+    async def act(self) -> None:
+        await act()
+
+    async def browse(self) -> None:
+        for mapping, key in itertools.product((posts, replies), "ab"):
+            await mapping.get(key)
+
+
+forum = client(app, Forum)
+
+
+@simulation.workload(clients=2, pause_s=0.1)
+async def wanderer() -> None:
+    async with app.session(wait_s=random.choice((0, 0.1)), stale=random.random() < 0.1):
+        with deadline(0.4):
+            await (act() if random.random() < 0.2 else forum.act())
+            while random.random() < 0.4:  # Reads cost little, and it is reads that the oracle judges.
+                await forum.browse()

@@ -1,0 +1,51 @@
+"""Which policy applies to a method."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coterie.errors import InvalidConfiguration
+from coterie.services import describe, idempotent, policy, policy_of
+from coterie.services.resilience import Policy
+
+OF_METHOD, OF_SERVICE = Policy(timeout_s=1.0), Policy(timeout_s=2.0)
+OF_APP, OF_CLIENT = Policy(timeout_s=3.0), Policy(timeout_s=4.0)
+
+
+class Shop:
+    @idempotent
+    @policy(OF_METHOD)
+    async def buy(self, sku: str) -> None: ...
+
+    async def look(self) -> None: ...
+
+
+SPEC = describe(Shop, policy=OF_SERVICE)
+PLAIN = describe(Shop)
+BUY, LOOK = SPEC.methods["buy"], SPEC.methods["look"]
+
+
+def test_marks_are_read_off_the_class() -> None:
+    assert (BUY.idempotent, BUY.policy) == (True, OF_METHOD)
+    assert (LOOK.idempotent, LOOK.policy) == (False, None)
+
+
+@pytest.mark.parametrize(
+    ("called", "app", "client", "expected"),
+    [
+        ((SPEC, BUY), OF_APP, OF_CLIENT, OF_CLIENT),
+        ((SPEC, BUY), OF_APP, None, OF_METHOD),
+        ((SPEC, LOOK), OF_APP, None, OF_SERVICE),
+        ((PLAIN, LOOK), OF_APP, None, OF_APP),
+        ((PLAIN, LOOK), None, None, Policy()),
+    ],
+)
+def test_the_nearest_counts_whole(called: Any, app: Any, client: Any, expected: Policy) -> None:
+    assert policy_of(*called, client=client, app=app) == expected
+
+
+def test_a_policy_is_not_something_else() -> None:
+    with pytest.raises(InvalidConfiguration, match="takes a Policy"):
+        policy(3)  # type: ignore[arg-type]
