@@ -13,7 +13,7 @@ from coterie.testing.simulation.program import Trial
 from coterie.testing.simulation.universes.audit import audit
 
 HERE = Path(__file__).parent
-EXAMPLES = HERE.parents[1] / "examples"
+EXAMPLES = HERE.parents[2] / "examples"
 
 
 @pytest.mark.slow

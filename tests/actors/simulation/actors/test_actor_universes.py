@@ -28,7 +28,7 @@ def run(module: str, folder: Path, universes: int, **options: Any) -> Campaign:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("module", "folder"), [("tally", HERE), ("purses", HERE), ("auction", HERE.parents[2] / "examples")]
+    ("module", "folder"), [("tally", HERE), ("purses", HERE), ("auction", HERE.parents[3] / "examples")]
 )
 def test_promises_hold_under_all_faults(module: str, folder: Path) -> None:
     campaign = run(module, folder, 2, duration_s=15, intensity=2)

@@ -15,7 +15,7 @@ from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 from coterie.testing.simulation.program import Campaign, Trial
 
 HERE = Path(__file__).parent
-PATH = (str(HERE.parent / "program" / "programs"), str(HERE.parents[2] / "examples"), *sys.path)
+PATH = (str(HERE.parents[2] / "testing/simulation/program/programs"), str(HERE.parents[3] / "examples"), *sys.path)
 FAULTS = ("crash", "pause", "scale", "partition", "engine")
 
 

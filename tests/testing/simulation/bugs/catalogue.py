@@ -20,7 +20,7 @@ from coterie.testing.simulation.universes.fork_server import ForkServer
 __all__ = ["CLASSICS", "MAX_UNIVERSES", "PAGE", "Classic", "Found", "hunt", "row", "target", "universes"]
 
 FOLDER = Path(__file__).parent
-PAGE = FOLDER.parents[2] / "docs" / "bugs.md"
+PAGE = FOLDER.parents[3] / "docs" / "bugs.md"
 MAX_UNIVERSES = 500
 """Within how many universes a bug is to be found."""
 

@@ -16,7 +16,7 @@ from coterie.testing.simulation.program import Campaign, Finding, Trial, importa
 
 HERE = Path(__file__).parent
 PROGRAMS = HERE / "programs"
-EXAMPLES = HERE.parents[2] / "examples"
+EXAMPLES = HERE.parents[3] / "examples"
 PATH = (str(PROGRAMS), str(EXAMPLES), *sys.path)
 
 
